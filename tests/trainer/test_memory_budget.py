@@ -9,7 +9,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from small_runs import config, open_rank
+from small_runs import config, digest, open_rank
 from torch import nn
 
 import trainingkit as tk
@@ -17,7 +17,9 @@ from ranks import Context, Pool
 from ranks.cli import run_cli
 from support.tensor_meter import TensorMeter
 from trainingkit.core.errors import StepError
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
+from trainingkit.sync.every.fragment import Fragment
 from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.memory.block import Block
@@ -195,6 +197,34 @@ def test_a_run_that_loads_above_its_budget_fails_and_can_be_resumed(tmp_path: Pa
     assert failed.code == 1 and "in the loading phase" in failed.stderr and "Step 1 is saved" in failed.stderr
     resumed = run_cli(["resume", "run", "--set", "memory.budget=900GB"], cwd=tmp_path, deadline_s=110)
     assert resumed.code == 0, resumed.stderr
+
+
+def _train_with_local_steps(context: Context, budget: str | None) -> tuple[list[int], str]:
+    """Return the number of live gradients at the start of each sync round, and a digest of the final weights."""
+    settings = ["sync.codec='every(2)|all|int4(block=64)'", "sync.islands='off'", "run.steps=4"]
+    settings += [f"memory.budget='{budget}'"] if budget else []
+    launch, live, digests = Fragment.launch, [], []
+
+    def counting(fragment: Fragment) -> bool:
+        live.append(sum(parameter.grad is not None for parameter in fragment.parameters()))
+        return launch(fragment)
+
+    class Weights(tk.Callback):
+        def on_train_end(self, kit: Kit, status: str) -> None:
+            digests.append(digest(kit.model.state_dict()))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Fragment, "launch", counting)
+        run = RunFolder(context.tmp / "run")
+        tk.Trainer(Path(__file__).with_name("tiny.toml"), settings, run=run, callbacks=[Weights()]).fit()
+    return live, digests[0]
+
+
+def test_a_budget_frees_the_gradients_before_a_sync_round(pool: Pool) -> None:
+    (kept, expected), _ = pool.run(_train_with_local_steps, 2, None)
+    (freed, weights), _ = pool.run(_train_with_local_steps, 2, "900GB")
+    assert min(kept) > 0 and freed == [0] * len(kept)
+    assert weights == expected
 
 
 def test_a_decoder_with_a_cache_trains_the_same(tmp_path: Path) -> None:

@@ -74,6 +74,7 @@ class Timelines(Callback):
         states = [value for state in self._state.optimizer.state.values() for value in _tensors(state)]
         parameters = list(self._state.local_model.parameters())
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        gradients = gradients or [parameter for parameter in parameters if parameter.requires_grad]  # already freed
         device = self._device
         peak = (
             peak_allocated_bytes(device)

@@ -112,6 +112,11 @@ class KitConfig(Section):
     def _validate_balance(cls, balance: object) -> object:
         return read_balance(balance)
 
+    @property
+    def frees_gradients_early(self) -> bool:
+        """Whether a local step frees its gradients before the sync round. False for scripts, which may read them."""
+        return False
+
 
 class Recipe(KitConfig):
     """The settings of `trainingkit train`. Each table with a `kind` is validated by its registry entry."""
@@ -148,6 +153,11 @@ class Recipe(KitConfig):
         """Return the mesh dimensions for `ranks` ranks. Raises ConfigError if no mesh fits."""
         self.parallel.check_batch(self.batch.size)
         return self.parallel.degrees(ranks)
+
+    @property
+    def frees_gradients_early(self) -> bool:
+        """True under a memory budget, because activation checkpointing cannot lower the peak of a sync round."""
+        return self.memory.budget is not None
 
     @property
     def freezes_weights(self) -> bool:

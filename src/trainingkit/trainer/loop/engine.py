@@ -340,6 +340,8 @@ class StepEngine:
         state = self._state
         apply_update(state.updates, state.rate)
         state.clipper.commit()
+        if self.is_local_step and state.config.frees_gradients_early:
+            clear_gradients(state.optimizer)
         return self._sync.commit()
 
     def _abort(self) -> SyncStats:

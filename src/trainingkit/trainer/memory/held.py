@@ -57,6 +57,8 @@ class MemoryAccounting:
     def parts(self, peak: int) -> dict[str, int]:
         """Return bytes per category, largest first. Unexplained memory counts as activations."""
         found = self._tensors() | {PROCESS: self._process}
+        if self._config.frees_gradients_early and found[STATES] and not found[GRADIENTS]:
+            found[GRADIENTS] = own_bytes(each for each in self._parameters if each.requires_grad)
         found[ACTIVATIONS] = max(0, peak - sum(found.values()))
         return dict(sorted(found.items(), key=lambda part: -part[1]))
 

@@ -118,7 +118,9 @@ class TracedRun:
                 loss.backward()
             del loss, batch
         log.name((each.grad for each in self._trainable if each.grad is not None), GRADIENTS)
-        self._allocate(self._footprint.after_backward, IN_FLIGHT)
+        frees_early = self._recipe.frees_gradients_early and takes_local_steps(self._recipe.sync.codec)
+        if not frees_early:
+            self._allocate(self._footprint.after_backward, IN_FLIGHT)
         with log.scaled(lambda *_: 0.0):  # `_gradients` stands for these
             for parameter in self._gradients:
                 parameter.grad = torch.zeros_like(parameter)
@@ -128,6 +130,9 @@ class TracedRun:
         log.name((value for value in states if isinstance(value, Tensor)), STATES)
         if self._small and not self._states:
             self._states = [self._allocate(size, STATES) for size in self._footprint.states.values()]
+        if frees_early:
+            self._optimizer.zero_grad(set_to_none=True)
+            self._allocate(self._footprint.after_backward, IN_FLIGHT)
 
     def _move_gradient(self, parameter: Any) -> None:
         """Replace a full gradient with its place in a DDP bucket, or with this rank's shard of it."""
