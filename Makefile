@@ -1,7 +1,7 @@
-# Every target sets up what it needs: a fresh clone and `make train` or `make test` is enough.
+# Every target installs what it needs, so `make train` and `make test` work in a fresh clone.
 #
-# The set-up is done once and again only when pyproject.toml or constraints.txt change. To install from another
-# index, or another build of PyTorch: make train PIP_ARGS="--index-url ..."
+# Installation is repeated only when pyproject.toml or constraints.txt changes. To use another package index or
+# another build of PyTorch: make train PIP_ARGS="--index-url ..."
 
 PYTHON ?= python3
 VENV := .venv
@@ -9,16 +9,16 @@ BIN := $(VENV)/bin
 PIP_ARGS ?=
 PIP := $(BIN)/python -m pip install --disable-pip-version-check --no-input --no-compile --constraint constraints.txt $(PIP_ARGS)
 ARGS ?=
-# Processes that run tests side by side.
+# Number of pytest workers.
 JOBS ?= 2
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile
-# The first of its markers hub, slow, gpu, cover and long decides which target runs a test.
+# A test runs in the target of its first marker, in the order hub, slow, gpu, cover, long.
 UNMARKED := not (slow or gpu or cover or long)
 
 # A larger young generation saves pyright much of its garbage collection.
 export NODE_OPTIONS ?= --max-semi-space-size=64
 export PIP_ROOT_USER_ACTION := ignore
-# The tests start hundreds of processes, and each would compile the package anew.
+# The tests start hundreds of processes, which would each recompile the package without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
@@ -28,11 +28,11 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-venv: $(VENV)/.runtime ## create .venv with what training needs
+venv: $(VENV)/.runtime ## create .venv with the runtime dependencies
 
-dev: $(VENV)/.dev ## create .venv with what the tests need, too
+dev: $(VENV)/.dev ## create .venv with the runtime and development dependencies
 
-train: $(VENV)/.runtime ## set up, then run the one-minute quick start, or `trainingkit train ARGS`: make train ARGS="my.toml"
+train: $(VENV)/.runtime ## run the one-minute quick start, or `trainingkit train ARGS`: make train ARGS="my.toml"
 	@$(BIN)/trainingkit train $(or $(ARGS),quickstart)
 
 finetune: MODEL = HuggingFaceTB/SmolLM2-135M-Instruct
@@ -49,14 +49,14 @@ finetune: $(VENV)/.runtime ## fine-tune a small chat model and compare its answe
 gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; under ten minutes
 	@$(BIN)/trainingkit bench gpu $(ARGS)
 
-test: style ## set up, then lint and run the tests; types are checked meanwhile
+test: style ## lint, then run the tests and the type checker in parallel
 	@echo "== pytest"
 	@types=$$(mktemp); trap 'kill -- -$$pyright 2>/dev/null; rm -f $$types' EXIT; trap 'exit 130' INT TERM; \
 	  setsid flock --no-fork --shared tests/scheduling.py $(BIN)/pyright >$$types 2>&1 & pyright=$$!; \
 	  $(PYTEST) -m "$(UNMARKED)" $(ARGS); code=$$?; \
 	  wait $$pyright || code=1; echo "== pyright"; cat $$types; exit $$code
 
-check: $(VENV)/.dev ## in a minute: style, layers, types and tests of what changed since the main branch
+check: $(VENV)/.dev ## check style, import layers, types and the tests affected since the main branch; one minute
 	@echo "== ruff";         $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . || { echo "Run: make format"; exit 1; }
 	@echo "== lint-imports"; said=$$($(BIN)/lint-imports 2>&1) || { echo "$$said"; exit 1; }
 	@echo "== pyright";      files=$$($(BIN)/python tests/affected.py sources); [ -z "$$files" ] || $(BIN)/pyright $$files
@@ -72,7 +72,7 @@ test-cover: $(VENV)/.dev ## run the tests of feature combinations
 test-gpu: $(VENV)/.dev ## run the tests of the CUDA code paths
 	@$(PYTEST) -m "gpu and not slow" --require-gpu $(ARGS)
 
-test-slow: $(VENV)/.dev ## set up, then run the slow tests
+test-slow: $(VENV)/.dev ## run the slow tests
 	@$(PYTEST) -m "gpu and slow" $(ARGS)
 	@$(PYTEST) -m "slow and not (hub or gpu)" $(ARGS)
 
@@ -104,7 +104,7 @@ acceptance: $(VENV)/.dev ## install the wheel and fine-tune on two hosts at 10 M
 docs: $(VENV)/.dev ## build the manual in site/; a broken link is an error
 	@$(BIN)/mkdocs build --strict
 
-lint: style ## set up, then check style, import layers and types
+lint: style ## check style, import layers and types
 	@echo "== pyright";     $(BIN)/pyright
 
 style: $(VENV)/.dev
@@ -113,78 +113,78 @@ style: $(VENV)/.dev
 	  || { echo "Not formatted; run: make format"; $(BIN)/ruff format --check .; exit 1; }
 	@echo "== lint-imports"; $(BIN)/lint-imports
 
-format: $(VENV)/.dev ## set up, then format the code and mend what ruff can
+format: $(VENV)/.dev ## format the code and apply ruff's fixes
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format .
 
-bench-network: $(VENV)/.runtime ## slow links, side by side: make bench-network ARGS="--link 25mbit --minutes 8"
+bench-network: $(VENV)/.runtime ## compare compression with its baselines on a slow link: make bench-network ARGS="--link 25mbit --minutes 8"
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench network --json benchmarks/results/network.json --page benchmarks/results/network.html $(ARGS)
 
-bench-codec: $(VENV)/.runtime ## codecs against a copy, on one thread
+bench-codec: $(VENV)/.runtime ## compare codec throughput with a memory copy, on one thread
 	@$(BIN)/trainingkit bench codec --json benchmarks/results/codec.json $(ARGS)
 
-bench-quality: $(VENV)/.runtime ## loss with the codec against plain DDP, three seeds; a quarter of an hour
+bench-quality: $(VENV)/.runtime ## compare the loss with a codec and with plain DDP, on three seeds; 15 minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench quality --json benchmarks/results/quality.json $(ARGS)
 
-bench-frontier: $(VENV)/.runtime ## quality against bits on three tasks; hours, but it can be interrupted
+bench-frontier: $(VENV)/.runtime ## measure quality versus bits per value on three tasks; hours, but it can be interrupted
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench frontier --only near-frontier --json benchmarks/results/frontier.json --page benchmarks/results/frontier.html $(ARGS)
 
-bench-advise: $(VENV)/.runtime ## what advise predicts against what a lab measures; ten minutes
+bench-advise: $(VENV)/.runtime ## compare the predictions of advise with netlab measurements; ten minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench advise --json benchmarks/results/advise.json $(ARGS)
 
-bench-exchange: $(VENV)/.runtime ## bytes and RAM from 2 to 64 ranks, and islands behind a slow link; five minutes
+bench-exchange: $(VENV)/.runtime ## measure traffic and RAM on 2 to 64 ranks, and with islands behind a slow link; five minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench exchange --json benchmarks/results/exchange.json --page benchmarks/results/exchange.html $(ARGS)
 
-bench-recovery: $(VENV)/.runtime ## what journal and snapshots cost, and how quickly a run is replayed; twenty minutes
+bench-recovery: $(VENV)/.runtime ## measure journal and snapshot overhead and replay speed; twenty minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench recovery --json benchmarks/results/recovery.json $(ARGS)
 
-bench-parallel: $(VENV)/.runtime ## models spread over ranks: exactness, memory, bubble, the planner's error, also on netlab; twelve minutes
+bench-parallel: $(VENV)/.runtime ## measure model parallelism: parity, memory, pipeline bubble and planner error; twelve minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench parallel --json benchmarks/results/parallel.json $(ARGS); code=$$?; [ $$code -le 1 ] && \
 		$(BIN)/trainingkit bench parallel --links --json benchmarks/results/parallel-links.json $(ARGS) && exit $$code
 
-bench-balance: $(VENV)/.runtime ## unequal machines: equal shares against shares by speed; seven minutes, needs root
+bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits on unequal machines; seven minutes, needs root
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench balance --json benchmarks/results/balance.json $(ARGS)
 
-bench-update: $(VENV)/.runtime ## updates of large models, what kit.step adds, and states in 8 bits; five minutes
+bench-update: $(VENV)/.runtime ## measure large optimizer updates, kit.step overhead and 8-bit states; five minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench update --json benchmarks/results/update.json $(ARGS)
 
 MEMORY_CASES ?= --pretrained --minutes 30
-bench-memory: $(VENV)/.runtime ## predicted against measured memory and budgets, for six small recipes and SmolLM2; 20 minutes
+bench-memory: $(VENV)/.runtime ## check memory predictions and budgets on six small recipes and SmolLM2; 20 minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench memory $(MEMORY_CASES) --json benchmarks/results/memory.json $(ARGS)
 
-bench-precision: $(VENV)/.runtime ## formats chosen by measurement against fp32: quality, memory, cost; eight minutes
+bench-precision: $(VENV)/.runtime ## compare automatic precision with fp32 in quality, memory and overhead; eight minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench precision --json benchmarks/results/precision.json $(ARGS)
 
-bench-time-to-loss: $(VENV)/.runtime ## minutes until plain DDP's loss on slow links; hours, but in parts: ARGS="--part curves --budget 60"
+bench-time-to-loss: $(VENV)/.runtime ## measure the time to reach plain DDP's loss on slow links; hours, or in parts: ARGS="--part curves --budget 60"
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench time-to-loss --json benchmarks/results/time-to-loss.json --page benchmarks/results/time-to-loss.html $(ARGS)
 
-bench-planner: $(VENV)/.runtime ## the planner against measured runs of others; seconds: make bench-planner ARGS="--file RUNS.csv"
+bench-planner: $(VENV)/.runtime ## compare the planner with published runs; seconds: make bench-planner ARGS="--file RUNS.csv"
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench planner --json benchmarks/results/planner.json $(ARGS)
 
-bench-auto: $(VENV)/.runtime ## the controller at 10, 25, 100, 1000 Mbit/s and unshaped; half an hour
+bench-auto: $(VENV)/.runtime ## benchmark the "auto" codec at 10, 25, 100, 1000 Mbit/s and unshaped; half an hour
 	@mkdir -p benchmarks/results
 	@for link in 100mbit 25mbit 10mbit 1gbit unshaped; do \
 		$(BIN)/trainingkit bench network --codec auto --link $$link --contenders plain --rounds 8 --minutes 3 --loss-steps 0 \
 			--json benchmarks/results/network-auto-$$link.json $(ARGS) || true; \
 	done
 
-bench-changes: $(VENV)/.runtime ## does the controller follow links that change in mid-run? ten minutes
+bench-changes: $(VENV)/.runtime ## check that the "auto" codec adapts when the link rate changes; ten minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench changes --json benchmarks/results/changes.json $(ARGS)
 
-clean: ## remove what the other targets made (not your runs)
+clean: ## remove .venv, build output and caches, but not your runs
 	rm -rf $(VENV) dist build site .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +
 
@@ -202,7 +202,8 @@ $(VENV)/.dev: pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,dev,TrainingKit and the tools for tests)
 	@touch $(VENV)/.runtime $@
 
-# Python compiles what is imported, once; that is a quarter of all. PyTorch, most of it, meanwhile.
+# pip skips bytecode compilation, because only a quarter of the modules are ever imported. Most of those are
+# PyTorch's, which is compiled in the background while the other packages install.
 define install
 	@echo "== installing PyTorch (some hundred MB on the first time)"
 	@$(PIP) torch==2.13.0
