@@ -1,6 +1,6 @@
 """Atomic snapshots (checkpoints), with tensors in safetensors files and all other state in JSON.
 
-`Snapshots` writes them while training goes on, `newest_good` finds the one to continue from, `load` reads it back.
+`Snapshots` writes them while training continues, `newest_good` finds the one to resume from, and `load` reads it.
 
     >>> import tempfile, torch
     >>> from pathlib import Path

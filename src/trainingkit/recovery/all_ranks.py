@@ -29,7 +29,8 @@ def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: st
 
     Args:
         group: All its ranks must call this. None means a single process.
-        task: Returns what `jsonstate` can encode, paths, or this package's dataclasses, named tuples and errors.
+        task: Must return values that `jsonstate` can encode, paths, or this package's dataclasses, named tuples and
+            errors.
         doing: Names the activity if a peer is lost, for example "writing a snapshot".
 
     Raises:

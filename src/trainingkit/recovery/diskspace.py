@@ -17,7 +17,7 @@ class NotWritten(CheckpointError):
 
 FULL = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
 IN_MEMORY = Path("/dev/shm")
-"""Linux' own file system in memory."""
+"""The RAM-backed file system that Linux provides."""
 MEMORY_PREFIX = "trainingkit-"
 """Name prefix of the folders with in-memory snapshots. It is followed by 32 hex digits."""
 _MEMORY = re.compile(rf"{IN_MEMORY}/{MEMORY_PREFIX}[0-9a-f]{{32}}(/|$)")
@@ -25,20 +25,20 @@ _MEMORY = re.compile(rf"{IN_MEMORY}/{MEMORY_PREFIX}[0-9a-f]{{32}}(/|$)")
 
 def free_bytes(folder: Path) -> int:
     """Return the bytes available to this user on the file system of `folder`, ignoring quotas."""
-    facts = os.statvfs(folder)
-    return facts.f_bavail * facts.f_frsize
+    stats = os.statvfs(folder)
+    return stats.f_bavail * stats.f_frsize
 
 
 def require(folder: Path, needed_bytes: int) -> None:
     """Raise NotWritten when the filesystem has fewer than `needed_bytes` left."""
     if free_bytes(folder) < needed_bytes:
-        raise _no_room(folder, needed_bytes, FULL[errno.ENOSPC])
+        raise _out_of_space_error(folder, needed_bytes, FULL[errno.ENOSPC])
 
 
 def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:
     """Convert the OSError of a failed save into a user-facing error."""
     if error.errno in FULL:
-        return _no_room(folder, needed_bytes, FULL[error.errno])
+        return _out_of_space_error(folder, needed_bytes, FULL[error.errno])
     return NotWritten(
         f"The snapshot could not be written: {error.strerror or error}.",
         field="snapshots",
@@ -48,7 +48,7 @@ def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:
     )
 
 
-def _no_room(folder: Path, needed_bytes: int, why: str) -> NotWritten:
+def _out_of_space_error(folder: Path, needed_bytes: int, why: str) -> NotWritten:
     try:
         found = f"{format_bytes(free_bytes(folder))} free in {folder}"
     except OSError:

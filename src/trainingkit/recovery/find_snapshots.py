@@ -16,14 +16,14 @@ _RANK_FILE = re.compile(r"rank-(\d+)\.json")
 
 @dataclass(frozen=True)
 class Found:
-    """One snapshot.
+    """The result of verifying one snapshot.
 
     Args:
-        step: steps that were committed when it was taken (from the folder's name).
-        path: its folder.
-        problem: None when every file is as the manifest says; otherwise which file, what was found, what was expected.
-        world_size: ranks that took part; None when the manifest cannot be read.
-        unfinished: it never was a snapshot: it is being written, or its writing was cut short.
+        step: The number of steps committed when it was taken, parsed from the folder name.
+        path: The snapshot's folder.
+        problem: How a file differs from the manifest, or None if all files match.
+        world_size: The number of ranks that wrote it, or None if the manifest cannot be read.
+        unfinished: Whether the snapshot is still being written or its write was interrupted.
     """
 
     step: int
@@ -36,19 +36,19 @@ class Found:
 def find(folder: Path) -> list[Found]:
     """Verify and return all snapshots in `folder`, newest first.
 
-    A folder that is being written, or whose writing was cut short, is listed with that problem.
+    A snapshot that is still being written, or whose write was interrupted, is listed with that as its problem.
     """
-    return list(_judged(folder))
+    return list(_verify_all(folder))
 
 
 def newest_good(folder: Path) -> tuple[Found | None, list[Found]]:
     """Return the newest intact snapshot, and the newer ones that are damaged or unfinished."""
-    passed_over: list[Found] = []
-    for found in _judged(folder):
+    skipped: list[Found] = []
+    for found in _verify_all(folder):
         if found.problem is None:
-            return found, passed_over
-        passed_over.append(found)
-    return None, passed_over
+            return found, skipped
+        skipped.append(found)
+    return None, skipped
 
 
 def judge(place: Place, *, contents: bool = True) -> Found:
@@ -59,14 +59,14 @@ def judge(place: Place, *, contents: bool = True) -> Found:
         listed = manifest.read(place.path)
     except BadManifest as error:
         return Found(place.step, place.path, f"{manifest.MANIFEST}: {error}")
-    wrong = manifest_problem(place.path, listed)
-    if wrong is not None:
-        return Found(place.step, place.path, wrong)
+    invalid = manifest_problem(place.path, listed)
+    if invalid is not None:
+        return Found(place.step, place.path, invalid)
     problem = manifest.mismatch(place.path, listed, checksums_of=None if contents else set())
     return Found(place.step, place.path, problem, listed.world_size)
 
 
-def _judged(folder: Path) -> Iterator[Found]:
+def _verify_all(folder: Path) -> Iterator[Found]:
     return (judge(place) for place in layout.places(folder) if place.kind != "removed")
 
 

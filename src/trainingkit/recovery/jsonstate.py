@@ -1,8 +1,8 @@
 """Encode state as JSON losslessly, preserving types and the bits of floats.
 
-JSON knows no tuples, bytes, non-finite floats or keys that are not strings. Those are written as an object with one
-tagged key: `$tuple` with a list, `$bytes` and `$float` (8 bytes, big-endian) with hex digits, `$dict` with pairs.
-Anything else (tensors, arrays, sets, objects) is refused with the path of the key: nothing is pickled.
+JSON has no tuples, bytes, non-finite floats or non-string keys. Each is written as an object with one tagged key:
+`$tuple` holds a list, `$bytes` and `$float` (8 bytes, big-endian) hold hex digits, and `$dict` holds key-value pairs.
+Nothing is pickled: any other type (tensors, arrays, sets, objects) raises an error that names the value's path.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ def dumps(value: Any, *, where: str) -> str:
     """Encode `value` as JSON text.
 
     Args:
-        value: nested dicts, lists and tuples of None, bool, int, float, str and bytes.
-        where: what `value` is called in errors, for example "state".
+        value: Nested dicts, lists and tuples of None, bool, int, float, str and bytes.
+        where: The name of `value` in error messages, for example "state".
 
     Raises:
-        CheckpointError: something in it has no JSON form; `field` is its path, for example `state.loader.order[3]`.
+        CheckpointError: If a value is not JSON-serializable. `field` is its path, such as `state.loader.order[3]`.
     """
     try:
         return json.dumps(_encode(value, where), allow_nan=False)

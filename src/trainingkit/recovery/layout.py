@@ -1,8 +1,8 @@
 """Folder names of snapshots, and renames between them that are safe against a crash at any point.
 
-step-00000120/             published: it was whole when it got this name
-.step-00000120.partial/    being written, or cut short; never read
-.step-00000120.replaced/   whole, set aside while another snapshot of the same step takes its name; still readable
+step-00000120/             published: it was complete when it was renamed
+.step-00000120.partial/    being written, or interrupted; never read
+.step-00000120.replaced/   complete, moved aside for a new snapshot of the same step; still readable
 .step-00000120.removed/    being deleted; never read
 """
 
@@ -17,7 +17,7 @@ from trainingkit.core.files import fsync_folder
 
 _NAME = re.compile(r"(?:step-(\d{8,})|\.step-(\d{8,})\.(partial|replaced|removed))")
 PUBLISHED = "published"
-_AGE = {PUBLISHED: 0, "replaced": 1, "partial": 2, "removed": 3}
+_KIND_ORDER = {PUBLISHED: 0, "replaced": 1, "partial": 2, "removed": 3}
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ def places(folder: Path) -> list[Place]:
         match = _NAME.fullmatch(path.name)
         if match and path.is_dir():
             found.append(Place(int(match[1] or match[2]), match[3] or PUBLISHED, path))
-    return sorted(found, key=lambda place: (-place.step, _AGE[place.kind]))
+    return sorted(found, key=lambda place: (-place.step, _KIND_ORDER[place.kind]))
 
 
 def published_paths(folder: Path) -> list[Path]:
@@ -82,8 +82,8 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
     """Give the finished partial folder its final name. Raises OSError.
 
     Args:
-        old_is_good: whether a published snapshot of the same step, if there is one, is whole. It is then set aside,
-            where it still counts, before the new one takes its name; a damaged one is deleted.
+        old_is_good: Whether an existing snapshot of the same step is intact. If so, it is moved aside, where it stays
+            usable, before the new one takes its name. A damaged one is deleted.
     """
     final = published(folder, step)
     if final.exists():
@@ -102,9 +102,9 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
 
 def remove(folder: Path, step: int, path: Path) -> None:
     """Delete a snapshot folder. It is renamed first, so that an interrupted deletion does not look like damage."""
-    doomed = aside(folder, step, "removed")
-    if doomed.exists():
-        shutil.rmtree(doomed)
-    if path != doomed:
-        path.rename(doomed)
-        shutil.rmtree(doomed)
+    trash = aside(folder, step, "removed")
+    if trash.exists():
+        shutil.rmtree(trash)
+    if path != trash:
+        path.rename(trash)
+        shutil.rmtree(trash)

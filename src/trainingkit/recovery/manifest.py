@@ -1,7 +1,7 @@
 """The manifest of a snapshot folder. It is written last, so its presence marks the snapshot as complete.
 
-`manifest.json` lists every other file with its size and CRC-32, and carries a CRC-32 over its own content. A
-reader accepts only the exact text that a writer of this version would have written, so any flipped bit in it shows.
+`manifest.json` lists every other file with its size and CRC-32, and carries a CRC-32 of its own content. A reader
+accepts only the exact text that this version would write, so it detects any flipped bit.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class FileRecord:
 
 @dataclass(frozen=True)
 class Manifest:
-    """Facts about one snapshot.
+    """The metadata and file list of one snapshot.
 
     Args:
-        step: steps that were committed when it was taken.
-        world_size: ranks that took part; each left a `rank-{r}.json`.
+        step: The number of steps committed when it was taken.
+        world_size: The number of ranks that wrote it. Each wrote a `rank-{r}.json`.
         time_s: When rank 0 began the snapshot, in seconds since the epoch. It identifies the snapshot across disks.
-        files: every other file of the folder, by plain name.
+        files: The size and checksum of every other file in the folder, by file name.
     """
 
     step: int
@@ -52,7 +52,7 @@ class Manifest:
 
 
 class BadManifest(Exception):
-    """A manifest that cannot be trusted; the text says why."""
+    """A manifest is missing or invalid. The message gives the reason."""
 
 
 def render(manifest: Manifest) -> str:
@@ -73,14 +73,16 @@ def parse(raw: bytes) -> Manifest:
     """Parse and validate the text of a manifest.
 
     Raises:
-        BadManifest: not JSON, not of this format, wrong types, or not the exact text that its content gives.
+        BadManifest: If the text is not JSON, has the wrong format version or types, or is not the canonical text.
     """
     try:
         table = json.loads(raw)
         if table["format"] != FORMAT:
             raise BadManifest(f"found format {table['format']!r}, expected {FORMAT}")
-        files = {plain_name(name): _record(entry) for name, entry in table["files"].items()}
-        manifest = Manifest(_count(table["step"]), _count(table["world_size"]), float(table["time_s"]), files)
+        files = {plain_name(name): _parse_record(entry) for name, entry in table["files"].items()}
+        manifest = Manifest(
+            _parse_count(table["step"]), _parse_count(table["world_size"]), float(table["time_s"]), files
+        )
         same = render(manifest).encode() == raw
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
         raise BadManifest(f"it cannot be read ({type(error).__name__}: {error})") from error
@@ -105,7 +107,7 @@ def mismatch(folder: Path, manifest: Manifest, *, checksums_of: set[str] | None 
     Names, kinds and sizes are compared first; contents are read afterwards.
 
     Args:
-        checksums_of: names whose content is read; None for all.
+        checksums_of: The files whose checksums to verify, or None for all.
     """
     try:
         present = {entry.name: entry.lstat() for entry in folder.iterdir()}
@@ -146,7 +148,7 @@ def _differing_content(folder: Path, manifest: Manifest, names: set[str] | None)
     return None
 
 
-def _count(value: Any) -> int:
+def _parse_count(value: Any) -> int:
     if type(value) is not int or value < 0:
         raise ValueError(f"{value!r} is not a count")
     return value
@@ -159,5 +161,5 @@ def plain_name(name: str) -> str:
     return name
 
 
-def _record(entry: Any) -> FileRecord:
-    return FileRecord(_count(entry["bytes"]), _count(entry["crc32"]))
+def _parse_record(entry: Any) -> FileRecord:
+    return FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))

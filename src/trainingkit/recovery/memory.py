@@ -3,15 +3,16 @@
 The files are the same as in a snapshot on disk. If a host dies, the next rank's host still has its files. Only ranks
 that share a run folder exchange files: hosts with separate disks each keep their own replica, so nothing is sent.
 
-    BASE/<run>/rank-R/step-00000120/   own files, the neighbour's, and the manifest of the whole snapshot
+    BASE/<run>/rank-R/step-00000120/   this rank's files, the previous rank's, and the full manifest
     BASE/<run>/rank-R/.partial/        being written
 
-<run> is in a file beside the run's snapshots, below a line that says which folder the file was written for: its inode,
-and the id of its file system. In a copy of a run folder that is another one, so the copy has no memory; a folder that
-was renamed keeps it, one that was moved to another file system does not. (The id is statvfs's and not the device's
-number, which differs between hosts that mount the same network file system.) A run that is rolled back gets another
-<run> (`leave_memory`), so that no host's memory brings back steps that were put aside; the lines that follow are the
-names it had before.
+<run> is a random ID, stored in a file next to the run's snapshots. That file's first line identifies the folder by its
+inode and file system ID. A renamed run folder therefore keeps its in-memory snapshots, but a copy does not, nor does a
+folder that was moved to another file system. The file system ID comes from statvfs, because device numbers differ
+between hosts that mount the same network file system.
+
+A rollback assigns a new <run> (see `leave_memory`), so that no host can restore the discarded steps from its memory.
+The remaining lines of the file list the earlier IDs.
 """
 
 from __future__ import annotations
@@ -47,16 +48,16 @@ def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
     """Return the folder of the run's in-memory snapshots. A recreated or copied run folder gets a new one.
 
     Raises:
-        OSError: the run's identity cannot be read or written.
+        OSError: If the run's ID file cannot be read or written.
     """
-    if not _names(snapshots):
-        _write_names(snapshots, [uuid.uuid4().hex])
+    if not _read_ids(snapshots):
+        _write_ids(snapshots, [uuid.uuid4().hex])
     return _folders(snapshots, base)[0]
 
 
 def has_memory(snapshots: Path) -> bool:
     """Return whether this run folder has ever used in-memory snapshots."""
-    return bool(_names(snapshots))
+    return bool(_read_ids(snapshots))
 
 
 def former_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
@@ -66,23 +67,23 @@ def former_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
 
 def leave_memory(snapshots: Path) -> None:
     """Invalidate the run's in-memory snapshots on all hosts that share this folder."""
-    names = _names(snapshots)
+    names = _read_ids(snapshots)
     if names:
-        _write_names(snapshots, [uuid.uuid4().hex, *names])
+        _write_ids(snapshots, [uuid.uuid4().hex, *names])
 
 
 def _folders(snapshots: Path, base: Path) -> list[Path]:
-    return [base / f"{diskspace.MEMORY_PREFIX}{name}" for name in _names(snapshots)]
+    return [base / f"{diskspace.MEMORY_PREFIX}{name}" for name in _read_ids(snapshots)]
 
 
-def _names(snapshots: Path) -> list[str]:
+def _read_ids(snapshots: Path) -> list[str]:
     """Return the run's memory IDs, newest first. An ID file that was copied from another folder is ignored."""
     path = snapshots / ID_FILE
     words = path.read_text(encoding="ascii").split() if path.exists() else []
     return words[1:] if words[:1] == [_identity(snapshots)] else []
 
 
-def _write_names(snapshots: Path, names: Sequence[str]) -> None:
+def _write_ids(snapshots: Path, names: Sequence[str]) -> None:
     write_atomic(snapshots / ID_FILE, "\n".join([_identity(snapshots), *names]))
 
 
@@ -108,10 +109,10 @@ def rank_folder(memory: Path, rank: int) -> Path:
 
 
 def write_in_memory(target: Target, memory: Path, job: Job, work: Assignment) -> None:
-    """Keep the snapshot of `job.step` in memory, in place of the one before. Collective over `target.group`.
+    """Replace the previous in-memory snapshot with that of `job.step`. All ranks must call this.
 
     Raises:
-        CheckpointError: on every rank when any rank fails; on survivors when one is lost. What was kept before stays.
+        CheckpointError: On every surviving rank if any rank fails or is lost. The previous snapshot is kept.
     """
     doing = f"keeping the snapshot of step {job.step} in memory"
     own = rank_folder(memory, target.rank)
@@ -170,7 +171,7 @@ def _exchange_files(target: Target, partial: Path, wanted: Sequence[Files], need
             if size and failure is None:
                 with open(partial / name, "ab") as handle:
                     handle.write(received.data)
-        except OSError as error:  # the neighbours still wait for the remaining messages
+        except OSError as error:  # the neighboring ranks still wait for the remaining messages
             failure = error
     if failure is not None:
         raise diskspace.write_error(failure, partial, needed) from failure

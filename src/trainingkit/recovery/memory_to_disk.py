@@ -45,24 +45,26 @@ def rescue(target: Target, memory: Path, *, sweeps: bool, former: Sequence[Path]
         CheckpointError: If it cannot be written. The memory is then left unchanged.
     """
     disks = target.disks
-    everywhere = on_all_ranks(target.group, lambda: _held(memory), doing=DOING)
-    found = [held if leader == disks.leader else [] for held, leader in zip(everywhere, disks.leader_of, strict=True)]
+    parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=DOING)
+    parts = [
+        held if leader == disks.leader else [] for held, leader in zip(parts_by_rank, disks.leader_of, strict=True)
+    ]
     on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=DOING)[disks.leader]
-    newest = _newest_whole(found)
+    newest = _newest_complete(parts)
     chosen = newest if newest is not None and newest.step > on_disk else None
     # Each disk decides for itself, but all ranks take part in every collective.
     on_all_ranks(target.group, lambda: chosen and _begin(target, chosen), doing=DOING)
-    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, found), doing=DOING)
+    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=DOING)
     on_all_ranks(target.group, lambda: chosen and _finish(target, chosen), doing=DOING)
-    _sweep(target, (memory, *former), sweeps)
+    _free_memory(target, (memory, *former), sweeps)
     return (chosen.step, on_disk) if chosen else None
 
 
-def _held(memory: Path) -> list[Held]:
-    return [held for path in sorted(memory.glob("rank-*/step-*")) if (held := _checked(path)) is not None]
+def _list_local_parts(memory: Path) -> list[Held]:
+    return [held for path in sorted(memory.glob("rank-*/step-*")) if (held := _verify_part(path)) is not None]
 
 
-def _checked(path: Path) -> Held | None:
+def _verify_part(path: Path) -> Held | None:
     try:
         listed = manifest.read(path)
     except BadManifest:
@@ -78,15 +80,15 @@ def _newest_step(target: Target) -> int:
     return good.step if good else 0
 
 
-def _newest_whole(found: Sequence[Iterable[Held]]) -> Manifest | None:
+def _newest_complete(parts: Sequence[Iterable[Held]]) -> Manifest | None:
     """Return the manifest of the newest snapshot whose files are all present on some host."""
     names: dict[tuple[int, str], set[str]] = {}
-    for holdings in found:
+    for holdings in parts:
         for held in holdings:
             names.setdefault((held.step, held.text), set()).update(held.files)
-    for (_, text), there in sorted(names.items(), reverse=True):
+    for (_, text), present in sorted(names.items(), reverse=True):
         listed = manifest.parse(text.encode())
-        if there >= set(listed.files):
+        if present >= set(listed.files):
             return listed
     return None
 
@@ -99,15 +101,15 @@ def _begin(target: Target, chosen: Manifest) -> None:
             layout.begin(target.folder, chosen.step)
 
 
-def _copy_own(target: Target, chosen: Manifest, found: Sequence[Sequence[Held]]) -> None:
+def _copy_own(target: Target, chosen: Manifest, parts: Sequence[Sequence[Held]]) -> None:
     """Copy the files for which this is the lowest rank that has them."""
     text = manifest.render(chosen)
     partial = layout.aside(target.folder, chosen.step, "partial")
     with explained_write_errors(target.folder, chosen.total_bytes):
         for name in chosen.files:
-            holders = [rank for rank, held in enumerate(found) if any(h.text == text and name in h.files for h in held)]
+            holders = [rank for rank, held in enumerate(parts) if any(h.text == text and name in h.files for h in held)]
             if holders[0] == target.rank:
-                source = next(h.files[name] for h in found[target.rank] if h.text == text and name in h.files)
+                source = next(h.files[name] for h in parts[target.rank] if h.text == text and name in h.files)
                 shutil.copyfile(source, partial / name)
                 with open(partial / name, "rb+") as handle:
                     os.fsync(handle.fileno())
@@ -121,7 +123,7 @@ def _finish(target: Target, chosen: Manifest) -> None:
             publish(target.folder, chosen.step)
 
 
-def _sweep(target: Target, folders: Sequence[Path], sweeps: bool) -> None:
+def _free_memory(target: Target, folders: Sequence[Path], sweeps: bool) -> None:
     def empty() -> None:
         for folder in folders if sweeps else ():
             shutil.rmtree(folder, ignore_errors=True)

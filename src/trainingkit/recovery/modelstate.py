@@ -1,8 +1,8 @@
-"""A model and its optimizer as named tensors and JSON, and back, by parameter name.
+"""Convert a model and its optimizer to and from named tensors and JSON, keyed by parameter name.
 
-model/<name>       parameters and persistent buffers; a tied tensor once, under its first name
+model/<name>       parameters and persistent buffers; a tied tensor is stored once, under its first name
 extra/<name>       a module's extra state when it is a tensor; otherwise in the JSON
-optim/, group/     the optimizer's, see `optimstate`
+optim/, group/     the optimizer's state (see `optimstate`)
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ def training_tensors(model: nn.Module, optimizer: Optimizer) -> tuple[dict[str, 
     """Return the live tensors of the model and optimizer by name, and their other state as JSON values.
 
     Args:
-        model: may be wrapped in DistributedDataParallel or compiled; names are the inner model's.
-        optimizer: over parameters of `model`.
+        model: May be compiled or wrapped in DistributedDataParallel. The inner model's names are used.
+        optimizer: An optimizer for the parameters of `model`.
 
     Raises:
-        CheckpointError: the optimizer holds a parameter that the model does not have.
+        CheckpointError: If the optimizer holds a parameter that the model does not have.
     """
     module = names.inner(model)
     tensors = {f"model/{name}": tensor for name, tensor in names.model_tensors(module).items()}
@@ -51,16 +51,15 @@ def restore_training(
     """Load the result of `training_tensors` into a model and optimizer, including the hyperparameters.
 
     Args:
-        tensors: as `load_new` or `lazy.open_tensors` gives them, copied; names with none of our prefixes are ignored.
-        rest: the second result of `training_tensors`.
+        tensors: The tensors from `load_new` or `lazy.open_tensors`. They are copied, and unknown prefixes are ignored.
+        rest: The second result of `training_tensors`.
         omitted: Names of parameters that the snapshot does not store. They keep their values.
 
     Returns:
-        Sentences, also logged, about settings of the optimizer that the snapshot does not know.
+        Warnings about optimizer settings that the snapshot lacks. They are also logged.
 
     Raises:
-        CheckpointError: missing or extra names, other shapes or dtypes, other parameter groups. Nothing has been
-            changed then.
+        CheckpointError: If the names, shapes, dtypes or parameter groups differ. Nothing is modified in that case.
     """
     module = names.inner(model)
     targets = {f"model/{name}": tensor for name, tensor in names.model_tensors(module).items() if name not in omitted}

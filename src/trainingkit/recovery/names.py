@@ -13,7 +13,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.store import spec_of
 
 EXTRA_KEY = "_extra_state"
-"""Last part of the name under which `Module.state_dict` puts what `get_extra_state` gives."""
+"""The suffix of the key under which `Module.state_dict` stores the result of `get_extra_state`."""
 
 
 def inner(model: nn.Module) -> nn.Module:
@@ -40,7 +40,7 @@ def extra_state(module: nn.Module) -> dict[str, Any]:
 
 
 def set_extra_state(module: nn.Module, name: str, value: Any) -> None:
-    """Give one module its extra state back."""
+    """Restore one module's extra state."""
     owner = name.removesuffix(EXTRA_KEY).rstrip(".")
     module.get_submodule(owner).set_extra_state(value)
 
@@ -49,7 +49,7 @@ def group_names(module: nn.Module, optimizer: Optimizer) -> list[list[str]]:
     """Return the parameter names of each of the optimizer's groups, in order.
 
     Raises:
-        CheckpointError: the optimizer holds a parameter that the model does not have.
+        CheckpointError: If the optimizer holds a parameter that the model does not have.
     """
     names: dict[Tensor, str] = {parameter: name for name, parameter in module.named_parameters()}
     return [[_name_of(parameter, names) for parameter in group["params"]] for group in optimizer.param_groups]

@@ -1,10 +1,10 @@
 """Save and restore the state of any `torch.optim.Optimizer` by parameter name.
 
-Our own flattening: torch.distributed.checkpoint.state_dict takes an optimizer step of its own while the state is still
-empty, and Optimizer.load_state_dict casts state to the parameter's dtype; either changes bits.
+PyTorch's own functions would not restore the state bitwise: torch.distributed.checkpoint.state_dict takes an optimizer
+step if the state is empty, and Optimizer.load_state_dict casts the state to the parameter's dtype.
 
-    optim/<parameter>/<key>    state; what is no tensor is in the JSON, `state`
-    group/<index>/<key>        hyper-parameters that are tensors; the others are in the JSON, `groups`
+    optim/<parameter>/<key>    state tensors; other values are in the JSON under `state`
+    group/<index>/<key>        tensor hyperparameters; other values are in the JSON under `groups`
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def restore(
     optimizer.state.clear()
     for name, entries in state.items():
         parameter, group = by_name[name]
-        optimizer.state[parameter] = {key: _placed(key, v, parameter, group) for key, v in entries.items()}
+        optimizer.state[parameter] = {key: _copy_to_device(key, v, parameter, group) for key, v in entries.items()}
     return [note for note in notes if note]
 
 
@@ -84,7 +84,7 @@ def _check_class(optimizer: Optimizer, saved: str | None) -> None:
 
 
 def with_older_settings(optimizer: Optimizer, stored: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
-    """Add the values that the optimizer's class defines for settings that older versions did not store."""
+    """Fill in the settings that older versions did not store, from the optimizer's `where_missing` attribute."""
     older: Mapping[str, Any] = getattr(optimizer, "where_missing", {})
     return [
         {**{name: value for name, value in older.items() if name in group}, **values}
@@ -117,15 +117,15 @@ def _restore_group(index: int, group: dict[str, Any], values: Mapping[str, Any],
     """Restore one group's hyperparameters, and return a notice about those that the snapshot lacks."""
     prefix = f"group/{index}/"
     stored = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
-    left = ", ".join(f"{key} = {group[key]!r}" for key in sorted(set(group) - set(values) - set(stored)))
+    lacking = ", ".join(f"{key} = {group[key]!r}" for key in sorted(set(group) - set(values) - set(stored)))
     group.update({key: value for key, value in values.items() if key != "params"})
     for key, tensor in stored.items():
         own = group.get(key)
         group[key] = tensor.to(own.device if isinstance(own, Tensor) else tensor.device, copy=True)
-    return f"Optimizer group {index}: the snapshot lacks {left}, so the current value is kept." if left else ""
+    return f"Optimizer group {index}: the snapshot lacks {lacking}, so the current value is kept." if lacking else ""
 
 
-def _placed(key: str, value: Any, parameter: Tensor, group: Mapping[str, Any]) -> Any:
+def _copy_to_device(key: str, value: Any, parameter: Tensor, group: Mapping[str, Any]) -> Any:
     """Copy a state tensor to its parameter's device and strides, which fused kernels rely on."""
     if not isinstance(value, Tensor):
         return value

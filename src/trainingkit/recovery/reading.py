@@ -38,19 +38,19 @@ def load(
     """Verify a snapshot, fill `tensors` in place, and return this rank's state.
 
     Args:
-        path: a snapshot folder, as `newest_good` gives it.
-        tensors: must have exactly the names, shapes and dtypes that the snapshot holds for this rank.
-        group: a Gloo group of all ranks, which then all call; None to read alone.
-        only: consider only tensor names that begin with this, for example "model/".
+        path: A snapshot folder, such as the `path` of a result of `newest_good`.
+        tensors: Must have exactly the names, shapes and dtypes that the snapshot holds for this rank.
+        group: A Gloo group whose ranks must all call this, or None for a single process.
+        only: Load only the tensors whose names start with this prefix, for example "model/".
 
     Returns:
-        The `state` this rank saved; {} with `only`, and for a rank that did not exist when the snapshot was made, of
-        which a warning is logged.
+        The `state` that this rank saved. It is empty if `only` is given. It is also empty, with a logged warning, if
+        this rank did not exist when the snapshot was taken.
 
     Raises:
-        CheckpointError: the snapshot is damaged, or `tensors` does not fit it; on every rank of `group`.
+        CheckpointError: On every rank of `group`, if the snapshot is damaged or does not match `tensors`.
     """
-    listed = _verified(path, rank, world_size, group)
+    listed = _verify(path, rank, world_size, group)
     on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
     on_all_ranks(group, lambda: check_fit(tensors, stored_specs(path, rank, only)), doing=DOING)
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
@@ -76,14 +76,14 @@ def load_new(
         verify: False if the caller has verified the files already.
     """
     owner = rank if of is None else of
-    listed = _verified(path, rank, world_size, group) if verify else manifest.read(path)
+    listed = _verify(path, rank, world_size, group) if verify else manifest.read(path)
     if place is None:
         on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
     specs: dict[str, TensorSpec] = {}
     on_all_ranks(group, lambda: specs.update(stored_specs(path, owner, only)), doing=DOING)
     make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
-    made = {name: make(name, spec) for name, spec in specs.items()}
-    tensors = {name: tensor for name, tensor in made.items() if tensor is not None}
+    allocated = {name: make(name, spec) for name, spec in specs.items()}
+    tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
     if of is not None:
         return tensors, read_state(path, of)
@@ -98,7 +98,7 @@ def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
 def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
     """Return the state that was equal on all ranks. With `verify`, raise CheckpointError if any file is damaged."""
     if verify:
-        _verified(path, 0, 1, None)
+        _verify(path, 0, 1, None)
     return jsonstate.loads((path / SHARED).read_bytes(), where="shared")
 
 
@@ -141,7 +141,7 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
     """Raise CheckpointError that names the first few missing and extra names of a snapshot, if there are any."""
     found, expected = set(found), set(expected)
     parts = [
-        f"{label}: {_some(names)}"
+        f"{label}: {_abbreviate(names)}"
         for label, names in (("missing", expected - found), ("extra", found - expected))
         if names
     ]
@@ -155,12 +155,12 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
         )
 
 
-def _some(names: set[str]) -> str:
+def _abbreviate(names: set[str]) -> str:
     first = ", ".join(sorted(names)[:NAMES_SHOWN])
     return first if len(names) <= NAMES_SHOWN else f"{first} and {len(names) - NAMES_SHOWN} more"
 
 
-def _verified(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
+def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
     """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
     part, parts = (rank, world_size) if group is not None else (0, 1)
     return on_all_ranks(group, _checker(path, part, parts), doing=DOING)[0]
@@ -171,17 +171,17 @@ def _checker(path: Path, part: int, parts: int) -> Callable[[], Manifest]:
         try:
             listed = manifest.read(path)
         except BadManifest as error:
-            raise _damaged(path, f"{manifest.MANIFEST}: {error}") from error
-        mine = set(sorted(listed.files)[part::parts])
-        problem = manifest_problem(path, listed) or manifest.mismatch(path, listed, checksums_of=mine)
+            raise _damaged_error(path, f"{manifest.MANIFEST}: {error}") from error
+        assigned = set(sorted(listed.files)[part::parts])
+        problem = manifest_problem(path, listed) or manifest.mismatch(path, listed, checksums_of=assigned)
         if problem is not None:
-            raise _damaged(path, problem)
+            raise _damaged_error(path, problem)
         return listed
 
     return check
 
 
-def _damaged(path: Path, problem: str) -> CheckpointError:
+def _damaged_error(path: Path, problem: str) -> CheckpointError:
     return CheckpointError(
         f"The snapshot {path.name} is damaged: {problem}.",
         field="snapshot",

@@ -23,16 +23,17 @@ class Removed:
 def prune(
     folder: Path, *, keep: int, just_written: int, distrusted: Collection[Path] = (), best: Sequence[int] = ()
 ) -> list[Removed]:
-    """Delete good snapshots beyond the newest `keep`, damaged or cut-short ones not newer than the newest good one, and
-    earlier versions of a step.
+    """Delete the snapshots that are no longer needed.
 
-    The snapshot of step `just_written` was read back a moment ago: it counts as good, and stays whatever `keep` says.
-    The others are judged by manifest, names and sizes; their contents are not read again at each save. Those in
-    `distrusted` folders were read, and are not as the manifest says. The first intact snapshot among the steps in
-    `best` is kept in addition.
+    These are intact snapshots beyond the newest `keep`, earlier versions of a step, and damaged or unfinished snapshots
+    that are not newer than the newest intact one.
+
+    The snapshot of step `just_written` has just been verified, so it counts as intact and is kept regardless of `keep`.
+    For the others, only the manifest, file names and sizes are checked, to avoid rereading them at every save. Folders
+    in `distrusted` have failed a full verification. The first intact snapshot among the steps in `best` is also kept.
 
     Raises:
-        OSError: a folder cannot be removed.
+        OSError: If a folder cannot be removed.
     """
     removed: list[Removed] = []
     for place, reason in _unneeded(layout.places(folder), keep, just_written, distrusted, best):
@@ -44,7 +45,7 @@ def prune(
 def _unneeded(
     places: list[Place], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
 ) -> Iterator[tuple[Place, str]]:
-    faults = {place: _fault(place, just_written, distrusted) for place in places}
+    faults = {place: _find_problem(place, just_written, distrusted) for place in places}
     good = sorted({place.step for place, fault in faults.items() if fault is None}, reverse=True)
     kept = {*good[:keep], just_written, next((step for step in best if step in good), just_written)}
     seen: set[int] = set()
@@ -60,7 +61,7 @@ def _unneeded(
             seen.add(place.step)
 
 
-def _fault(place: Place, just_written: int, distrusted: Collection[Path]) -> str | None:
+def _find_problem(place: Place, just_written: int, distrusted: Collection[Path]) -> str | None:
     if place.kind == "removed":
         return "its removal was cut short"
     if place.kind == PUBLISHED and place.step == just_written:

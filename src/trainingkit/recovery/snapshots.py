@@ -37,19 +37,20 @@ class Snapshots:
 
     Args:
         folder: This rank's `RunFolder.snapshots`.
-        keep: how many whole snapshots stay, at least 1. While one is written, room for one more is needed.
-        rank, world_size: this process among those that save together.
-        group: a Gloo process group used for nothing else, since the writer thread uses it; None for a single
-            process. A lost peer is noticed within the group's timeout.
+        keep: The number of complete snapshots to keep, at least 1. Writing a snapshot needs space for one more.
+        rank, world_size: This process's rank and the number of processes that save together.
+        group: A dedicated Gloo process group for the writer thread, or None for a single process. A lost peer is
+            detected within the group's timeout.
         disks: Which ranks see the same `folder`. By default, all do.
         after_write: Runs in the writer thread of every rank after each snapshot, and may use `group`. Its argument
             says whether the snapshot went to memory.
 
     Attributes:
-        stageable_bytes: The `staging_bytes` with which the latest save would not have waited for the disk.
+        stageable_bytes: The smallest `staging_bytes` that would have let the latest save return without waiting for the
+            disk.
 
     Raises:
-        ConfigError: `keep` is below 1.
+        ConfigError: If `keep` is less than 1.
     """
 
     def __init__(
@@ -97,13 +98,13 @@ class Snapshots:
         """Start a snapshot after waiting for the previous one, and return as soon as the tensors may change again.
 
         Args:
-            step: steps committed so far; the folder's name. A snapshot of the same step is replaced.
-            tensors: by name. A name that several ranks use is one tensor, equal on all of them, and is written once;
-                names that begin with `rank-{rank}/` are this rank's own.
-            state: this rank's state without tensors (see `jsonstate` for what it may hold).
-            shared: state that is equal on all ranks; rank 0's is kept.
-            wait: return only when the snapshot is durable. Nothing is staged then.
-            memory: keep it there (see `recovery.memory`) and not on disk.
+            step: The number of steps committed so far, which names the folder. A snapshot of the same step is replaced.
+            tensors: The tensors by name. Names that start with `rank-{rank}/` belong to this rank. Any other tensor
+                must be equal on all ranks that use its name, and is written once.
+            state: This rank's non-tensor state. See `jsonstate` for the supported types.
+            shared: State that is equal on all ranks. Rank 0's copy is stored.
+            wait: If True, skip staging and return only when the snapshot is durable.
+            memory: If given, write to this in-memory folder (see `recovery.memory`) instead of the disk.
             frozen: Names of tensors that are not expected to change (`recovery.frozen`). They are written from the
                 live tensors, so the first save that includes them waits for the disk.
             best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
@@ -111,12 +112,14 @@ class Snapshots:
             staging_bytes: Limit of the host memory for copies. Files that exceed it are written before this returns.
 
         Returns:
-            Seconds that the caller was held up, as an estimate for later saves. Waiting does not count if it is for an
-            earlier save, for `wait`, or in a save that writes frozen tensors for the first time.
+            The seconds for which the caller was blocked, as an estimate for later saves. This excludes waiting for an
+            earlier save, waiting because of `wait`, and waiting in a save that writes frozen tensors for the first
+            time.
 
         Raises:
-            CheckpointError: an earlier save failed (this one is then not started); the state has no JSON form, a name
-                is another rank's or a tensor is not dense (all ranks are told); or with `wait` this save failed.
+            CheckpointError: If an earlier save failed, in which case this one is not started, or if this save fails
+                with `wait`. Also raised on all ranks if the state is not JSON-serializable, a name belongs to another
+                rank, or a tensor is not dense.
         """
         self.wait()
         start = time.perf_counter()

@@ -57,7 +57,7 @@ class Staging:
 
 
 class LiveFiles:
-    """Holds the training thread back until the files with the given names have been written from live tensors."""
+    """Blocks the training thread until the named files have been written from live tensors."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self._pending = set(names)

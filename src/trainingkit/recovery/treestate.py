@@ -17,10 +17,10 @@ def detach_tensors(state: Any, prefix: str) -> tuple[dict[str, Tensor], Any]:
     """Return a state's tensors, named `prefix/key/...`, and the state with placeholders for them.
 
     Args:
-        state: dicts, lists and tuples over plain values and tensors; keys are texts without the meaning of PLACE.
+        state: Nested dicts, lists and tuples of plain values and tensors. Keys must be strings other than `PLACE`.
 
     Raises:
-        CheckpointError: two tensors would get one name, because of a key with a slash or one that is no text.
+        CheckpointError: If two tensors would get the same name, because a key contains a slash or is not a string.
     """
     tensors: dict[str, Tensor] = {}
     return tensors, _detach(state, prefix, tensors)

@@ -97,7 +97,7 @@ class Assignment:
         texts: Its own JSON documents. A leader also has the index and the documents of ranks on other disks.
         needed_bytes: Upper bound of the free space that all ranks on this disk need together.
         earlier: Snapshot folders whose frozen files can be linked.
-        linked: The frozen files that they have.
+        linked: The frozen files that already exist in those folders.
     """
 
     time_s: float

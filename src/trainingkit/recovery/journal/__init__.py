@@ -1,7 +1,7 @@
 """The journal: each step's compressed messages in checksummed files, from which a crashed run is replayed.
 
-`JournalWriter` appends them off the step's path, `scan` reads a file up to its last whole record, `cover` says which
-steps after a snapshot are complete. What a record means is known to `trainer.checkpoint.journal`.
+`JournalWriter` appends records in a background thread, `scan` reads a file up to its last intact record, and `cover`
+finds the complete steps after a snapshot. `trainer.checkpoint.journal` defines the contents of a record.
 """
 
 from trainingkit.recovery.journal.coverage import Base, Cover, check_reaches, cover, until

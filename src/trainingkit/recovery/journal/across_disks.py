@@ -70,7 +70,7 @@ class JournalScan:
         return replace(covered, steps=tuple(steps))
 
     def _needed(self, covered: Cover, present: set[Path]) -> set[Path]:
-        """Add the segments of this disk's ranks to `present`, and as many others as supply all messages and buffers."""
+        """Return `present`, the segments of this disk's ranks, and enough others to supply all messages and buffers."""
         needed = set(present)
         for step in covered.steps:
             needed |= {step.entries[rank].path for rank in self._disks.local_ranks if rank in step.entries}

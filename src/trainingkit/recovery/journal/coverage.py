@@ -30,9 +30,9 @@ class Base:
     """Identifies the snapshot from which a replay starts.
 
     Args:
-        run: id of the run folder, as the snapshot knows it.
-        attempt: that made the snapshot.
-        world_size: ranks that made it.
+        run: The run ID stored in the snapshot.
+        attempt: The attempt that wrote the snapshot.
+        world_size: The number of ranks that wrote it.
     """
 
     run: str
@@ -46,11 +46,11 @@ class Cover:
     """The steps that can be replayed after a snapshot.
 
     Args:
-        steps: complete ones, from the base's next on, without a gap.
-        attempt: of the run that wrote the last; None where there are none.
-        why: what ends them, in words; None where the journal simply ends.
-        lost: ranks that have no record of the last step.
-        ranks: all that took it.
+        steps: Consecutive complete steps, starting with the first step after the snapshot.
+        attempt: The attempt that wrote the last step, or None if there are no steps.
+        why: Why the replay stops there, or None if it reaches the end of the journal.
+        lost: The ranks that have no record of the last step.
+        ranks: All ranks that took part in the last step.
     """
 
     steps: tuple[Step, ...]
@@ -68,21 +68,21 @@ class Cover:
 def cover(base: Base, scans: Iterable[Scan]) -> Cover:
     """Return the replayable steps after `base`, up to the newest attempt that continues it with a complete step."""
     attempts = _by_attempt(base, list(scans))
-    tried = Cover((), None, None, ())
+    fallback = Cover((), None, None, ())
     for attempt in sorted(attempts, reverse=True):
         route = _route(base, attempt, attempts)
-        covered = _ending_well(_along(base, route, attempts)) if route else tried
+        covered = _trim_to_valid_end(_cover_route(base, route, attempts)) if route else fallback
         if covered.steps:
             return covered
-        tried = covered if tried.why is None else tried
-    return tried
+        fallback = covered if fallback.why is None else fallback
+    return fallback
 
 
 def _by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
     """Group the run's segments by attempt. Those with an unreadable header are assigned by file name."""
     attempts: dict[int, list[Scan]] = {}
     for scan in scans:
-        if scan.origin is not None and _belongs(scan.origin, base):
+        if scan.origin is not None and _matches_base(scan.origin, base):
             attempts.setdefault(scan.slot.attempt, []).append(scan)
     for scan in scans:
         if scan.origin is None and scan.slot.attempt in attempts:
@@ -90,7 +90,7 @@ def _by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
     return attempts
 
 
-def _belongs(origin: Origin, base: Base) -> bool:
+def _matches_base(origin: Origin, base: Base) -> bool:
     return origin.run == base.run and origin.world_size == base.world_size
 
 
@@ -108,7 +108,7 @@ def _route(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> 
     legs: list[_Leg] = []
     end: int | None = None
     while attempt != base.attempt:
-        first = _taken_up(attempt, attempts.get(attempt, ()))
+        first = _resume_header(attempt, attempts.get(attempt, ()))
         if first is None or first.base_step < base.step:
             return []
         legs.insert(0, _Leg(attempt, first.base_step, end))
@@ -116,13 +116,13 @@ def _route(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> 
     return [_Leg(attempt, base.step, end), *legs]
 
 
-def _taken_up(attempt: int, scans: Sequence[Scan]) -> Origin | None:
+def _resume_header(attempt: int, scans: Sequence[Scan]) -> Origin | None:
     """Return the header of the segment with which `attempt` resumed from an earlier attempt."""
     origins = [scan.origin for scan in scans if scan.origin is not None and scan.origin.base_attempt < attempt]
     return min(origins, key=lambda origin: origin.base_step, default=None)
 
 
-def _along(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Cover:
+def _cover_route(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Cover:
     """Collect the steps along a route. The result is empty if the route has a gap or its last attempt has no step."""
     steps: list[Step] = []
     part = Cover((), None, None, ())
@@ -137,25 +137,25 @@ def _along(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Sc
 def _cover_leg(snapshot: Base, leg: _Leg, scans: Sequence[Scan]) -> Cover:
     base = replace(snapshot, step=leg.begin)
     chains = {rank: chain(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)}
-    last = _last_of_all(base, scans) if leg.end is None else leg.end
+    last = _last_common_step(base, scans) if leg.end is None else leg.end
     problems = [f"rank {s.slot.rank}'s {s.slot.path.name} is damaged {s.problem}" for s in scans if s.problem]
     steps: list[Step] = []
     why: str | None = None
     for number in range(base.step + 1, last + 1):
         step = step_at(number, leg.attempt, chains)
-        why = _obstacle(step, snapshot) if step is not None else f"step {number} is in no file"
+        why = _replay_obstacle(step, snapshot) if step is not None else f"step {number} is in no file"
         if step is None or why is not None:
             break
         steps.append(step)
     if why is not None and problems:
         why = f"{why}; {problems[0]}"
     if why is None and leg.end is None:
-        why = _beyond(last, chains)
+        why = _describe_partial_steps(last, chains)
     ranks = tuple(chains)
-    return Cover(tuple(steps), leg.attempt if steps else None, why, _without(steps, ranks), ranks)
+    return Cover(tuple(steps), leg.attempt if steps else None, why, _ranks_without_last_step(steps, ranks), ranks)
 
 
-def _obstacle(step: Step, snapshot: Base) -> str | None:
+def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
     """Return why a replay from this snapshot cannot include a step, or None if it can."""
     age = step.numbers.get("loaded_age")
     if age is not None and snapshot.step < step.step - age:
@@ -163,7 +163,7 @@ def _obstacle(step: Step, snapshot: Base) -> str | None:
     return missing(step, snapshot.world_size)
 
 
-def _beyond(last: int, chains: Mapping[int, Mapping[int, Link]]) -> str | None:
+def _describe_partial_steps(last: int, chains: Mapping[int, Mapping[int, Link]]) -> str | None:
     """Describe the records that only some ranks have after step `last`, or return None."""
     more = max(max(links, default=last) for links in chains.values()) - last
     ending = ", ".join(str(rank) for rank, links in chains.items() if last + 1 not in links)
@@ -172,17 +172,17 @@ def _beyond(last: int, chains: Mapping[int, Mapping[int, Link]]) -> str | None:
     return f"rank {ending}'s records end there; other ranks' files hold {more} step{'s' if more > 1 else ''} more"
 
 
-def _last_of_all(base: Base, scans: Sequence[Scan]) -> int:
+def _last_common_step(base: Base, scans: Sequence[Scan]) -> int:
     """Return the last step that all ranks have recorded, ignoring ranks that have lost records."""
     readable = [scan for scan in scans if scan.origin is not None]
-    place = max((scan.slot.first_step for scan in readable if scan.entries), default=None)
+    newest_start = max((scan.slot.first_step for scan in readable if scan.entries), default=None)
     ends = dict.fromkeys(range(base.world_size), base.step)
     for scan in readable:
         ends[scan.slot.rank] = max(ends[scan.slot.rank], _end_of(scan))
     newest = max(ends.values())
-    lost = {rank for rank in ends if place is not None and _has_lost(rank, place, readable)}
-    whole = [end for rank, end in ends.items() if end >= newest - LAG_STEPS and rank not in lost]
-    return min(whole, default=newest)
+    lost = {rank for rank in ends if newest_start is not None and _has_lost_records(rank, newest_start, readable)}
+    intact_ends = [end for rank, end in ends.items() if end >= newest - LAG_STEPS and rank not in lost]
+    return min(intact_ends, default=newest)
 
 
 def _end_of(scan: Scan) -> int:
@@ -190,9 +190,9 @@ def _end_of(scan: Scan) -> int:
     return scan.entries[-1].step if scan.entries else scan.slot.first_step - 1
 
 
-def _has_lost(rank: int, place: int, readable: Sequence[Scan]) -> bool:
+def _has_lost_records(rank: int, newest_start: int, readable: Sequence[Scan]) -> bool:
     """Return whether a rank's newest segment is missing, or damaged in a way that a crash cannot explain."""
-    own = [scan for scan in readable if (scan.slot.rank, scan.slot.first_step) == (rank, place)]
+    own = [scan for scan in readable if (scan.slot.rank, scan.slot.first_step) == (rank, newest_start)]
     return not own or any(scan.problem is not None and not scan.cut for scan in own)
 
 
@@ -200,7 +200,7 @@ def check_reaches(covered: Cover, base: Base, step: int) -> Cover:
     """Return the part of `covered` that ends exactly at `step`.
 
     Raises:
-        CheckpointError: the journal does not reach so far.
+        CheckpointError: If the journal does not reach that step.
     """
     kept = until(covered, step)
     if step != (kept.end or base.step):
@@ -221,27 +221,27 @@ def until(covered: Cover, step: int) -> Cover:
     """Truncate `covered` at the last step, no later than `step`, at which a replay can end."""
     if step >= (covered.end or step):
         return covered
-    return _ending_well(_cut(covered, tuple(each for each in covered.steps if each.step <= step), None))
+    return _trim_to_valid_end(_with_steps(covered, tuple(each for each in covered.steps if each.step <= step), None))
 
 
-def _ending_well(covered: Cover) -> Cover:
+def _trim_to_valid_end(covered: Cover) -> Cover:
     """Drop the trailing steps at which a replay cannot end."""
     count = len(covered.steps)
     while count and not covered.steps[count - 1].ends:
         count -= 1
-    return covered if count == len(covered.steps) else _cut(covered, covered.steps[:count], covered.why)
+    return covered if count == len(covered.steps) else _with_steps(covered, covered.steps[:count], covered.why)
 
 
-def _cut(covered: Cover, kept: tuple[Step, ...], why: str | None) -> Cover:
+def _with_steps(covered: Cover, kept: tuple[Step, ...], why: str | None) -> Cover:
     return replace(
         covered,
         steps=kept,
         attempt=kept[-1].attempt if kept else None,
         why=why,
-        lost=_without(kept, covered.ranks),
+        lost=_ranks_without_last_step(kept, covered.ranks),
     )
 
 
-def _without(steps: Sequence[Step], ranks: Iterable[int]) -> tuple[int, ...]:
-    """Ranks that have no record of the last step."""
+def _ranks_without_last_step(steps: Sequence[Step], ranks: Iterable[int]) -> tuple[int, ...]:
+    """Return the ranks that have no record of the last step."""
     return tuple(rank for rank in ranks if steps and rank not in steps[-1].entries)

@@ -1,7 +1,7 @@
-"""State that changes little from step to step: only what differs from the step before is written.
+"""Delta-encode state that changes little between steps, so that only the changes are written.
 
-A difference is {"set": {...}, "in": {...}}: values to take, and differences of nested mappings that go on under their
-name. A mapping that lost a name is written whole.
+A difference has the form {"set": {...}, "in": {...}}. "set" holds the values to replace, and "in" holds the differences
+of nested mappings by key. A mapping from which a key was removed is written in full.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ State = Mapping[str, Any]
 
 
 def differing(before: State, now: State) -> dict[str, Any]:
-    """What to write, so that `patched(before, ...)` equals `now`. All names are text.
+    """Return the difference for which `patched(before, difference)` equals `now`.
 
-    The top level must not lose a name: it is a fixed set of parts.
+    All keys must be strings. The top level is a fixed set of parts, so none of its keys may be removed.
     """
     assert before.keys() <= now.keys()
-    taken: dict[str, Any] = {}
+    replaced: dict[str, Any] = {}
     nested: dict[str, Any] = {}
     for name, value in now.items():
-        old = before.get(name, _NOTHING)
+        old = before.get(name, _ABSENT)
         if type(old) is type(value) and old == value:
             continue
-        if _goes_on(old, value):
+        if _can_diff(old, value):
             nested[name] = differing(old, value)
         else:
-            taken[name] = value
-    return {key: part for key, part in (("set", taken), ("in", nested)) if part}
+            replaced[name] = value
+    return {key: part for key, part in (("set", replaced), ("in", nested)) if part}
 
 
 def patched(before: State, difference: State) -> dict[str, Any]:
-    """The state after a difference; `before` stays as it is."""
+    """Return the state with a difference applied, without modifying `before`."""
     state = {**before, **difference.get("set", {})}
     for name, inner in difference.get("in", {}).items():
         state[name] = patched(state[name], inner)
     return state
 
 
-_NOTHING = object()
+_ABSENT = object()
 
 
-def _goes_on(old: Any, value: Any) -> bool:
+def _can_diff(old: Any, value: Any) -> bool:
     both = isinstance(old, dict) and isinstance(value, dict)
     return both and old.keys() <= value.keys() and all(type(name) is str for name in value)

@@ -1,11 +1,11 @@
 """The binary format of a journal record. Each has its own checksum, so a reader can find the last intact one.
 
-bytes 0-3     the letters TKJR
+bytes 0-3     the magic bytes TKJR
 bytes 4-7     CRC-32 (zlib's polynomial) of everything after it, little-endian like all numbers here
 bytes 8-15    step
-bytes 16-19   length of the head
-bytes 20-27   length of the blobs together
-then          the head, JSON as `recovery.jsonstate` writes it; its `blobs` lists name and length of each blob
+bytes 16-19   length of the JSON head
+bytes 20-27   total length of the blobs
+then          the head, encoded by `recovery.jsonstate`; its `blobs` key lists each blob's name and length
 then          the blobs, one after the other
 """
 
@@ -33,7 +33,7 @@ class BadFrame(Exception):
     """The bytes at this position are not an intact record.
 
     Attributes:
-        cut: it looks like a record whose writing was cut short, not like one that was changed.
+        cut: Whether the record looks truncated rather than corrupted.
     """
 
     def __init__(self, text: str, *, cut: bool) -> None:
@@ -43,12 +43,12 @@ class BadFrame(Exception):
 
 @dataclass(frozen=True)
 class Record:
-    """One whole record.
+    """One intact record.
 
     Args:
-        head: without `blobs`.
-        blobs: by name.
-        length: of the whole frame in bytes.
+        head: The decoded JSON head, without its `blobs` key.
+        blobs: The blobs by name.
+        length: The size of the whole frame in bytes.
     """
 
     step: int
@@ -61,7 +61,7 @@ def pack(step: int, head: Mapping[str, Any], blobs: Mapping[str, Bytes]) -> list
     """Return the byte strings that make up a record, without copying the blobs.
 
     Raises:
-        CheckpointError: something in the head has no JSON form.
+        CheckpointError: If the head is not JSON-serializable.
     """
     sizes = [[name, len(blob)] for name, blob in blobs.items()]
     text = jsonstate.dumps({**head, "blobs": sizes}, where="journal").encode()
@@ -76,10 +76,10 @@ def read(handle: BinaryIO, left: int) -> Record:
     """Read and verify the record at the file's current position.
 
     Args:
-        left: bytes from there to the end of the file.
+        left: The number of bytes from that position to the end of the file.
 
     Raises:
-        BadFrame: there is none that is whole.
+        BadFrame: If no intact record starts there.
     """
     front = handle.read(FRAME_BYTES)
     if len(front) < FRAME_BYTES:
@@ -95,11 +95,11 @@ def read(handle: BinaryIO, left: int) -> Record:
     found = zlib.crc32(body, zlib.crc32(front[_FRONT.size :]))
     if found != crc:
         raise BadFrame(f"found CRC-32 {found:08x}, expected {crc:08x}", cut=False)
-    return _record(step, memoryview(body), head_bytes, length)
+    return _parse_record(step, memoryview(body), head_bytes, length)
 
 
 def write(handle: RawIOBase, parts: Sequence[Bytes]) -> int:
-    """Write a frame's parts, all of them; returns their bytes. Raises OSError."""
+    """Write all parts of a frame and return the number of bytes written. Raise OSError on failure."""
     for part in parts:
         view = memoryview(part)
         while view:
@@ -107,8 +107,8 @@ def write(handle: RawIOBase, parts: Sequence[Bytes]) -> int:
     return sum(len(part) for part in parts)
 
 
-def _record(step: int, body: memoryview, head_bytes: int, length: int) -> Record:
-    """A record whose checksum is right; a head that still cannot be used was written by something else."""
+def _parse_record(step: int, body: memoryview, head_bytes: int, length: int) -> Record:
+    """Parse a record with a valid checksum. If its head is still unusable, another program must have written it."""
     try:
         head = jsonstate.loads(bytes(body[:head_bytes]), where="journal")
         blobs: dict[str, memoryview] = {}

@@ -14,13 +14,14 @@ from trainingkit.recovery.journal.segments import Origin, Slot, slots
 
 
 def unneeded(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
-    """Segments that none of the kept snapshots leads into, among those that the rank of `origin` looks after.
+    """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
 
-    Those that another of the same rank and attempt follows at a step that all snapshots have; and all of an attempt
-    once every snapshot is newer than a later one's beginning. Until then they may hold steps that it did not replay.
+    A segment is obsolete once the next segment of the same rank and attempt starts at a step that every snapshot has
+    reached. All segments of an attempt are obsolete once every snapshot is newer than the start of a later attempt.
+    Until then, they may hold steps that the later attempt did not replay.
 
     Args:
-        oldest_step: of the snapshots that are kept.
+        oldest_step: The step of the oldest kept snapshot.
         leader: The leader of this disk.
     """
     found = slots(journal)
@@ -36,7 +37,7 @@ def unneeded(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0
 
 
 def remove(gone: list[Slot]) -> None:
-    """Remove segments; one that cannot be is left, and the log says so."""
+    """Delete segments. A segment that cannot be deleted is logged and skipped."""
     for slot in gone:
         try:
             slot.path.unlink(missing_ok=True)

@@ -35,10 +35,10 @@ class Rollback:
     """The result of a rollback.
 
     Args:
-        snapshot_step: of the snapshot that the step is reached from.
-        replayed: steps that a resume takes from the journal after it.
-        aside: the folder with what is newer; None where nothing was.
-        moved: names of what went there whole or in part.
+        snapshot_step: The step of the snapshot from which `step` is recovered.
+        replayed: The number of steps that a resume replays from the journal after that snapshot.
+        aside: The folder that holds the newer data, or None if there was none.
+        moved: The names of the snapshots and segments that were moved there, fully or in part.
     """
 
     step: int
@@ -52,16 +52,16 @@ def roll_back(run: RunFolder, step: int, *, ready: Callable[[], object] = lambda
     """Make the run resume from `step`. The caller must hold the run's lock.
 
     Args:
-        ready: called when it is known that the step can be reached and that there is room, before anything moves.
+        ready: Called after the step has proved recoverable and the copies have been made, before anything is moved.
 
     Raises:
-        CheckpointError: no whole snapshot and journal lead there, or the disk refused.
+        CheckpointError: If no intact snapshot and journal reach that step, or a disk operation fails.
     """
     found = survey(run)
-    lead = _leading(found, step)
-    taken = next((each for each in lead.covered.steps if each.step == step), None)
-    attempt = taken.attempt if taken else lead.base.attempt if lead.base is not None else 0
-    return _discard_after(run, found, RollbackPoint(step, lead.found.step, attempt), taken, ready)
+    lead = _snapshot_reaching(found, step)
+    target_step = next((each for each in lead.covered.steps if each.step == step), None)
+    attempt = target_step.attempt if target_step else lead.base.attempt if lead.base is not None else 0
+    return _discard_after(run, found, RollbackPoint(step, lead.found.step, attempt), target_step, ready)
 
 
 def repeat_rollback(run: RunFolder, point: RollbackPoint) -> None:
@@ -70,27 +70,27 @@ def repeat_rollback(run: RunFolder, point: RollbackPoint) -> None:
 
 
 def _discard_after(
-    run: RunFolder, found: Survey, point: RollbackPoint, taken: Step | None, ready: Callable[[], object]
+    run: RunFolder, found: Survey, point: RollbackPoint, target_step: Step | None, ready: Callable[[], object]
 ) -> Rollback:
-    """Move everything newer than `point` aside. `taken` is the journal's record of that step, if there is one."""
+    """Move everything newer than `point` aside. `target_step` is the journal's record of that step, if there is one."""
     step, history = point.step, read_history(run)
-    segments = _segments(found, taken, step, point.attempt)
-    aside = _unused(run.root / ASIDE, f"{time.strftime('%Y%m%d-%H%M%S')}-after-step-{step}")
+    segments = _segments_to_discard(found, target_step, step, point.attempt)
+    aside = _unused_path(run.root / ASIDE, f"{time.strftime('%Y%m%d-%H%M%S')}-after-step-{step}")
     with _as_checkpoint_error(
         aside, "Nothing has changed. Free some space", undo=lambda: shutil.rmtree(aside, ignore_errors=True)
     ):
         for scan, end in segments:
             if end:
-                _copy(scan.slot.path, _folder_of(scan, aside) / scan.slot.path.name)
+                _copy(scan.slot.path, _aside_folder(scan, aside) / scan.slot.path.name)
         if found.in_memory:
             _copy(folder_of_run(run.snapshots), aside / MEMORY)
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
-        moved = [_put_aside(scan, end, aside) for scan, end in segments]
+        moved = [_discard_segment(scan, end, aside) for scan, end in segments]
         for place in layout.places(run.snapshots):
             if place.step > point.snapshot_step:
                 moved.append(_move(place.path, aside / "snapshots"))
-        _leave_memory(run, found)
+        _invalidate_memory(run, found)
         write_history(run, replace(history, rollbacks=(*history.rollbacks, point)))
     moved += [f"{MEMORY}/step-{each:08d}" for each in found.in_memory]
     return Rollback(step, point.snapshot_step, step - point.snapshot_step, aside if moved else None, tuple(moved))
@@ -98,7 +98,7 @@ def _discard_after(
 
 @contextlib.contextmanager
 def _as_checkpoint_error(aside: Path, remedy: str, *, undo: Callable[[], object] = lambda: None) -> Iterator[None]:
-    """Context that turns an OSError into the CheckpointError that a person can act on."""
+    """Convert an OSError into a CheckpointError that tells the user what to do."""
     try:
         yield
     except OSError as error:
@@ -112,12 +112,12 @@ def _as_checkpoint_error(aside: Path, remedy: str, *, undo: Callable[[], object]
         ) from error
 
 
-def _unused(folder: Path, name: str) -> Path:
+def _unused_path(folder: Path, name: str) -> Path:
     names = itertools.chain([name], (f"{name}-{count}" for count in itertools.count(2)))
     return next(folder / each for each in names if not (folder / each).exists())
 
 
-def _leading(found: Survey, step: int) -> Lead:
+def _snapshot_reaching(found: Survey, step: int) -> Lead:
     """Return the newest intact snapshot from which `step` can be recovered."""
     good = [lead for lead in found.leads if lead.found.problem is None and lead.found.step <= step]
     for lead in good:
@@ -137,17 +137,21 @@ def _leading(found: Survey, step: int) -> Lead:
     )
 
 
-def _segments(found: Survey, taken: Step | None, step: int, attempt: int) -> list[tuple[Scan, int]]:
+def _segments_to_discard(found: Survey, target_step: Step | None, step: int, attempt: int) -> list[tuple[Scan, int]]:
     """Return the segments with records to discard, each with the offset to truncate it at (0 removes it).
 
     If a rank has lost its record of `step`, its whole segment is removed. Otherwise it would look like a rank that was
     killed earlier, and the replay would end there. Other ranks' segments hold its messages.
     """
-    holding = {entry.path.name for entry in taken.entries.values()} if taken else set()
+    target_segments = {entry.path.name for entry in target_step.entries.values()} if target_step else set()
     chosen: list[tuple[Scan, int]] = []
     for scan in found.scans:
         kept = [entry for entry in scan.entries if entry.step <= step and scan.slot.attempt <= attempt]
-        lost = taken is not None and scan.slot.path.name in holding and scan.slot.rank not in taken.entries
+        lost = (
+            target_step is not None
+            and scan.slot.path.name in target_segments
+            and scan.slot.rank not in target_step.entries
+        )
         if lost or _is_newer(scan, step, attempt):
             chosen.append((scan, kept[-1].end if kept and not lost else 0))
     return chosen
@@ -159,7 +163,7 @@ def _is_newer(scan: Scan, step: int, attempt: int) -> bool:
     return scan.slot.attempt > attempt or last > step or scan.problem is not None
 
 
-def _leave_memory(run: RunFolder, found: Survey) -> None:
+def _invalidate_memory(run: RunFolder, found: Survey) -> None:
     """Invalidate the in-memory snapshots. This host's part has already been copied to `aside/`."""
     memory = folder_of_run(run.snapshots) if found.in_memory else None
     leave_memory(run.snapshots)
@@ -167,16 +171,16 @@ def _leave_memory(run: RunFolder, found: Survey) -> None:
         shutil.rmtree(memory)
 
 
-def _folder_of(scan: Scan, aside: Path) -> Path:
+def _aside_folder(scan: Scan, aside: Path) -> Path:
     path = scan.slot.path
     return aside / path.parent.parent.name / path.parent.name
 
 
-def _put_aside(scan: Scan, end: int, aside: Path) -> str:
+def _discard_segment(scan: Scan, end: int, aside: Path) -> str:
     """Move a segment aside or, if it has been copied there, truncate it at `end`."""
     path = scan.slot.path
     if not end:
-        return _move(path, _folder_of(scan, aside))
+        return _move(path, _aside_folder(scan, aside))
     with open(path, "rb+") as handle:
         handle.truncate(end)
         os.fsync(handle.fileno())
@@ -184,7 +188,7 @@ def _put_aside(scan: Scan, end: int, aside: Path) -> str:
 
 
 def _move(path: Path, folder: Path) -> str:
-    _make(folder)
+    _make_folder(folder)
     path.rename(folder / path.name)
     fsync_folder(folder)
     fsync_folder(path.parent)
@@ -192,22 +196,22 @@ def _move(path: Path, folder: Path) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a file or a folder, durable before this returns."""
+    """Copy a file or folder, and fsync the copy."""
     if source.is_dir():
-        _make(target)
+        _make_folder(target)
         for each in sorted(source.iterdir()):
             _copy(each, target / each.name)
         return
-    _make(target.parent)
+    _make_folder(target.parent)
     shutil.copy2(source, target)
     with open(target, "rb") as handle:
         os.fsync(handle.fileno())
     fsync_folder(target.parent)
 
 
-def _make(folder: Path) -> None:
-    """Make a folder and those above it, each durable in the one above."""
+def _make_folder(folder: Path) -> None:
+    """Create a folder and its missing parents, and fsync each new directory entry."""
     if not folder.exists():
-        _make(folder.parent)
+        _make_folder(folder.parent)
         folder.mkdir()
         fsync_folder(folder.parent)

@@ -1,10 +1,9 @@
-"""Segments: the files of one rank's journal, each begun where a snapshot was taken.
+"""Journal segments. Each rank starts a new segment file at every snapshot.
 
-    journal/rank-R/seg-<first step>.a<attempt>.tkj    the letters TKJOURN1, a record that says whose it is, one a step
+    journal/rank-R/seg-<first step>.a<attempt>.tkj    the magic bytes TKJOURN1, a header, and one record per step
 
-A segment's first record has no blobs; its head is `Origin`. What a record of a step holds is known to
-`trainer.checkpoint.journal.recording`, except for `shared` and `own`, which are differences from the record before
-(`delta`).
+The header is a record without blobs whose head is an `Origin`. `trainer.checkpoint.journal.recording` defines the
+contents of a step's record. Its `shared` and `own` keys hold differences from the previous record (see `delta`).
 """
 
 from __future__ import annotations
@@ -87,8 +86,8 @@ class Entry:
     """The header and file position of one step's record.
 
     Args:
-        blobs: name -> (place in the file, bytes).
-        end: place in the file where the record ends.
+        blobs: The file offset and size in bytes of each blob, by name.
+        end: The file offset at which the record ends.
     """
 
     step: int
@@ -98,10 +97,10 @@ class Entry:
     end: int
 
     def blob(self, name: str) -> bytes:
-        """Read one blob; its checksum was looked at when the segment was scanned.
+        """Read one blob. Its checksum was verified when the segment was scanned.
 
         Raises:
-            CheckpointError: the file cannot be read any more.
+            CheckpointError: If the file can no longer be read.
         """
         start, size = self.blobs[name]
         try:
@@ -109,9 +108,9 @@ class Entry:
                 handle.seek(start)
                 data = handle.read(size)
         except OSError as error:
-            raise _gone(self.path, error.strerror or str(error)) from error
+            raise _unreadable_error(self.path, error.strerror or str(error)) from error
         if len(data) != size:
-            raise _gone(self.path, f"it has become shorter than {start + size} bytes")
+            raise _unreadable_error(self.path, f"it has become shorter than {start + size} bytes")
         return data
 
 
@@ -120,11 +119,11 @@ class Scan:
     """The result of reading and verifying one segment.
 
     Args:
-        origin: None where not even that could be read.
-        entries: the steps whose records are whole, up to the first that is not.
-        problem: what is wrong with the rest of the file; None where there is none.
-        cut: the problem is a record whose writing was cut short, as a kill leaves it.
-        size: bytes of the file.
+        origin: The segment's header, or None if it could not be read.
+        entries: The intact records before the first damaged one.
+        problem: What is wrong with the rest of the file, or None.
+        cut: Whether the problem is a truncated record, such as a killed process leaves behind.
+        size: The file size in bytes.
     """
 
     slot: Slot
@@ -136,28 +135,28 @@ class Scan:
 
 
 def scan(slot: Slot) -> Scan:
-    """Read a segment and check every record; the file is not changed."""
+    """Read a segment and verify every record, without modifying the file."""
     entries: list[Entry] = []
     origin: Origin | None = None
-    size = at = 0
+    size = offset = 0
     try:
         size = slot.path.stat().st_size
         with open(slot.path, "rb") as handle:
-            origin, at = _begin(handle, size, slot)
-            while at < size:
-                record = frames.read(handle, size - at)
+            origin, offset = _read_header(handle, size, slot)
+            while offset < size:
+                record = frames.read(handle, size - offset)
                 _check_order(record, entries, origin)
-                entries.append(_entry(record, slot.path, at))
-                at += record.length
+                entries.append(_entry(record, slot.path, offset))
+                offset += record.length
     except BadFrame as error:
-        where = f"at byte {at} of {size}" if at else "at its beginning"
+        where = f"at byte {offset} of {size}" if offset else "at its beginning"
         return Scan(slot, origin, tuple(entries), f"{where}: {error}", error.cut, size)
     except OSError as error:
         return Scan(slot, origin, tuple(entries), f"it cannot be read ({error.strerror})", False, size)
     return Scan(slot, origin, tuple(entries), None, False, size)
 
 
-def _begin(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
+def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
     found = handle.read(len(OPENING))
     if found != OPENING:
         raise BadFrame(f"found {found!r}, expected {OPENING!r}", cut=OPENING.startswith(found))
@@ -181,16 +180,16 @@ def _check_order(record: Record, entries: list[Entry], origin: Origin) -> None:
         raise BadFrame(f"found step {record.step}, expected {expected}", cut=False)
 
 
-def _entry(record: Record, path: Path, at: int) -> Entry:
+def _entry(record: Record, path: Path, offset: int) -> Entry:
     blobs: dict[str, tuple[int, int]] = {}
-    start = at + record.length - sum(len(blob) for blob in record.blobs.values())
+    start = offset + record.length - sum(len(blob) for blob in record.blobs.values())
     for name, blob in record.blobs.items():
         blobs[name] = (start, len(blob))
         start += len(blob)
-    return Entry(record.step, record.head, path, blobs, at + record.length)
+    return Entry(record.step, record.head, path, blobs, offset + record.length)
 
 
-def _gone(path: Path, problem: str) -> CheckpointError:
+def _unreadable_error(path: Path, problem: str) -> CheckpointError:
     return CheckpointError(
         f"A segment of the journal cannot be read any more: {problem}.",
         field="journal",

@@ -15,11 +15,11 @@ class Step:
     """One complete step.
 
     Args:
-        shared: what all ranks have in common after it.
-        attempt: of the run that took it.
-        own: rank -> what it alone has after it, of the ranks whose records are there.
-        numbers: of this step alone; the same on all ranks.
-        entries: rank -> its record.
+        shared: The state after the step that is equal on all ranks.
+        attempt: The attempt that ran the step.
+        own: The per-rank state after the step, for each rank whose record exists.
+        numbers: Values that describe only this step. They are equal on all ranks.
+        entries: Each rank's record.
     """
 
     step: int
@@ -74,7 +74,7 @@ def step_at(number: int, attempt: int, chains: Mapping[int, Mapping[int, Link]])
     """Combine all ranks' records of one step, or return None if there are none.
 
     Args:
-        chains: rank -> step -> record.
+        chains: The records, indexed by rank and then by step.
     """
     links = {rank: chain[number] for rank, chain in chains.items() if number in chain}
     if not links:

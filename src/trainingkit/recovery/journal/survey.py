@@ -16,7 +16,7 @@ from trainingkit.recovery.memory import steps_in_memory
 from trainingkit.recovery.writing import rank_file
 
 MARK = "journal"
-"""Key of a snapshot's state under which it says which run and attempt made it."""
+"""The key in a snapshot's state that identifies the run and attempt that wrote it."""
 
 
 @dataclass(frozen=True)
@@ -24,8 +24,8 @@ class Lead:
     """A snapshot and the journal steps that can be replayed after it.
 
     Args:
-        base: None where the snapshot is not whole, or was made while no journal was kept. Its ranks are those that
-            wrote the journal after it last; the snapshot may be of another number.
+        base: None if the snapshot is not intact or was taken with the journal off. Its world size is that of the last
+            attempt to write a journal after the snapshot, and may differ from the snapshot's.
     """
 
     found: Found
@@ -38,7 +38,7 @@ class Lead:
         return self.covered.end or self.found.step
 
     def reaches(self, step: int) -> bool:
-        """Whether a replay from here can end with a step."""
+        """Return whether a replay from this snapshot can end at `step`."""
         return step == (until(self.covered, step).end or self.found.step)
 
 
@@ -47,8 +47,8 @@ class Survey:
     """The snapshots and journal segments in a run folder.
 
     Args:
-        leads: newest snapshot first.
-        in_memory: steps of the snapshots that this host's memory holds, whole or not.
+        leads: The snapshots with their replayable steps, newest first.
+        in_memory: The steps of the snapshots in this host's memory, including incomplete ones.
     """
 
     leads: tuple[Lead, ...]
@@ -74,26 +74,28 @@ class Survey:
 
 
 def survey(run: RunFolder) -> Survey:
-    """Look through every snapshot and every segment of a run; nothing is changed."""
+    """Verify every snapshot and journal segment of a run, without modifying anything."""
     scans = tuple(scan(slot) for slot in slots(run.journal))
-    leads = tuple(_lead(found, scans) for found in find(run.snapshots))
+    leads = tuple(_find_replay(found, scans) for found in find(run.snapshots))
     return Survey(leads, scans, tuple(steps_in_memory(run.snapshots)))
 
 
-def _lead(found: Found, scans: Sequence[Scan]) -> Lead:
+def _find_replay(found: Found, scans: Sequence[Scan]) -> Lead:
     base = base_in(found.path, found.step, found.world_size) if found.problem is None else None
     if base is None:
         return Lead(found, None, Cover((), None, None, ()))
-    return max((Lead(found, each, cover(each, scans)) for each in _worlds(base, scans)), key=_newness)
+    return max(
+        (Lead(found, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)), key=_last_attempt
+    )
 
 
-def _worlds(base: Base, scans: Sequence[Scan]) -> list[Base]:
+def _bases_per_world_size(base: Base, scans: Sequence[Scan]) -> list[Base]:
     """Return `base` for each world size that has written a journal, starting with the snapshot's own."""
     sizes = {scan.origin.world_size for scan in scans if scan.origin is not None and scan.origin.run == base.run}
     return [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]
 
 
-def _newness(lead: Lead) -> int:
+def _last_attempt(lead: Lead) -> int:
     return lead.covered.attempt or 0
 
 

@@ -43,7 +43,7 @@ class _Record:
 
 
 @dataclass(frozen=True)
-class _Begin:
+class _SegmentRequest:
     origin: Origin
     oldest_step: int
     size: int = 0
@@ -53,15 +53,15 @@ class JournalWriter:
     """Appends records to segment files in a background thread.
 
     Args:
-        journal: the run's journal folder.
-        fsync_s: seconds after which what was written is made durable; 0: after every record.
-        queue_bytes: how much may wait, in at most `QUEUE_STEPS` records. A record that finds the queue full waits, and
-            so does the step.
+        journal: The run's journal folder.
+        fsync_s: Seconds between fsyncs, or 0 to fsync after every record.
+        queue_bytes: The maximum size of the queue, which also holds at most `QUEUE_STEPS` records. A full queue blocks
+            the training step.
         leader: The rank that removes other ranks' old segments from this disk.
 
     Attributes:
-        written_bytes: handed to the kernel so far.
-        waited_s: seconds that steps waited for the queue, or for a segment to begin.
+        written_bytes: Bytes passed to the operating system so far.
+        waited_s: Seconds that training has waited for the queue or for a new segment.
     """
 
     def __init__(self, journal: Path, *, fsync_s: float, queue_bytes: int, leader: int = 0) -> None:
@@ -71,11 +71,11 @@ class JournalWriter:
         self._journal = journal
         self._fsync_s = fsync_s
         self._queue_bytes = queue_bytes
-        self._queue: collections.deque[_Record | _Begin | None] = collections.deque()
+        self._queue: collections.deque[_Record | _SegmentRequest | None] = collections.deque()
         self._waiting_bytes = 0
         self._waiting = 0
-        self._asked = 0
-        self._begun = 0
+        self._segments_requested = 0
+        self._segments_started = 0
         self._change = threading.Condition()
         self._problems: list[str] = []
         self._handle: FileIO | None = None
@@ -85,28 +85,28 @@ class JournalWriter:
         self._thread.start()
 
     def begin(self, origin: Origin, *, oldest_step: int) -> None:
-        """End the segment and begin another. Segments that no snapshot needs any more are removed.
+        """Start a new segment, and remove the segments that no snapshot needs any more.
 
-        When this returns, what was appended before is written, and the new file is there and says whose it is; or that
-        is known to have failed. No rank takes the next step before: one that has no such file then has lost it
-        (`cover`). Nothing here waits until the disk has it.
+        This blocks until all earlier records and the new segment's header have been written, or the write has failed.
+        It does not wait for an fsync. Because no rank takes its next step before then, `cover` can conclude that a rank
+        without the new segment has lost it.
 
         Args:
-            oldest_step: of the snapshots that are kept.
+            oldest_step: The step of the oldest kept snapshot.
         """
-        self._asked += 1
-        self._put(_Begin(origin, oldest_step))
+        self._segments_requested += 1
+        self._put(_SegmentRequest(origin, oldest_step))
         began = time.perf_counter()
         with self._change:
-            while self._begun < self._asked and self._thread.is_alive():
+            while self._segments_started < self._segments_requested and self._thread.is_alive():
                 self._change.wait()
         self.waited_s += time.perf_counter() - began
 
     def append(self, step: int, head: Mapping[str, Any], blobs: Mapping[str, Bytes]) -> int:
-        """Hand over one step's record; the blobs must not change any more. Returns its bytes.
+        """Queue one step's record and return its size in bytes. The blobs must not be modified afterwards.
 
         Raises:
-            CheckpointError: something in the head has no JSON form.
+            CheckpointError: If the head is not JSON-serializable.
         """
         parts = frames.pack(step, head, blobs)
         size = sum(len(part) for part in parts)
@@ -120,12 +120,12 @@ class JournalWriter:
         return found
 
     def close(self) -> None:
-        """Write and fsync what waits, and end the thread. Safe to call twice."""
+        """Write and fsync the queued records, and stop the thread. Safe to call twice."""
         if self._thread.is_alive():
             self._put(None)
             self._thread.join()
 
-    def _put(self, item: _Record | _Begin | None) -> None:
+    def _put(self, item: _Record | _SegmentRequest | None) -> None:
         size = item.size if isinstance(item, _Record) else 0
         began = time.perf_counter()
         with self._change:
@@ -145,35 +145,35 @@ class JournalWriter:
     def _work(self) -> None:
         while True:
             with self._change:
-                while not self._queue and self._change.wait(self._patience()):
+                while not self._queue and self._change.wait(self._seconds_until_sync()):
                     pass
-                item = self._queue.popleft() if self._queue else _NOTHING
+                item = self._queue.popleft() if self._queue else _TIMED_OUT
             if item is None:
-                self._guarded(self._end, "ended")
+                self._run_or_warn(self._close_segment, "ended")
                 return
             if isinstance(item, _Record):
-                self._guarded(lambda record=item: self._write(record), f"written at step {item.step}")
+                self._run_or_warn(lambda record=item: self._write(record), f"written at step {item.step}")
                 with self._change:
                     self._waiting_bytes -= item.size
                     self._waiting -= 1
                     self._change.notify_all()
-            elif isinstance(item, _Begin):
+            elif isinstance(item, _SegmentRequest):
                 self._rotate(item)
             del item  # otherwise a written record stays in memory until the next one arrives
-            self._guarded(self._sync_if_due, "made durable")
+            self._run_or_warn(self._sync_if_due, "made durable")
 
-    def _patience(self) -> float | None:
+    def _seconds_until_sync(self) -> float | None:
         """Return the seconds until the next fsync is due, or None if nothing is unsynced."""
         return max(0.0, self._synced_at + self._fsync_s - time.monotonic()) if self._unsynced else None
 
-    def _guarded(self, action: Any, doing: str) -> None:
+    def _run_or_warn(self, action: Any, doing: str) -> None:
         try:
             action()
         except Exception as error:
             self._handle, handle = None, self._handle
             self._unsynced = False
             if handle is not None:
-                _end_quietly(handle)
+                _close_quietly(handle)
             text = (
                 f"The journal could not be {doing}: {_reason(error)}. Training continues without it until the "
                 "next snapshot; a crash before then loses the steps in between."
@@ -182,24 +182,24 @@ class JournalWriter:
             with self._change:
                 self._problems.append(text)
 
-    def _rotate(self, begin: _Begin) -> None:
+    def _rotate(self, begin: _SegmentRequest) -> None:
         doing = f"begun after step {begin.origin.base_step}"
         self._handle, ended = None, self._handle
-        self._guarded(lambda: self._begin(begin.origin), doing)
+        self._run_or_warn(lambda: self._open_segment(begin.origin), doing)
         with self._change:
-            self._begun += 1
+            self._segments_started += 1
             self._change.notify_all()
         if ended is not None:
-            _end_quietly(ended)
-        self._guarded(lambda: self._settle(begin), doing)
+            _close_quietly(ended)
+        self._run_or_warn(lambda: self._sync_and_prune(begin), doing)
 
-    def _begin(self, origin: Origin) -> None:
+    def _open_segment(self, origin: Origin) -> None:
         path = segments.segment_path(self._journal, origin)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._handle = FileIO(path, "xb")
         self.written_bytes += frames.write(self._handle, segments.opening(origin))
 
-    def _settle(self, begin: _Begin) -> None:
+    def _sync_and_prune(self, begin: _SegmentRequest) -> None:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
         if self._handle is not None:
             self._sync()
@@ -211,7 +211,7 @@ class JournalWriter:
             return
         end = self._handle.tell()
         try:
-            _leave_room(self._handle, record.size)
+            _check_free_space(self._handle, record.size)
             self.written_bytes += frames.write(self._handle, record.parts)
         except OSError:
             _mark_loss(self._handle, end)
@@ -228,21 +228,21 @@ class JournalWriter:
         self._unsynced = False
         self._synced_at = time.monotonic()
 
-    def _end(self) -> None:
+    def _close_segment(self) -> None:
         if self._handle is not None:
             self._sync()
             self._handle.close()
         self._handle = None
 
 
-_NOTHING = object()
+_TIMED_OUT = object()
 
 
 def _reason(error: Exception) -> str:
     return (error.strerror if isinstance(error, OSError) else None) or f"{type(error).__name__}: {error}"
 
 
-def _leave_room(handle: FileIO, size: int) -> None:
+def _check_free_space(handle: FileIO, size: int) -> None:
     """Raise OSError if writing `size` bytes would use the space reserved for the run's other files."""
     disk = os.fstatvfs(handle.fileno())
     reserve = min(RESERVE_BYTES, RESERVE_SHARE * disk.f_blocks * disk.f_frsize)
@@ -257,7 +257,7 @@ def _mark_loss(handle: FileIO, end: int) -> None:
         handle.truncate(end + frames.FRAME_BYTES)
 
 
-def _end_quietly(handle: FileIO) -> None:
+def _close_quietly(handle: FileIO) -> None:
     """Fsync and close a segment, and only log a failure."""
     try:
         with handle:
