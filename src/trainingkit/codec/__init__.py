@@ -1,8 +1,10 @@
-"""Gradient codecs. A spec such as `topk(density=0.05, chunk=4096)|int4` names which values are sent (selection) and
-their number format (quantiser). The encoding of their indices (packing) is chosen automatically.
+"""Gradient codecs, which compress a tensor into a message whose size is known in advance.
 
-A `Codec` encodes into a message of a size known beforehand. What rounding left out is the residual: the caller keeps
-it, and gives it with the next values. Specs and sizes need no torch; the loops are in `trainingkit.kernels`.
+A spec such as `topk(density=0.05, chunk=4096)|int4` names which values are sent (the selection) and their number format
+(the quantiser). The encoding of their indices (the packing) is chosen automatically.
+
+The compression error is the residual. The caller keeps it and passes it to the next `encode` (error feedback). Specs
+and sizes can be computed without torch. The kernels are in `trainingkit.kernels`.
 
     >>> import torch
     >>> codec, gradient = Codec("all|int4(block=64)"), torch.randn(1024)

@@ -32,8 +32,8 @@ def fastest_kernel(spec: Spec, usual: type[Kernel], device: str, tuner: Tuner) -
         ConfigError: If no kernel matches the reference.
     """
     choice = kernel_choice(spec, usual, device)
-    taken = tuner.choose(choice)
-    if taken is None:
+    chosen = tuner.choose(choice)
+    if chosen is None:
         raise ConfigError(
             f"No kernel for {spec} matches the reference implementation on this {device} device.",
             field="sync.codec",
@@ -41,7 +41,7 @@ def fastest_kernel(spec: Spec, usual: type[Kernel], device: str, tuner: Tuner) -
             expected="the same bytes as the reference implementation",
             next_step='Set sync.codec = "none", and update the driver and its compiler.',
         )
-    return KERNELS.get(taken)
+    return KERNELS.get(chosen)
 
 
 def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
@@ -52,24 +52,24 @@ def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
     names = able(plan, device)
     return Choice(
         f"codec {spec}",
-        {name: partial(_there_and_back, spec, KERNELS.get(name), device) for name in names},
+        {name: partial(_round_trip, spec, KERNELS.get(name), device) for name in names},
         usual=next(name for name in names if KERNELS.get(name) is usual),
         device=device,
         case=f"{VALUES} float32 values",
-        reference=partial(_there_and_back, spec, KERNELS.get(REFERENCE), "cpu"),
+        reference=partial(_round_trip, spec, KERNELS.get(REFERENCE), "cpu"),
         sources=SOURCES,
     )
 
 
-def _there_and_back(spec: Spec, kernel: type[Kernel], device: str) -> tuple[Tensor, ...]:
+def _round_trip(spec: Spec, kernel: type[Kernel], device: str) -> tuple[Tensor, ...]:
     """Return the message, the new residual and the sum of two decoded messages."""
     import torch
 
-    x, old = _input(device)
+    x, old = _sample_input(device)
     new, out = torch.empty_like(x), torch.empty_like(x)
-    found = runs(spec, VALUES)
-    message = torch.zeros(found[-1].end_byte, dtype=torch.uint8, device=device)
-    for run in found:
+    row_runs = runs(spec, VALUES)
+    message = torch.zeros(row_runs[-1].end_byte, dtype=torch.uint8, device=device)
+    for run in row_runs:
         part, code = slice(run.start, run.stop), message[run.first_byte : run.end_byte]
         kernel.encode(run.plan, x[part], old[part], code, new[part])
         kernel.decode(run.plan, code, out[part], 1.0, False)
@@ -78,11 +78,11 @@ def _there_and_back(spec: Spec, kernel: type[Kernel], device: str) -> tuple[Tens
 
 
 @functools.cache
-def _input(device: str) -> tuple[Tensor, Tensor]:
+def _sample_input(device: str) -> tuple[Tensor, Tensor]:
     """Generate gradient-like values and residuals, with a wide range of magnitudes and some zeros."""
     import torch
 
-    drawn = torch.Generator().manual_seed(0)
-    x = torch.randn(VALUES, generator=drawn) * torch.logspace(-6, 1, VALUES)
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(VALUES, generator=generator) * torch.logspace(-6, 1, VALUES)
     x[::97] = 0.0
-    return x.to(device), (torch.randn(VALUES, generator=drawn) * 1e-4).to(device)
+    return x.to(device), (torch.randn(VALUES, generator=generator) * 1e-4).to(device)

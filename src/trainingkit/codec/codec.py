@@ -22,15 +22,16 @@ if TYPE_CHECKING:
 class Codec:
     """Encodes and decodes tensors according to one spec.
 
-    For every finite y = x + residual (summed in fp32): decoded + new_residual == y, exactly (the sign of a zero aside).
-    Of a quantiser that is not `exact`, new_residual is y - decoded rounded to fp32: by at most 2**-24 of itself.
+    For every finite y = x + residual (summed in fp32), decoded + new_residual == y holds exactly, apart from the sign
+    of zero. If the quantiser is not `exact`, new_residual is y - decoded rounded to fp32, with a relative error of at
+    most 2**-24.
 
     Args:
-        spec: for example "all|int4(block=64)".
-        kernel: "auto", or the name of one of `trainingkit.kernels.KERNELS`. All give the same bits.
+        spec: A codec string such as "all|int4(block=64)", or a parsed `Spec`.
+        kernel: "auto", or a name in `trainingkit.kernels.KERNELS`. All kernels give bitwise equal results.
 
     Raises:
-        ConfigError: the spec cannot be read, or the kernel cannot be used here.
+        ConfigError: If the spec is invalid or the kernel is unavailable.
     """
 
     def __init__(self, spec: str | Spec, *, kernel: str = "auto") -> None:
@@ -65,17 +66,17 @@ class Codec:
         """Encode `x + residual`, and write the compression error to a separate buffer as the new residual.
 
         Args:
-            x: [n] fp32, contiguous, on a device that a kernel takes; all others on the same. Not modified.
+            x: [n] fp32, contiguous, on a supported device that all other tensors share. Not modified.
             residual: [n] fp32, or None for zeros. Not modified, so that a step can be aborted.
             message: [message_bytes(n)] uint8, overwritten.
-            new_residual: [n] fp32, overwritten; other memory than `x` and `residual`. None drops it.
+            new_residual: [n] fp32, overwritten, or None to discard the error. Must not overlap `x` or `residual`.
 
         Returns:
-            Whether all of y is finite. If not, the message is whole and deterministic, with zeros for what is not
-            finite, and the step should be aborted: the new residual is undefined.
+            Whether all of y is finite. If not, the message is still valid and deterministic, with zeros for NaN and
+            Inf. The new residual is then undefined, and the step should be aborted.
 
         Raises:
-            ConfigError: a tensor of another dtype, size, layout or device, or memory that must not be shared.
+            ConfigError: If a tensor has the wrong dtype, size, layout or device, or `new_residual` overlaps an input.
         """
         kernel, finite = self._kernel_on(x), True
         for arguments in self._encode_arguments(x, residual, message, new_residual):
@@ -104,11 +105,11 @@ class Codec:
         Args:
             message: [message_bytes(n)] uint8. Not modified.
             out: [n] fp32, contiguous, on the message's device.
-            weight: rounded to fp32.
+            weight: The multiplier, which is rounded to fp32.
 
         Raises:
-            ConfigError: a tensor of another dtype, size, layout or device.
-            StepError: the message's indices do not ascend or leave their chunk; `out` is undefined then.
+            ConfigError: If a tensor has the wrong dtype, size, layout or device.
+            StepError: If the message's indices are out of order or out of range. `out` is then undefined.
         """
         kernel = self._kernel_on(out)
         for run in self._decode_runs(message, out):

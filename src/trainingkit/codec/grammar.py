@@ -17,11 +17,11 @@ def split_part(text: str, *, field: str) -> tuple[str, list[str]]:
     """Split one part of a spec into its name and raw arguments.
 
     Raises:
-        ConfigError: the text has another form.
+        ConfigError: If the text is malformed.
     """
     match = _PART.fullmatch(text)
-    if match is None and (said := _NORMALISED.fullmatch(text)):
-        raise _normalised(text, said[1], field)
+    if match is None and (suffixed := _NORMALISED.fullmatch(text)):
+        raise _normalised_error(text, suffixed[1], field)
     if match is None:
         raise ConfigError(
             "This part of a codec cannot be read.",
@@ -38,7 +38,7 @@ def bind(section: type[BaseModel], arguments: list[str], *, field: str) -> dict[
     """Map positional and keyword arguments to setting names.
 
     Raises:
-        ConfigError: too many values, a value without a name after one with a name, or a setting given twice.
+        ConfigError: If there are too many values, a positional value follows a keyword, or a setting is given twice.
     """
     names, values = list(section.model_fields), dict[str, Any]()
     for position, argument in enumerate(arguments):
@@ -46,7 +46,7 @@ def bind(section: type[BaseModel], arguments: list[str], *, field: str) -> dict[
         if not equals:
             in_order = position < len(names) and names[:position] == list(values)
             if not in_order:
-                raise _misplaced(argument, names, field)
+                raise _positional_error(argument, names, field)
             key, raw = names[position], key
         if key in values:
             raise ConfigError(
@@ -56,7 +56,7 @@ def bind(section: type[BaseModel], arguments: list[str], *, field: str) -> dict[
                 expected="each setting once",
                 next_step="Remove one of them.",
             )
-        values[key] = _value(raw)
+        values[key] = _parse_value(raw)
     return values
 
 
@@ -66,7 +66,7 @@ def show(name: str, section: BaseModel) -> str:
     return f"{name}({inside})" if inside else name
 
 
-def _value(raw: str) -> int | float | str:
+def _parse_value(raw: str) -> int | float | str:
     for convert in (int, float):
         try:
             return convert(raw)
@@ -75,7 +75,7 @@ def _value(raw: str) -> int | float | str:
     return raw
 
 
-def _normalised(text: str, without: str, field: str) -> ConfigError:
+def _normalised_error(text: str, without: str, field: str) -> ConfigError:
     """Reject the "normalised" suffix that result tables show, and point to the separate setting."""
     setting = field.removesuffix("codec") + "normalise" if field.endswith("codec") else "normalise"
     return ConfigError(
@@ -88,7 +88,7 @@ def _normalised(text: str, without: str, field: str) -> ConfigError:
     )
 
 
-def _misplaced(argument: str, names: list[str], field: str) -> ConfigError:
+def _positional_error(argument: str, names: list[str], field: str) -> ConfigError:
     return ConfigError(
         "This part of the codec has an unexpected positional value.",
         field=field,

@@ -11,9 +11,7 @@ from trainingkit.kernels.rowplan import RowPlan
 
 
 class Run(NamedTuple):
-    """Consecutive rows of equal shape, covering values `start` to `stop` and message bytes `first_byte` to
-    `end_byte`.
-    """
+    """Consecutive rows of equal shape: values `start:stop`, encoded in message bytes `first_byte:end_byte`."""
 
     plan: RowPlan
     start: int

@@ -10,7 +10,7 @@ def message_bytes(spec: str | Spec, n: int) -> int:
     """Return the exact message size for `n` values, excluding the exchange's framing.
 
     Raises:
-        ConfigError: the spec cannot be read.
+        ConfigError: If the spec is invalid.
     """
     found = runs(parse(spec), n)
     return found[-1].end_byte if found else 0

@@ -2,7 +2,8 @@
 
 parse("topk(0.05)|int4")  ->  topk(density=0.05, chunk=4096)|int4(block=64)|elias_fano
 
-Where indices are sent and no packing is given, it is the smallest for one whole chunk; the text then names it.
+If indices are sent and no packing is given, the smallest packing for a full chunk is chosen. The formatted spec always
+names it.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ class Spec:
     """A parsed codec. Parsing its string form gives an equal spec.
 
     Args:
-        selection, quantiser, packing: the three parts; no packing where no indices are sent.
-        names: their registered names.
+        selection, quantiser, packing: The three parts. `packing` is None if no indices are sent.
+        names: Their registered names.
     """
 
     selection: Selection
@@ -44,8 +45,9 @@ def parse(text: str | Spec, *, field: str = "codec") -> Spec:
     """Parse a codec string. A `Spec` is returned unchanged.
 
     Raises:
-        ConfigError: not of this form, an unknown name (with the nearest), a setting that is unknown, missing or out of
-            range, or a packing for a selection that sends no indices.
+        ConfigError: If the text is malformed, a name is unknown, a setting is unknown, missing or out of range, or a
+            packing is given for a selection that sends no indices. For an unknown name, the error suggests the closest
+            match.
     """
     if isinstance(text, Spec):
         return text
@@ -58,17 +60,17 @@ def parse(text: str | Spec, *, field: str = "codec") -> Spec:
             expected=EXPECTED,
             next_step="Put '|' between its parts; docs/recipes.md lists them.",
         )
-    selection_name, selection = _entry(SELECTIONS, parts[0], field)
-    quantiser_name, quantiser = _entry(QUANTISERS, parts[1], field)
+    selection_name, selection = _parse_part(SELECTIONS, parts[0], field)
+    quantiser_name, quantiser = _parse_part(QUANTISERS, parts[1], field)
     names = (selection_name, quantiser_name)
     if not selection.indexed:
         _refuse_packing(text, selection_name, parts[2:], field)
         return Spec(selection, quantiser, None, names)
-    packing_name, packing = _entry(PACKINGS, parts[2] if parts[2:] else _default_packing(selection), field)
+    packing_name, packing = _parse_part(PACKINGS, parts[2] if parts[2:] else _default_packing(selection), field)
     return Spec(selection, quantiser, packing, (*names, packing_name))
 
 
-def _entry(registry: Registry[Any], text: str, field: str) -> tuple[str, Any]:
+def _parse_part(registry: Registry[Any], text: str, field: str) -> tuple[str, Any]:
     name, arguments = split_part(text, field=field)
     section = registry.get(name, field=field)
     return name, check(section, bind(section, arguments, field=f"{field}.{name}"), field=f"{field}.{name}")

@@ -1,4 +1,4 @@
-"""`bits`: every index in the same number of bits."""
+"""`bits`: store every index with the same number of bits."""
 
 from __future__ import annotations
 

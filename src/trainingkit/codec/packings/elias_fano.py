@@ -1,7 +1,7 @@
-"""`elias_fano`: the low bits of each index as a number, the high bits in unary, as distances from one to the next.
+"""`elias_fano`: store the low bits of each index in binary, and the gaps between the high bits in unary.
 
-Elias, "Efficient storage and retrieval by content and address of static files" (1974) and Fano (1971). About
-2 + log2(index_range / count) bits an index, and the size depends on nothing else.
+See Elias, "Efficient storage and retrieval by content and address of static files" (1974) and Fano (1971). It takes
+about 2 + log2(index_range / count) bits per index, regardless of which indices are stored.
 """
 
 from __future__ import annotations

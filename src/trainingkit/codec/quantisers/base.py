@@ -13,8 +13,8 @@ class Quantiser(Section, ABC):
     """Settings and size calculations of a quantiser.
 
     Attributes:
-        number_format: the kernels' name of the number format, or of the family that a setting chooses from.
-        bits: bits of one value, without scales.
+        number_format: The name of the kernels' number format, or of a family of formats from which a setting chooses.
+        bits: Bits per value, excluding scales.
         exact: Whether the quantization error is always exact in fp32. If not, the residual is rounded.
     """
 
@@ -23,12 +23,12 @@ class Quantiser(Section, ABC):
     exact: ClassVar[bool] = True
 
     def kernel_format(self) -> str:
-        """The kernels' name of the number format with these settings."""
+        """Return the name of the kernels' number format for these settings."""
         return self.number_format
 
     @abstractmethod
     def scale_block(self) -> int:
-        """Values that share a scale; 1 without scales."""
+        """Return the number of values that share a scale, or 1 if there are no scales."""
 
     @abstractmethod
     def value_bytes(self, n: int) -> int:

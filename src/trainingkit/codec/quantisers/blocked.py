@@ -1,4 +1,4 @@
-"""Blocks of values that share a scale: the base of all quantisers with scales."""
+"""The base class of quantisers in which each block of values shares a scale."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from trainingkit.codec.quantisers.base import Quantiser
 
 
 class Blocked(Quantiser):
-    """Blocks of `block` values; each block is its scale, then its codes, in whole bytes.
+    """Stores each block as its scale followed by its codes, padded to whole bytes.
 
     Args:
-        block: values that share a scale; a multiple of 8, so that whole blocks are whole bytes.
+        block: The number of values that share a scale. It is a multiple of 8, so that full blocks need no padding.
 
     Attributes:
-        scale_bytes: bytes of one scale; 2 are a bf16.
+        scale_bytes: Bytes per scale. The default of 2 holds a bf16 value.
     """
 
     scale_bytes: ClassVar[int] = 2

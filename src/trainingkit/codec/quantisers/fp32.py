@@ -1,4 +1,4 @@
-"""`fp32`: every value as it is."""
+"""`fp32`: send every value unchanged."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ class Fp8(Blocked):
     """Uses 8 bits per value and a 16-bit scale per block.
 
     Args:
-        format: "e4m3" has 3 bits of fraction, "e5m2" has 2 and a wider range within a block.
+        format: "e4m3" has 3 mantissa bits. "e5m2" has 2, and a wider range within a block.
     """
 
     number_format: ClassVar[str] = "fp8"

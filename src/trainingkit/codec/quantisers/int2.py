@@ -1,4 +1,4 @@
-"""`int2`: levels -1, 0, 1 times the block's scale; what is above 3/4 of the block's mean magnitude is sent."""
+"""`int2`: levels -1, 0, 1 times the block's scale. Values above 3/4 of the block's mean magnitude are nonzero."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Int2(Blocked):
     """Uses 2 bits per value and an 8-bit scale per block, with 6 exponent bits and 2 mantissa bits.
 
     Args:
-        block: as for `Blocked`. Longer ones send fewer bytes and did not train worse.
+        block: The number of values that share a scale. Larger blocks send fewer bytes, and trained equally well.
     """
 
     number_format: ClassVar[str] = "ternary"

@@ -1,4 +1,4 @@
-"""Signed levels in blocks that share a bf16 scale: the base of `int3`, `int4`, `int8`. Another width is a subclass."""
+"""The base class of `int3`, `int4` and `int8`, which use a bf16 scale per block. Subclass it to add a bit width."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from trainingkit.codec.quantisers.blocked import Blocked
 
 
 class Linear(Blocked):
-    """Levels -L .. L with L = 2**(bits - 1) - 1; the block's largest magnitude is level L."""
+    """Uses levels -L .. L with L = 2**(bits - 1) - 1. The block's largest magnitude maps to level L."""
 
     number_format: ClassVar[str] = "linear"

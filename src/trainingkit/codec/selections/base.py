@@ -23,7 +23,7 @@ class Selection(Section, ABC):
     """Settings and size calculations of a selection. Its implementation has the same name in `trainingkit.kernels`.
 
     Attributes:
-        indexed: whether the message says which values were sent.
+        indexed: Whether the message includes the indices of the selected values.
     """
 
     indexed: ClassVar[bool]
@@ -37,7 +37,7 @@ class Selection(Section, ABC):
         """Return the alignment at which a tensor can be split without changing its concatenated message.
 
         Args:
-            block: values that share a scale.
+            block: The number of values that share a scale.
         """
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""`topk`: in each chunk, the values of largest magnitude."""
+"""`topk`: send the values with the largest magnitudes in each chunk."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from trainingkit.codec.selections.base import SELECTIONS, Rows, Selection
 
 @SELECTIONS.register("topk")
 class TopK(Selection):
-    """Selects exactly `max(1, round(density * length))` values per chunk. Among equal magnitudes, the lowest index
-    wins.
+    """Selects exactly `max(1, round(density * length))` values per chunk. Ties go to the lowest index.
 
     Args:
-        density: kept share of the values.
-        chunk: values in a chunk; the last one may be shorter.
+        density: The fraction of values to send.
+        chunk: Values per chunk. The last chunk may be shorter.
     """
 
     indexed: ClassVar[bool] = True
