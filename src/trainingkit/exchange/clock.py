@@ -30,7 +30,7 @@ class StageClock:
             self.add(kind, begin, time.perf_counter())
 
     def add(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Note an interval (`time.perf_counter`)."""
+        """Record an interval, given as `time.perf_counter` values."""
         with self._lock:
             self._intervals[kind].append((begin_s, end_s))
 
@@ -42,13 +42,13 @@ class StageClock:
         """
         with self._lock:
             found = {kind: list(intervals) for kind, intervals in self._intervals.items()}
-        hidden = {kind: _covered([(b, min(e, at_s)) for b, e in pairs]) for kind, pairs in found.items()}
+        hidden = {kind: _union_length([(b, min(e, at_s)) for b, e in pairs]) for kind, pairs in found.items()}
         exposed: dict[str, float] = {}
         so_far: list[Interval] = []
         for kind in KINDS:
-            before = _covered(so_far)
+            before = _union_length(so_far)
             so_far += [(max(begin, at_s), end) for begin, end in found[kind]]
-            exposed[kind] = _covered(so_far) - before
+            exposed[kind] = _union_length(so_far) - before
         return hidden, exposed
 
     def intervals(self) -> tuple[tuple[str, float, float], ...]:
@@ -62,7 +62,7 @@ class StageClock:
             self._intervals = {kind: [] for kind in KINDS}
 
 
-def _covered(intervals: Sequence[Interval]) -> float:
+def _union_length(intervals: Sequence[Interval]) -> float:
     """Return the length of the union of intervals. Reversed intervals count as empty."""
     total = 0.0
     reached = float("-inf")

@@ -1,6 +1,6 @@
 """All-to-all and all-gather of uint8 tensors on a dedicated process group, which only one thread uses.
 
-Gloo, NCCL and torchft's groups all have both. A communicator counts the bytes that leave this rank.
+Gloo, NCCL and torchft process groups all support both. A communicator also counts the bytes that this rank sends.
 """
 
 from __future__ import annotations
@@ -29,26 +29,26 @@ class Communicator:
         self.rank = dist.get_rank(group)
         self.world_size = dist.get_world_size(group)
         self.sent_bytes = 0
-        self._arrivals = functools.cache(SideStream)
+        self._completion_stream = functools.cache(SideStream)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
-        """Row r of `sent` goes to rank r; row r of `received` comes from rank r. Both [world_size, bytes] uint8."""
+        """Send row r of `sent` to rank r, and receive its row r into `received`. Both are [world_size, bytes] uint8."""
         work = dist.all_to_all_single(received.view(-1), sent.view(-1), group=self.group, async_op=True)
-        return self._counted(work, sent.numel() // self.world_size * (self.world_size - 1))
+        return self._track(work, sent.numel() // self.world_size * (self.world_size - 1))
 
     def all_to_all_on_gpu(self, received: torch.Tensor, sent: torch.Tensor) -> Event:
-        """Launch `all_to_all` for GPU tensors, and return its end. The current stream does not wait for it."""
+        """Launch `all_to_all` for GPU tensors and return its completion event. The current stream does not wait."""
         work = self.all_to_all(received, sent)
-        with self._arrivals(sent.device).use():
+        with self._completion_stream(sent.device).use():
             work.wait()
             return Event(sent.device)
 
     def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Gather each rank's uint8 `sent` [bytes] into the rows of `received` [world_size, bytes]."""
         work = dist.all_gather(list(received.unbind()), sent, group=self.group, async_op=True)
-        return self._counted(work, sent.numel() * (self.world_size - 1))
+        return self._track(work, sent.numel() * (self.world_size - 1))
 
-    def _counted(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
+    def _track(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
         assert work is not None
         self.sent_bytes += sent_bytes
         if self._meter is not None:

@@ -30,7 +30,7 @@ class Inherited:
         if self._residuals.kept:
             self._holders.add(self._residuals.own.data_ptr())
             self._residuals.kept = False
-        if self._has_some:
+        if self._has_inherited:
             own = self._residuals.own.view(rows.shape)
             carried = self._range.start // rows.shape[1]
             for row in range(len(rows)):
@@ -39,22 +39,22 @@ class Inherited:
 
     def settle(self, *, counted: bool) -> None:
         """Zero the pending buffer, or carry the residuals over if this rank was excluded from the mean."""
-        twin = self._residuals.own_next
-        if self._has_some and not counted:
-            for new, old in zip(self._outside(twin), self._outside(self._residuals.own), strict=True):
+        buffer = self._residuals.own_next
+        if self._has_inherited and not counted:
+            for new, old in zip(self._outside(buffer), self._outside(self._residuals.own), strict=True):
                 new.copy_(old)
-            self._holders.add(twin.data_ptr())
-        elif twin.data_ptr() in self._holders:
-            self._clear(twin)
+            self._holders.add(buffer.data_ptr())
+        elif buffer.data_ptr() in self._holders:
+            self._clear(buffer)
 
     @property
-    def _has_some(self) -> bool:
+    def _has_inherited(self) -> bool:
         return self._residuals.own.data_ptr() in self._holders
 
-    def _clear(self, twin: torch.Tensor) -> None:
-        for each in self._outside(twin):
+    def _clear(self, buffer: torch.Tensor) -> None:
+        for each in self._outside(buffer):
             each.zero_()
-        self._holders.discard(twin.data_ptr())
+        self._holders.discard(buffer.data_ptr())
 
-    def _outside(self, twin: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        return twin[: self._range.start], twin[self._range.stop :]
+    def _outside(self, buffer: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return buffer[: self._range.start], buffer[self._range.stop :]

@@ -1,6 +1,6 @@
 """In-process communicators that run many ranks stage by stage, for simulations and tests.
 
-Every rank runs stage i before any runs stage i + 1. What a stage has sent is copied when the receiver waits for it.
+Every rank runs stage i before any rank runs stage i + 1. Sent data is copied when the receiver waits for it.
 """
 
 from __future__ import annotations

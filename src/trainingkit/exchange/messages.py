@@ -1,8 +1,8 @@
-"""Messages of a round: encode, reduce (the mean over ranks, encoded again), decode.
+"""Encode, reduce and decode the messages of a round. Reducing averages over ranks and re-encodes the mean.
 
-A message is the header, then each part's code for one shard. A mean is fp32 and taken in rank order, so that it is the
-same bits everywhere. A part is encoded for all owners at once: a shard is a whole number of granules, so its code is a
-range of bytes of the whole part's code.
+A message consists of a header followed by each part's encoded bytes for one shard. Means are computed in fp32 in rank
+order, so they are bitwise equal on all ranks. A part is encoded for all owners at once: a shard is a whole number of
+granules, so its encoding is a byte range of the part's encoding.
 
 Messages are in host memory, where Gloo and the journal read them. The codec runs on the parts' device. On a GPU these
 functions copy only the packed bytes, and block the calling thread until its stream has done the work.
@@ -23,11 +23,11 @@ from trainingkit.kernels import new_flag
 
 
 class Headers(NamedTuple):
-    """The headers of all ranks' messages, summarised.
+    """A summary of the headers of all ranks' messages.
 
     Args:
-        finite: whether the values of every rank that counts were finite.
-        factors: N w_r / W per rank.
+        finite: Whether all ranks with a nonzero weight had finite values.
+        factors: Each rank's weight divided by the mean weight.
     """
 
     finite: bool
@@ -45,13 +45,13 @@ def new_messages(parts: Sequence[Part], count: int) -> torch.Tensor:
 
 
 def encode(parts: Sequence[Part], messages: torch.Tensor, *, weight: float) -> None:
-    """Encode this rank's values for every owner, and write the new residuals beside the old.
+    """Encode this rank's values for every owner, and write the new residuals to the spare buffer.
 
     Args:
-        messages: [owners, bytes] uint8, overwritten. The flag of every header says whether *all* values were finite,
-            so that every owner learns it.
+        messages: [owners, bytes] uint8, overwritten. Each header's flag covers the values of *all* shards, so that
+            every owner learns of a NaN or Inf.
     """
-    with _packing(messages, device_of(parts), finite=True, weight=weight) as (packed, non_finite):
+    with _device_buffer(messages, device_of(parts), finite=True, weight=weight) as (packed, non_finite):
         for part, code in _codes(parts, packed):
             if len(code) == 1:
                 part.encode(code[0], non_finite)
@@ -64,7 +64,7 @@ def encode(parts: Sequence[Part], messages: torch.Tensor, *, weight: float) -> N
 def read_headers(received: torch.Tensor) -> Headers:
     """Read the headers of all ranks' messages, [ranks, bytes] uint8 in rank order.
 
-    A rank of weight zero takes no part, so it does not matter either whether its values were finite.
+    A rank with weight zero is excluded from the mean, so its NaN and Inf values are ignored.
     """
     headers = [read_header(message) for message in received.unbind()]
     factors = mean_factors([weight for _, weight in headers])
@@ -93,14 +93,14 @@ def mean(
 
     Args:
         received: [ranks, bytes] uint8, in rank order.
-        out: per part the pieces, [shard] fp32 together, overwritten.
+        out: The output pieces of each part, which total [shard] fp32. Overwritten.
         each: Number of ranks already summed in each message. N includes all of them.
     """
     for (part, codes), pieces in zip(_codes(parts, received.to(device_of(parts))), out, strict=True):
         with _damage_check(part) as damaged:
             for piece in pieces:
-                of_piece = codes[:, part.bytes_of(piece)]
-                for rank, (code, factor) in enumerate(zip(of_piece.unbind(), factors, strict=True)):
+                piece_codes = codes[:, part.bytes_of(piece)]
+                for rank, (code, factor) in enumerate(zip(piece_codes.unbind(), factors, strict=True)):
                     part.codec.decode_async(code, piece.tensor, damaged, weight=factor, accumulate=rank > 0)
                 piece.tensor.mul_(1.0 / (each * len(factors)))
 
@@ -111,7 +111,7 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     Args:
         received: [ranks, bytes] uint8, in rank order.
         reply: [bytes] uint8, overwritten.
-        each: as in `mean`.
+        each: Number of ranks already summed in each message.
 
     Returns:
         The factors of all ranks.
@@ -119,7 +119,7 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     finite, factors = read_headers(received)
     sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
     mean(parts, received, factors, [[Piece(0, total)] for total in sums], each=each)
-    with _packing(reply.unsqueeze(0), device_of(parts), finite=finite, weight=0.0) as (packed, non_finite):
+    with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=0.0) as (packed, non_finite):
         for (part, code), total in zip(_codes(parts, packed), sums, strict=True):
             part.codec.encode_async(total, part.residuals.reply, code[0], part.residuals.reply_next, non_finite)
     return factors
@@ -141,14 +141,14 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
 
 
 @contextlib.contextmanager
-def _packing(
+def _device_buffer(
     messages: torch.Tensor, device: torch.device, *, finite: bool, weight: float
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Yield a buffer and a flag for NaN and Inf on the device, then complete the host's `messages` from them."""
     packed = messages if messages.device == device else torch.empty_like(messages, device=device)
     non_finite = new_flag(device)
     yield packed, non_finite
-    packed[0, :1].copy_(non_finite)  # in the header, the flag needs no copy of its own
+    packed[0, :1].copy_(non_finite)  # placing the flag in the header saves a separate copy to the host
     HostCopy(packed, messages).wait()
     finite = finite and read_header(messages[0])[0]
     for message in messages.unbind():

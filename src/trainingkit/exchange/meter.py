@@ -45,7 +45,7 @@ class WireMeter:
         pending = _Pending(work, time.perf_counter(), sent_bytes)
         with self._lock:
             self._pending.append(pending)
-        work.get_future().add_done_callback(lambda _future: self._ended(pending))
+        work.get_future().add_done_callback(lambda _future: self._record_end(pending))
 
     def take(self) -> list[Transfer]:
         """Return the transfers completed since the last call, ordered by start time.
@@ -56,12 +56,12 @@ class WireMeter:
             pending = list(self._pending)
         for each in pending:
             if each.work.is_completed():
-                self._ended(each)
+                self._record_end(each)
         with self._lock:
             taken, self._transfers = self._transfers, []
         return sorted(taken)
 
-    def _ended(self, pending: _Pending) -> None:
+    def _record_end(self, pending: _Pending) -> None:
         now_s = time.perf_counter()
         with self._lock:
             if pending in self._pending:

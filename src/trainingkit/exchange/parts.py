@@ -1,7 +1,7 @@
-"""The parts of a round: runs of elements that share a codec, cut into one shard per owner.
+"""The parts of a round: ranges of elements that share a codec and are split into one shard per owner.
 
-A shard is a whole number of granules, the same for every owner; what is missing at the end is zeros. So all sizes are
-known before the first byte is sent. A granule is the least run of values whose message is a message of its own.
+All shards have the same whole number of granules, and the end is padded with zeros, so every size is known before
+anything is sent. A granule is the smallest number of values that can be encoded independently of the others.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Residuals:
         """Make the new residuals current after a successful round.
 
         Args:
-            counted: whether this rank's messages counted in the mean; if not, its own residual stays as it was.
+            counted: Whether this rank's messages counted in the mean. If not, its `own` residual is left unchanged.
         """
         if counted:
             self.own, self.own_next = self.own_next, self.own
@@ -94,7 +94,7 @@ class Layout:
 
 
 class Piece(NamedTuple):
-    """Some consecutive elements of a part: `tensor` [n] fp32 holds those from `start` on."""
+    """Consecutive elements of a part. `tensor` is [n] fp32 and begins at element `start`."""
 
     start: int
     tensor: torch.Tensor
@@ -104,9 +104,9 @@ class Values:
     """A part's elements as views that need not be adjacent in memory, which avoids copies.
 
     Attributes:
-        pieces: in order, [layout.padded] elements together, each begins at a multiple of the layout's granule. The
-            input before a round, the agreed mean after it. Zero beyond the layout's elements. Only a round's first
-            stage reads them and only its last stage writes them, so they may be replaced in between.
+        pieces: Consecutive views that total [layout.padded] elements, with zeros as padding. Each starts at a multiple
+            of the layout's granule. They hold the input before a round and the mean after it. Only the first stage
+            reads them and only the last stage writes them, so they may be replaced in between.
     """
 
     def __init__(self, pieces: Sequence[Piece] = ()) -> None:
@@ -122,8 +122,8 @@ class Part:
     """The elements of a bucket that use the same codec.
 
     Attributes:
-        shard: elements per owner.
-        message_bytes: bytes of one shard's code.
+        shard: Elements per owner.
+        message_bytes: The encoded size of one shard.
         device: Where the values and residuals are, and where the codec runs.
     """
 

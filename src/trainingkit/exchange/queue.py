@@ -1,8 +1,8 @@
 """A pipeline that processes rounds in the order in which buckets become ready, with one thread per stage.
 
-Stage i of all rounds is issued by thread i only, first in, first out, so every rank issues the same collectives in the
-same order on each communicator, whatever the clock does; and the stages of different rounds overlap. An error stops the
-queue: every round that is waiting, and every later one, gets it.
+Thread i runs stage i of every round in FIFO order. All ranks therefore issue the same collectives in the same order on
+each communicator, regardless of timing, while the stages of different rounds overlap. An error stops the queue and is
+reported to every waiting and every later round.
 
 On a GPU all stages share one side stream. Threads wait for their inputs on the host, so that a bucket which backward
 has not filled yet never holds up the kernels of earlier buckets.
@@ -39,7 +39,7 @@ class OrderedQueue:
     """Runs rounds through their stages.
 
     Args:
-        name: part of the threads' names.
+        name: The prefix of the thread names.
         stages: Maximum number of stages per round.
         device: The model's device.
     """
@@ -60,7 +60,7 @@ class OrderedQueue:
         """Start a round. `done` is called once on a queue thread, with the exception or None.
 
         Raises:
-            StepError: the queue is closed.
+            StepError: If the queue is closed.
         """
         assert len(stages) <= len(self._inboxes)
         if self._closed:
@@ -73,7 +73,7 @@ class OrderedQueue:
         self._inboxes[0].put(_Item(stages, done))
 
     def close(self) -> None:
-        """Finish what is in the queue and end the threads. Safe to call twice."""
+        """Finish the queued rounds and stop the threads. Safe to call twice."""
         self._closed = True
         self._inboxes[0].put(None)
         for thread in self._threads:
@@ -88,7 +88,7 @@ class OrderedQueue:
         while True:
             item = self._inboxes[stage].get()
             if item is not None:
-                self._guarded(item.stages[stage : stage + 1])
+                self._run_unless_failed(item.stages[stage : stage + 1])
             if not last:
                 self._inboxes[stage + 1].put(item)
             elif item is not None:
@@ -97,7 +97,7 @@ class OrderedQueue:
                 return
             del item  # an idle thread must not keep a bucket alive
 
-    def _guarded(self, stages: Sequence[Stage]) -> None:
+    def _run_unless_failed(self, stages: Sequence[Stage]) -> None:
         for stage in stages:
             if self._error is None:
                 try:

@@ -42,13 +42,12 @@ class Round(Protocol):
     A stage allocates the buffers that it needs, and drops those that no later stage reads.
 
     Attributes:
-        parts: where input is put and the mean is found.
-        stages: called once per step each, in order; stage i of bucket b runs after stage i of bucket b - 1. Stage i
-            issues on communicator i; the last one only waits.
-        finite: after the last stage, False when the values of any rank that counts were not finite (the same on all
-            ranks).
-        counted: after the last stage, False when this rank's messages did not count in the mean, because their weight
-            was zero and others' was not.
+        parts: Hold the input before the round and the mean after it.
+        stages: Called in order, once per step. Stage i of bucket b runs after stage i of bucket b - 1. Stage i issues
+            its collective on communicator i, and the last stage issues none.
+        finite: After the last stage, whether all ranks that counted in the mean had finite values. Equal on all ranks.
+        counted: After the last stage, whether this rank counted in the mean. It is False if this rank's weight was zero
+            and another rank's was not.
     """
 
     parts: Sequence[Part]
@@ -62,7 +61,7 @@ class Round(Protocol):
 
     @property
     def launch(self) -> Callable[[], Event] | None:
-        """Starts an NCCL collective that the stages need, and returns its end. None if the round uses only Gloo.
+        """A function that starts the round's NCCL collective and returns its event, or None if only Gloo is used.
 
         It must run on the thread that launches the model's collectives (see `exchange.queue.first_stage`).
         """

@@ -14,7 +14,7 @@ class Waitable(Protocol):
 
 
 class Pending:
-    """Keeps the Work, and so its buffers, alive until `wait` (nanochat issue 843: freed early means torn data)."""
+    """Keeps a Work and its buffers alive until `wait`. Freeing them early corrupts the data (nanochat issue 843)."""
 
     def __init__(self, work: Waitable) -> None:
         self._work: Waitable | None = work

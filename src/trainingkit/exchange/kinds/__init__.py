@@ -1,1 +1,1 @@
-"""Exchanges: one file each."""
+"""Exchange algorithms, one per file."""

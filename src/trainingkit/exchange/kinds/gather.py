@@ -1,9 +1,10 @@
-"""All-gather exchange: every rank sends its whole message to every other and takes the mean itself.
+"""All-gather exchange: every rank sends its full message to all other ranks and computes the mean itself.
 
     encode   the message goes to every rank    all-gather on communicator 0
     decode   sum in rank order, fp32
 
-Each rank sends N-1 messages: for two ranks as much as the sharded exchange, in one trip and with one rounding less.
+Each rank sends N-1 messages. With two ranks, that is as many bytes as the sharded exchange, but it takes one collective
+instead of two and rounds once instead of twice.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ class GatherRound:
     """One bucket's all-gather exchange.
 
     Args:
-        parts: built with one owner.
-        communicators: one.
-        weight: gives this rank's weight in the mean.
+        parts: The bucket's parts, laid out with a single owner.
+        communicators: Exactly one communicator.
+        weight: Returns this rank's weight in the mean.
         each: Number of ranks whose gradients are already summed in the input.
     """
 

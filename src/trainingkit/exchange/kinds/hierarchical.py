@@ -1,19 +1,19 @@
 """Hierarchical exchange: reduce in fp32 within each island of fast links, then send compressed shards between islands.
 
-    send       fp32 values; row l goes to place l of the island           all-to-all on communicator 0
-    encode     sum in rank order; encode with its own residual            first collective across, communicator 1
-    (reduce)   as in the sharded exchange, between more than two islands  all-gather across, communicator 2
+    send       fp32 values; row l goes to local rank l in the island      all-to-all on communicator 0
+    encode     sum in rank order; encode with its own residual            between islands, on communicator 1
+    (reduce)   as in the sharded exchange, with more than two islands     all-gather between islands, communicator 2
     spread     decode the shard's mean                                    all-gather in the island, last communicator
-    copy       the values to where they belong
+    copy       copy the means back into the parts
 
-Across, those who have the same place on their islands run the gather or the sharded exchange over their shard. Of M
-islands with L ranks each, 2 (M-1)/M messages of the whole bucket leave an island, however many ranks it has; with the
-sharded exchange over all ranks L times as many do. The idea is that of hierarchical all-reduce (Jia et al., "Highly
-Scalable Deep Learning Training System with Mixed-Precision", 2018).
+Ranks with the same local rank run the gather or sharded exchange on their shard across the islands. With M islands of L
+ranks, each island sends 2 (M-1)/M times the bucket's message size, independent of L. A flat sharded exchange would send
+L times as much. The idea is that of hierarchical all-reduce (Jia et al., "Highly Scalable Deep Learning Training System
+with Mixed-Precision", 2018).
 
-Residuals: place l of island m keeps `own` for shard l, which is about the *sum* over its island, so that it
-reaches the mean with the factor 1/N as every `own` does. Of other shards a rank has none, except after a state of a
-flat exchange was loaded; that is added to the next fp32 message. Inside an island nothing is rounded but sums.
+Local rank l keeps the `own` residual of shard l. It is the error of the *sum* over the island, so it enters the mean
+with the factor 1/N, as in the flat exchanges. A rank has residuals for other shards only after loading the state of a
+flat exchange, and adds them to its next fp32 message. Within an island, the only rounding is that of fp32 sums.
 
 On GPUs no fp32 value passes through the host. `launch` sends them with NCCL, and the island then gathers the compressed
 results instead of the decoded ones. Every rank decodes all shards, which gives the same bits.
@@ -58,9 +58,10 @@ class HierarchicalRound:
     """One bucket's exchange on two levels.
 
     Args:
-        parts: cut as `role` says: place l of an island carries as many consecutive shards as there are owners across.
-        communicators: the first and the last within the island, those between them across.
-        weight: gives this rank's weight in the mean.
+        parts: The bucket's parts, sharded according to `role`. Each local rank handles as many consecutive shards as
+            the exchange between islands has owners.
+        communicators: The first and the last connect the ranks of this island. The others connect the islands.
+        weight: Returns this rank's weight in the mean.
         each: Number of ranks whose gradients are already summed in the input.
     """
 
@@ -91,19 +92,19 @@ class HierarchicalRound:
         *,
         each: int = 1,
     ) -> None:
-        places = communicators[0].world_size
+        island_size = communicators[0].world_size
         self.parts = parts
         self.finite = True
         self.counted = True
         self._communicators = communicators
         self._weight = weight
         self._clock = clock
-        self._columns = _columns(parts, places)
+        self._columns = _columns(parts, island_size)
         self._device = device_of(parts)
-        self._carried = [_carried_across(part, communicators) for part in parts]
+        self._carried = [_cross_island_part(part, communicators) for part in parts]
         self._inherited = [Inherited(part.residuals, _span(part, communicators[0])) for part in parts]
         self._island_weight = 0.0
-        self._across = self._round_across(each * places)
+        self._across = self._cross_island_round(each * island_size)
         self._sent: torch.Tensor | None = None
         self._received: torch.Tensor | None = None
         self._pending: Pending | None = None
@@ -113,8 +114,8 @@ class HierarchicalRound:
         """The stages in order."""
         between = self._across.stages[1:-1]
         if is_gpu(self._device):
-            return lambda: None, self._encode, *between, self._spread_messages, self._decode_messages
-        return self._send, self._encode, *between, self._spread, self._copy
+            return lambda: None, self._encode, *between, self._gather_messages_in_island, self._decode_messages
+        return self._send, self._encode, *between, self._gather_in_island, self._copy
 
     @property
     def launch(self) -> Callable[[], Event] | None:
@@ -124,7 +125,7 @@ class HierarchicalRound:
     def release(self) -> None:
         """Do nothing, because the last stage leaves no messages."""
 
-    def _round_across(self, each: int) -> Round:
+    def _cross_island_round(self, each: int) -> Round:
         communicators = self._communicators[1:-1]
         make = _across(communicators[0].world_size)
         this = weakref.proxy(self)  # a reference cycle would keep the residuals alive
@@ -135,7 +136,7 @@ class HierarchicalRound:
         return torch.empty(count, width, dtype=torch.float32, device=self._device)
 
     @contextlib.contextmanager
-    def _carrying(self, shard: torch.Tensor) -> Iterator[None]:
+    def _bind_shard(self, shard: torch.Tensor) -> Iterator[None]:
         """Make one row the input or output of the exchange between islands."""
         for carried, columns in zip(self._carried, self._columns, strict=True):
             carried.values.pieces = (Piece(0, shard[columns]),)
@@ -182,15 +183,15 @@ class HierarchicalRound:
             _sum(received[:, HEADER:], factors, shard[HEADER:])
             for part, carried, inherited in zip(self.parts, self._carried, self._inherited, strict=True):
                 inherited.settle(counted=factors[self._communicators[0].rank] != 0)
-                _show_range(carried.residuals, part.residuals, _span(part, self._communicators[0]))
-        with self._carrying(shard):
+                _view_range(carried.residuals, part.residuals, _span(part, self._communicators[0]))
+        with self._bind_shard(shard):
             self._across.stages[0]()  # this waits for the stream, so `received` can be freed afterwards
 
-    def _spread(self) -> None:
+    def _gather_in_island(self) -> None:
         island = self._communicators[-1]
         self._received = self._new_rows(island.world_size)
         shard = self._received[island.rank]
-        with self._carrying(shard):
+        with self._bind_shard(shard):
             self._across.stages[-1]()
         self._across.release()
         self.counted = self._across.counted
@@ -203,8 +204,8 @@ class HierarchicalRound:
             self.finite = all(read_header(message)[0] for message in _bytes(rows).unbind())
             self._read_rows(rows)
 
-    def _spread_messages(self) -> None:
-        with self._carrying(self._new_rows(1)[0]):
+    def _gather_messages_in_island(self) -> None:
+        with self._bind_shard(self._new_rows(1)[0]):
             self._across.stages[-1]()
         self.counted = self._across.counted
         assert isinstance(self._across, Repeatable)
@@ -219,7 +220,7 @@ class HierarchicalRound:
         with self._clock.stage("decode"):
             self.finite, rows = True, self._new_rows(len(results))
             for row, messages in zip(rows.unbind(), results.unbind(), strict=True):
-                with self._carrying(row):
+                with self._bind_shard(row):
                     self._across.decode_result(messages)
                 self.finite &= self._across.finite
             self._read_rows(rows)
@@ -240,11 +241,11 @@ def _bytes(rows: torch.Tensor) -> torch.Tensor:
     return rows.view(torch.uint8)
 
 
-def _columns(parts: Sequence[Part], places: int) -> list[slice]:
+def _columns(parts: Sequence[Part], island_size: int) -> list[slice]:
     """Return the position of each part's elements within a row."""
     found, start = [], HEADER
     for part in parts:
-        found.append(slice(start, start + part.layout.padded // places))
+        found.append(slice(start, start + part.layout.padded // island_size))
         start = found[-1].stop
     return found
 
@@ -255,17 +256,17 @@ def _span(part: Part, local: Communicator) -> slice:
     return slice(local.rank * length, (local.rank + 1) * length)
 
 
-def _carried_across(part: Part, communicators: Sequence[Communicator]) -> Part:
+def _cross_island_part(part: Part, communicators: Sequence[Communicator]) -> Part:
     """Build the part that this rank sends between islands, with a view of the original residuals."""
     layout = part.layout
     shards = layout.owners // communicators[0].world_size
     own = Layout(shards * layout.shard, shards, layout.granule, layout.owners_reply)
     residuals = Residuals(part.residuals.own, part.residuals.own_next, None, None)
-    _show_range(residuals, part.residuals, _span(part, communicators[0]))
+    _view_range(residuals, part.residuals, _span(part, communicators[0]))
     return Part(part.codec, own, Values(), residuals)
 
 
-def _show_range(view: Residuals, whole: Residuals, span: slice) -> None:
+def _view_range(view: Residuals, whole: Residuals, span: slice) -> None:
     """Point the view at this rank's range of the current residual buffers."""
     view.own, view.own_next = whole.own[span], whole.own_next[span]
     view.reply, view.reply_next = whole.reply, whole.reply_next

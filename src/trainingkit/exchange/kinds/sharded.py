@@ -4,8 +4,8 @@
     reduce   sum in rank order, fp32; encode again with its own residual   all-gather on communicator 1
     decode   every owner's reply
 
-Each rank sends 2 (N-1)/N messages of the whole bucket. The idea of all-to-all, fp32 sum, all-gather is that of 1-bit
-Adam's compressed all-reduce (Tang et al., ICML 2021), with residuals on both sides.
+Each rank sends 2 (N-1)/N times the bucket's message size. The sequence of all-to-all, fp32 sum and all-gather, with
+residuals on both sides, follows the compressed all-reduce of 1-bit Adam (Tang et al., ICML 2021).
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class ShardedRound:
     """One bucket's owner-sharded exchange.
 
     Args:
-        parts: built with one owner per rank.
-        communicators: two.
-        weight: gives this rank's weight in the mean.
+        parts: The bucket's parts, laid out with one owner per rank.
+        communicators: Exactly two communicators.
+        weight: Returns this rank's weight in the mean.
         each: Number of ranks whose gradients are already summed in the input.
     """
 
