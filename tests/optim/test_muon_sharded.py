@@ -131,7 +131,7 @@ def in_batches(context: Context, together: int) -> tuple[int, dict[str, torch.Te
     layers = [nn.Linear(16, 16, bias=False) for _ in range(5)]
     model, optimizer = sharded(nn.Sequential(nn.Embedding(11, 16), *layers, nn.Linear(16, 5)), context.world_size)
     exchange = mock.patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single)
-    with mock.patch.object(muon_update, "TOGETHER", together), exchange as calls:
+    with mock.patch.object(muon_update, "BATCH_ELEMENTS", together), exchange as calls:
         train(model, optimizer, range(1))
     return calls.call_count, whole_weights(model)
 

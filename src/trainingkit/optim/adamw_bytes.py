@@ -1,7 +1,7 @@
 """A fused Numba kernel for AdamW with 8-bit states on CPUs. It matches the generic path up to rounding.
 
-The work is cut into pieces, which the threads that torch has take one after the other: the result is the same with any
-number of them.
+The work is split into fixed-size tasks that run on as many threads as torch uses. The result does not depend on the
+number of threads.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch import Tensor
 
 from trainingkit.optim.state_bytes import BLOCK, PER_BLOCK, ZERO, key_of, phases, room
 
-WANTED = {"amsgrad": False, "maximize": False, "differentiable": False}
+REQUIRED_SETTINGS = {"amsgrad": False, "maximize": False, "differentiable": False}
 """The parameter group settings that the kernel supports."""
 PIECE = 1 << 17
 """Elements per task, a multiple of the block size. One task takes a fraction of a millisecond."""
@@ -34,7 +34,7 @@ def fits(
         type(optimizer) is torch.optim.AdamW
         and parameter.device.type == "cpu"
         and parameter.dtype == parameter.grad.dtype == torch.float32
-        and all(group[name] == value for name, value in WANTED.items())
+        and all(group[name] == value for name, value in REQUIRED_SETTINGS.items())
         and all(name in state and state[name].dtype == torch.uint8 for name in ("exp_avg", "exp_avg_sq"))
         and _has_numba()
     )
@@ -49,7 +49,7 @@ def pieces(
     state["step"].add_(1)
     step, (beta1, beta2), lr = int(state["step"]), group["betas"], float(group["lr"])
     rates = (1 / math.sqrt(1 - beta2**step), group["eps"], lr / (1 - beta1**step), 1 - lr * group["weight_decay"])
-    numbers = tuple(np.float32(number) for number in (beta1, 1 - beta1, beta2, 1 - beta2, *rates))
+    scalars = tuple(np.float32(number) for number in (beta1, 1 - beta1, beta2, 1 - beta2, *rates))
     arrays = [tensor.numpy() for tensor in (weight, gradient, state["exp_avg"], state["exp_avg_sq"])]
     whole = len(weight) // BLOCK * BLOCK
     for start in range(0, len(weight), PIECE):
@@ -58,42 +58,42 @@ def pieces(
                 values, codes = slice(first, stop), slice(room(first), room(stop))
                 part = [array[where] for array, where in zip(arrays, (values, values, codes, codes), strict=True)]
                 keys = (key_of(first, step, square=False), key_of(first, step, square=True), PER_BLOCK)
-                yield functools.partial(_take, part, numbers, tuple(np.uint32(key) for key in keys))
+                yield functools.partial(_run_kernel, part, scalars, tuple(np.uint32(key) for key in keys))
 
 
 def run(calls: Iterable[Callable[[], None]]) -> None:
     """Run the tasks on as many threads as torch uses."""
     waiting = list(calls)
-    left, threads = iter(waiting), min(torch.get_num_threads(), len(waiting))
+    remaining, threads = iter(waiting), min(torch.get_num_threads(), len(waiting))
 
     def work() -> None:
-        for call in left:
+        for call in remaining:
             call()
 
     if threads < 2:
         work()
         return
-    with ThreadPoolExecutor(threads - 1, "optimizer") as pool:  # not kept: it would not outlive a fork
+    with ThreadPoolExecutor(threads - 1, "optimizer") as pool:  # a persistent pool would not survive a fork
         others = [pool.submit(work) for _ in range(threads - 1)]
         work()
     for other in others:
         other.result()
 
 
-def _take(arrays: list[Any], numbers: tuple[Any, ...], keys: tuple[Any, ...]) -> None:
+def _run_kernel(arrays: list[Any], scalars: tuple[Any, ...], keys: tuple[Any, ...]) -> None:
     """Run the kernel on whole blocks, or on one zero-padded partial block."""
     import numpy as np
 
-    memory = (_phases(), np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32))
+    scratch = (_phases(), np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32))
     count = len(arrays[0])
     if count % BLOCK == 0:
-        _compiled()(*arrays, numbers, keys, *memory)
+        _compiled()(*arrays, scalars, keys, *scratch)
         return
     values, codes = (np.zeros((2, BLOCK), np.float32), np.full((2, room(BLOCK)), ZERO, np.uint8))
     filled = [*values, *codes]
     for full, array in zip(filled, arrays, strict=True):
         full[: len(array)] = array
-    _compiled()(*filled, numbers, keys, *memory)
+    _compiled()(*filled, scalars, keys, *scratch)
     for full, array in zip(filled, arrays, strict=True):
         array[:] = full[: len(array)]
 

@@ -12,14 +12,14 @@ SHOWN = 3
 
 
 HOOKS = "_optimizer_step_post_hooks"
-"""Torch keeps the hooks of an optimizer here; a wrapper that was never initialised as an optimizer has none."""
+"""The attribute in which torch stores step hooks. A wrapper that skips `Optimizer.__init__` does not have it."""
 
 
 def unwrapped(optimizer: object) -> Optimizer:
     """Return the torch optimizer inside wrappers that expose it as `.optimizer`, as in Accelerate and Lightning.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: If there is no torch optimizer inside.
     """
     inner = optimizer
     while inner is not None and HOOKS not in getattr(inner, "__dict__", {}):
@@ -40,7 +40,7 @@ def check_optimizer(optimizer: object) -> None:
     """Reject anything that is not a torch optimizer.
 
     Raises:
-        ConfigError: with how to combine two, which is what people mean by a tuple or list of them.
+        ConfigError: If it is not one. The error explains how to combine optimizers, since users often pass a list.
     """
     if isinstance(optimizer, Optimizer):
         return

@@ -1,7 +1,7 @@
 """Find the hidden weight matrices of a network, which Muon updates.
 
-After K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks" (2024): matrices, and the filters of
-convolutions, but no embedding, no head, no first convolution of a network that reads pixels or samples, no vector.
+This follows K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks" (2024). It includes matrices
+and convolution filters, and excludes embeddings, the head, vectors, and a first convolution that reads the raw input.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     """Return the trainable 2D parameters and convolution weights of the hidden layers.
 
-    Left out are embeddings, the head, the first convolution where there is no embedding, and single rows and columns.
-    A tensor of three and more dimensions that is no convolution's weight (a table of positions, a stack of experts)
-    is left out, too. A part of a network that does not show where it begins and ends says itself which they are.
+    This excludes embeddings, the head, the first convolution of a model without embeddings, and matrices with a single
+    row or column. It also excludes other tensors with three or more dimensions, such as position tables and stacked
+    experts. A partial model, such as a pipeline stage, can override the choice with a `hidden_matrices` method.
     """
     own = getattr(model, "hidden_matrices", None)
     if inspect.ismethod(own):

@@ -20,8 +20,8 @@ class Layout:
     """Describes how a weight tensor stores its matrices.
 
     Args:
-        turned: it is [in, out], as in GPT-2.
-        parts: how many matrices of equal size lie one below the other in [out, in].
+        turned: Whether the weight is stored transposed, as [in, out], as in GPT-2.
+        parts: The number of equally sized matrices that are stacked along `out`.
     """
 
     turned: bool = False
@@ -51,12 +51,12 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
     """Return the layouts of the weights that are not plain [out, in] matrices.
 
     Args:
-        split_qkv: queries, keys and values that one layer computes are three matrices.
+        split_qkv: Treat a fused query-key-value projection as three matrices.
     """
     found: dict[Tensor, Layout] = {}
     modules = dict(model.named_modules())
     for name, module in modules.items():
-        weight, turned = getattr(module, "weight", None), _is_turned(module)
+        weight, turned = getattr(module, "weight", None), _is_transposed(module)
         if isinstance(module, nn.MultiheadAttention):
             weight = module.in_proj_weight
         elif not (turned or isinstance(module, nn.Linear)):
@@ -72,7 +72,7 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
     return found
 
 
-def _is_turned(module: nn.Module) -> bool:
+def _is_transposed(module: nn.Module) -> bool:
     """Return whether the module is transformers' Conv1D, a linear layer with a transposed weight."""
-    known = sys.modules.get("transformers.pytorch_utils")
-    return known is not None and isinstance(module, known.Conv1D)
+    utils = sys.modules.get("transformers.pytorch_utils")
+    return utils is not None and isinstance(module, utils.Conv1D)

@@ -1,11 +1,11 @@
 """A single optimizer that applies torch's Muon to matrices and AdamW to all other parameters.
 
-Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) replaces the momentum B [a, b]
-of a matrix by about U V^T of its singular value decomposition U S V^T: five Newton-Schulz iterations in bf16, each
-4 min(a, b)^2 max(a, b) + 2 min(a, b)^3 flops. It keeps 4 bytes a parameter, AdamW 8.
+Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) replaces a matrix's momentum B
+= U S V^T, of shape [a, b], with an approximation of U V^T. This takes five Newton-Schulz iterations in bf16 of 4 min(a,
+b)^2 max(a, b) + 2 min(a, b)^3 FLOPs each. Muon stores 4 bytes per parameter, and AdamW 8.
 
-Ranks that start with the same bits and step on the same gradients stay the same bits only where they multiply
-matrices alike: the same kind of processor, the same number of threads and the same torch.
+Replicas that start equal and receive the same gradients stay bitwise equal only if their matmuls round alike. That
+requires the same hardware, number of threads and torch version.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ Group = dict[str, Any]
 class MuonAdamW(Optimizer):
     """Combines Muon and AdamW. The `algorithm` key of each parameter group selects its update.
 
-    State and groups are those that torch's Muon and AdamW make, so that schedules, GradScaler, snapshots and hooks see
-    an ordinary optimizer. Muon takes a weight of more than two dimensions as [out, the rest]; its `momentum_buffer` has
-    that shape. Hooks that torch registers for all optimizers also see the AdamW inside.
+    The state and groups have the same form as in torch's Muon and AdamW, so schedulers, GradScaler, snapshots and hooks
+    see an ordinary optimizer. Muon flattens a weight with more than two dimensions to [out, rest], which is also the
+    shape of its `momentum_buffer`. Global optimizer hooks also fire for the inner AdamW.
 
     Args:
-        groups: each with `params`, `algorithm` ("muon" or "adamw"), and that algorithm's settings as torch names
-            them; what is missing is torch's default. For Muon also `block_rows` and `ns_form`, see `muon_update`.
-        layouts: of weights that are no plain [out, in].
+        groups: Each has `params`, `algorithm` ("muon" or "adamw") and that algorithm's settings, with torch's names and
+            defaults. Muon also accepts `block_rows` and `ns_form` (see `muon_update`).
+        layouts: The layouts of the weights that are not plain [out, in] matrices.
 
     Attributes:
-        where_missing: what holds in a stored group that lacks a setting, because an older version made it.
+        where_missing: The values to assume for settings that are absent from a group stored by an older version.
     """
 
     where_missing: Mapping[str, Any] = MappingProxyType({muon_update.TURNED: False})
@@ -62,8 +62,8 @@ class MuonAdamW(Optimizer):
     def add_param_group(self, param_group: Group) -> None:
         """Add a parameter group, with missing settings taken from the corresponding torch optimizer."""
         group = {**param_group, "params": list(param_group["params"])}
-        made = _MAKERS[group["algorithm"]](dict(group))
-        super().add_param_group({**made.defaults, **group})
+        reference = _FACTORIES[group["algorithm"]](dict(group))
+        super().add_param_group({**reference.defaults, **group})
 
     def resolve_form(self, choose: Callable[[torch.device], str]) -> bool:
         """Replace `ns_form = "auto"` by the form chosen for each group's device, and return whether any changed."""
@@ -74,10 +74,10 @@ class MuonAdamW(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Update every parameter that has a gradient; returns what `closure` gave.
+        """Update every parameter that has a gradient, and return the result of `closure`.
 
         Args:
-            closure: computes the loss and the gradients anew.
+            closure: Recomputes the gradients and returns the loss.
         """
         loss = None
         if closure is not None:
@@ -86,13 +86,13 @@ class MuonAdamW(Optimizer):
         self.resolve_form(form_without_communication)
         for group in self._groups_of("muon"):
             muon_update.step(group, [p for p in group["params"] if p.grad is not None], self.state, self._layouts)
-        self._step_rest(self._groups_of("adamw"))
+        self._step_adamw(self._groups_of("adamw"))
         return loss
 
     def _groups_of(self, algorithm: str) -> list[Group]:
         return [dict(group) for group in self.param_groups if group["algorithm"] == algorithm]
 
-    def _step_rest(self, groups: list[Group]) -> None:
+    def _step_adamw(self, groups: list[Group]) -> None:
         if groups:
             adamw = AdamW(groups)
             adamw.state = self.state
@@ -108,4 +108,4 @@ def _adamw(group: Group) -> AdamW:
     return AdamW([group])
 
 
-_MAKERS: dict[str, Callable[[Group], Optimizer]] = {"muon": _muon, "adamw": _adamw}
+_FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _muon, "adamw": _adamw}

@@ -1,12 +1,12 @@
 """The Muon update: apply momentum, orthogonalize each matrix approximately, and scale the learning rate by its shape.
 
-A matrix is orthogonalised in one of three ways:
+A matrix is orthogonalized in one of three ways:
 
-- whole, iterated in bf16, with the bits of torch's Muon;
-- whole, by its Gram matrix in fp32 (`ns_form = "gram"`): fewer multiplications where it is long, and quicker at any
-  shape on processors that have no instructions for bf16;
-- in blocks of `block_rows` of its rows, each by itself: an update that small batches can afford (A. Khaled et al.,
-  "MuonBP: Faster Muon via Block-Periodic Orthogonalization", 2025, here without its periodic whole update).
+- As a whole, iterated in bf16. This is bitwise equal to torch's Muon.
+- As a whole, through its Gram matrix in fp32 (`ns_form = "gram"`). This needs fewer FLOPs for elongated matrices, and
+  is faster for any shape on CPUs without bf16 instructions.
+- In independent blocks of `block_rows` rows. This is cheap enough for small batches (A. Khaled et al.,
+  "MuonBP: Faster Muon via Block-Periodic Orthogonalization", 2025, here without its periodic full update).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from trainingkit.optim.sharded_matrices import Cut, cut_of, is_dtensor, on_owner
 Group = Mapping[str, Any]
 MOMENTUM = "momentum_buffer"
 """The state key of the momentum buffer, as in torch's Muon."""
-ADJUSTED: dict[str | None, Callable[[int, int], float]] = {
+LR_FACTORS: dict[str | None, Callable[[int, int], float]] = {
     None: lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
     "original": lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
     "match_rms_adamw": lambda rows, columns: 0.2 * math.sqrt(max(rows, columns)),
@@ -35,7 +35,7 @@ ADJUSTED: dict[str | None, Callable[[int, int], float]] = {
 """Learning rate factors by the shape of the orthogonalized matrix, as in torch's `adjust_lr_fn`."""
 TURNED = "turned_weights"
 """The group setting that transposes [in, out] weights for the update. Version 0.1.0 did not transpose them."""
-TOGETHER = 1 << 24
+BATCH_ELEMENTS = 1 << 24
 """Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
 
 
@@ -45,17 +45,17 @@ def step(
     """Apply one update in place.
 
     Args:
-        group: the settings of torch's Muon, `block_rows` and `ns_form`.
-        parameters: have a gradient. If they are sharded, all ranks that have parts of them call this with the same.
-        state: of each parameter, with its momentum, which is made where there is none yet.
-        layouts: of those that are no plain [out, in].
+        group: The settings of torch's Muon, plus `block_rows` and `ns_form`.
+        parameters: Parameters with gradients. If they are sharded, every rank with a shard must pass the same ones.
+        state: The state of each parameter. A missing momentum buffer is created.
+        layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
     for members, cuts in _batches(parameters):
-        shown = [_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
-        parts = [_look_ahead(p, state[p], group, cut) for p, cut in zip(members, cuts, strict=True)]
+        weight_layouts = [_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
+        parts = [_update_momentum(p, state[p], group, cut) for p, cut in zip(members, cuts, strict=True)]
         with torch.autocast(parts[0].device.type, enabled=False):
-            updates = _updates(parts, cuts, shown, group)
-        for parameter, update, layout in zip(members, updates, shown, strict=True):
+            updates = _updates(parts, cuts, weight_layouts, group)
+        for parameter, update, layout in zip(members, updates, weight_layouts, strict=True):
             _apply(parameter, update, layout.shape(parameter_of(parameter).shape), group)
 
 
@@ -64,7 +64,7 @@ def _layout(layout: Layout, group: Group) -> Layout:
 
 
 def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[Cut | None]]]:
-    """Group the weights that are orthogonalized together. Sharded weights are grouped by `_for_all_ranks`."""
+    """Group the weights that are orthogonalized together. Sharded weights are grouped by `_balanced_batches`."""
     sharded: dict[Any, tuple[list[Tensor], list[Cut]]] = {}
     whole: list[Tensor] = []
     for parameter in parameters:
@@ -74,23 +74,23 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
             members.append(parameter)
             cuts.append(cut)
             continue
-        if whole and sum(each.numel() for each in whole) + parameter.numel() > TOGETHER:
+        if whole and sum(each.numel() for each in whole) + parameter.numel() > BATCH_ELEMENTS:
             yield whole, [None] * len(whole)
             whole = []
         whole.append(parameter)
     if whole:
         yield whole, [None] * len(whole)
     for members, cuts in sharded.values():
-        yield from _for_all_ranks(members, cuts)
+        yield from _balanced_batches(members, cuts)
 
 
-def _for_all_ranks(parameters: Sequence[Tensor], cuts: Sequence[Cut]) -> Iterator[tuple[list[Tensor], list[Cut]]]:
+def _balanced_batches(parameters: Sequence[Tensor], cuts: Sequence[Cut]) -> Iterator[tuple[list[Tensor], list[Cut]]]:
     """Batch sharded weights of similar shape, with an equal number per rank to balance the work."""
     ranks, waiting = cuts[0].group.size(), list[int]()
     for index in sorted(range(len(cuts)), key=lambda index: cuts[index].shape):
         waiting.append(index)
         elements = sum(math.prod(cuts[each].shape) for each in waiting)
-        if len(waiting) % ranks == 0 and elements >= TOGETHER * ranks:
+        if len(waiting) % ranks == 0 and elements >= BATCH_ELEMENTS * ranks:
             yield [parameters[each] for each in waiting], [cuts[each] for each in waiting]
             waiting = []
     if waiting:
@@ -98,18 +98,18 @@ def _for_all_ranks(parameters: Sequence[Tensor], cuts: Sequence[Cut]) -> Iterato
 
 
 def _updates(
-    parts: Sequence[Tensor], cuts: Sequence[Cut | None], shown: Sequence[Layout], group: Group
+    parts: Sequence[Tensor], cuts: Sequence[Cut | None], weight_layouts: Sequence[Layout], group: Group
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
-    there = [cut for cut in cuts if cut is not None]
-    if not there:
-        return _orthogonal_weights(parts, shown, group)
+    shardings = [cut for cut in cuts if cut is not None]
+    if not shardings:
+        return _orthogonalize_weights(parts, weight_layouts, group)
     in_fp32 = group.get("block_rows") is not None or group.get("ns_form") == "gram"
 
     def work(indexes: Sequence[int], wholes: Sequence[Tensor]) -> Sequence[Tensor]:
-        return _orthogonal_weights(wholes, [shown[index] for index in indexes], group)
+        return _orthogonalize_weights(wholes, [weight_layouts[index] for index in indexes], group)
 
-    return on_owners(parts, there, work, torch.float32 if in_fp32 else torch.bfloat16)
+    return on_owners(parts, shardings, work, torch.float32 if in_fp32 else torch.bfloat16)
 
 
 def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
@@ -117,64 +117,62 @@ def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Gro
     (rows, columns), rate, own = shape, float(group["lr"]), own_part(parameter)
     rows = group["block_rows"] if fits(rows, columns, group.get("block_rows")) else rows
     own.mul_(1 - rate * group["weight_decay"])
-    own.add_(update.reshape(own.shape), alpha=-rate * ADJUSTED[group["adjust_lr_fn"]](rows, columns))
+    own.add_(update.reshape(own.shape), alpha=-rate * LR_FACTORS[group["adjust_lr_fn"]](rows, columns))
 
 
 def fits(rows: int, columns: int, block: int | None) -> bool:
-    """Return whether to split a matrix into row blocks: it needs more rows than a block, and at least that many
-    columns.
-    """
+    """Return whether to split a matrix into row blocks, which needs `rows > block` and `columns >= block`."""
     return block is not None and rows > block and columns >= block
 
 
-def _look_ahead(parameter: Tensor, state: dict[str, Any], group: Group, cut: Cut | None) -> Tensor:
+def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut: Cut | None) -> Tensor:
     """Update this rank's shard of the momentum, with optional Nesterov look-ahead as in torch's Muon.
 
-    The momentum of a plain weight is [out, rest], as torch makes it; that of a DTensor has the weight's shape on any
-    number of ranks, which torch's distributed checkpoints need.
+    A plain weight's momentum has shape [out, rest], as in torch. A DTensor's momentum has the weight's shape at any
+    world size, as torch.distributed.checkpoint requires.
     """
     assert parameter.grad is not None
     gradient = parameter.grad if is_dtensor(parameter_of(parameter)) else parameter.grad.flatten(1)
     if MOMENTUM not in state:
         state[MOMENTUM] = torch.zeros_like(gradient)
     momentum, gradient = own_part(state[MOMENTUM]), own_part(gradient)
-    if momentum.shape != gradient.shape:  # filters of convolutions, from a snapshot of a run that lay in another way
+    if momentum.shape != gradient.shape:  # a convolution filter from a snapshot with different sharding
         whole = momentum if cut is None else cut.pieces(momentum.view(cut.shape))[cut.group.rank()]
         state[MOMENTUM] = momentum = whole.reshape(gradient.shape).clone()
     momentum.lerp_(gradient, 1 - group["momentum"])
     return gradient.lerp(momentum, group["momentum"]) if group["nesterov"] else momentum
 
 
-def _orthogonal_weights(updates: Sequence[Tensor], layouts: Sequence[Layout], group: Group) -> Sequence[Tensor]:
+def _orthogonalize_weights(updates: Sequence[Tensor], layouts: Sequence[Layout], group: Group) -> Sequence[Tensor]:
     """Orthogonalize every matrix in the unsharded updates."""
-    shown = [layout.matrices(update) for update, layout in zip(updates, layouts, strict=True)]
-    found = iter(_orthogonal([matrix for matrices in shown for matrix in matrices], group))
+    split = [layout.matrices(update) for update, layout in zip(updates, layouts, strict=True)]
+    results = iter(_orthogonalize([matrix for matrices in split for matrix in matrices], group))
     return [
-        layout.weight([next(found) for _ in matrices], update.shape)
-        for update, layout, matrices in zip(updates, layouts, shown, strict=True)
+        layout.weight([next(results) for _ in matrices], update.shape)
+        for update, layout, matrices in zip(updates, layouts, split, strict=True)
     ]
 
 
-def _orthogonal(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]:
+def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]:
     """Orthogonalize matrices, batching those that use the same method and have the same height."""
     rows, settings = group.get("block_rows"), (group["ns_coefficients"], group["ns_steps"], group["eps"])
-    together: dict[int, list[int]] = {}
-    found = dict[int, Tensor]()
+    batches: dict[int, list[int]] = {}
+    results = dict[int, Tensor]()
     for index, matrix in enumerate(matrices):
         height, width = matrix.shape
         if rows is not None and fits(height, width, rows):
-            together.setdefault(-rows, []).append(index)
+            batches.setdefault(-rows, []).append(index)
         elif group.get("ns_form") == "gram":
-            together.setdefault(min(matrix.shape), []).append(index)
+            batches.setdefault(min(matrix.shape), []).append(index)
         else:
-            found[index] = iterated(matrix, *settings)
-    for height, indexes in together.items():
+            results[index] = iterated(matrix, *settings)
+    for height, indexes in batches.items():
         wide = [matrices[index] if height < 0 else _wide(matrices[index]) for index in indexes]
         stacks = by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
         for index, matrix, stack in zip(indexes, wide, stacks, strict=True):
             whole = stack.flatten(0, 1)[: len(matrix)]
-            found[index] = whole if whole.shape == matrices[index].shape else whole.T
-    return [found[index] for index in range(len(matrices))]
+            results[index] = whole if whole.shape == matrices[index].shape else whole.T
+    return [results[index] for index in range(len(matrices))]
 
 
 def _wide(matrix: Tensor) -> Tensor:

@@ -4,16 +4,16 @@ An iteration multiplies X [r, n], r <= n, by a polynomial of its Gram matrix:
 
     G = X X^T,  P = a I + b G + c G^2,  X <- P X
 
-`iterated` does that as torch's Muon does, in bf16, with its bits: k (4 r^2 n + 2 r^3) flops for k iterations.
+`iterated` does this in bf16, bitwise equal to torch's Muon. It takes k (4 r^2 n + 2 r^3) FLOPs for k iterations.
 
-All these polynomials commute, so the iterations can be done on Gram matrices [r, r] alone, and only the product of the
-polynomials meets X (J. Zhang et al., "Gram Newton-Schulz", 2026). `by_gram` does that:
+The polynomials commute, so the iterations can run on the [r, r] Gram matrices alone, and X is multiplied only once, by
+the product of the polynomials (J. Zhang et al., "Gram Newton-Schulz", 2026). `by_gram` implements this:
 
     Q <- P Q,  G <- P G P,  and after k iterations  X <- Q X
 
-That takes 4 r^2 n + 2 r^3 (4 k - 3) flops. It squares the condition number: zeros among the eigenvalues of G become
-small numbers that every iteration makes twelve times as large. So all of it is in fp32 (on a GPU without TF32, which is
-torch's default), and after a few iterations G is made anew from X.
+This takes 4 r^2 n + 2 r^3 (4 k - 3) FLOPs, but squares the condition number. Zero eigenvalues of G are rounded to small
+numbers, which grow twelvefold in every iteration. `by_gram` therefore computes in fp32 (on a GPU without TF32, which is
+torch's default), and recomputes G from X every few iterations.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float)
     """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
 
     Args:
-        coefficients: a, b, c.
-        eps: least norm that it is divided by.
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which the matrix is divided.
     """
     a, b, c = coefficients
     tall = len(matrix) > matrix.shape[1]
@@ -50,9 +50,9 @@ def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, e
     """Normalize stacks of matrices and orthogonalize them through their Gram matrices.
 
     Args:
-        updates: [matrices, r, n] each, fp32; r is the same for all, n need not be.
-        coefficients: a, b, c.
-        eps: least norm that a matrix is divided by.
+        updates: fp32 stacks of shape [matrices, r, n]. All must have the same r, but n may differ.
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which each matrix is divided.
     """
     gram = _gram(updates)
     norm = gram.diagonal(dim1=1, dim2=2).sum(1).sqrt_().clamp_(min=eps)[:, None, None]

@@ -1,4 +1,4 @@
-"""The registries of optimizers and of learning-rate schedules, and what an entry must offer."""
+"""The registries and base classes of optimizers and learning rate schedules."""
 
 from __future__ import annotations
 

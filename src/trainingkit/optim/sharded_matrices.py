@@ -1,8 +1,8 @@
 """Gather each sharded matrix on one owner rank, process it there, and scatter the result back.
 
-Every rank sends its part of each matrix to the rank that owns it, and gets its part of what that rank made of it, in
-one all-to-all each way, as Dion's Muon does (K. Ahn et al., "Dion: Distributed Orthonormalized Updates", 2025). With N
-ranks each sends about 1 / N of all numbers each way, and holds 1 / N of the matrices whole.
+One all-to-all sends each shard to the matrix's owner, and a second returns the shards of the result, as in Dion's Muon
+(K. Ahn et al., "Dion: Distributed Orthonormalized Updates", 2025). With N ranks, each sends about 1 / N of all elements
+in each direction, and holds 1 / N of the matrices in full.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch import Tensor
 from trainingkit.models.stand_ins import parameter_of
 
 Work = Callable[[Sequence[int], Sequence[Tensor]], Sequence[Tensor]]
-"""(indexes, whole tensors) -> tensors of the same shapes."""
+"""Maps indexes and their full tensors to tensors of the same shapes."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Cut:
     """Describes how a tensor is sharded across a group: along one dimension, as by `torch.chunk`.
 
     Args:
-        shape: of the whole.
+        shape: The shape of the full tensor.
     """
 
     shape: tuple[int, ...]
@@ -51,8 +51,8 @@ class Cut:
 
 def is_dtensor(tensor: object) -> bool:
     """Return whether a tensor is a DTensor, without importing DTensor."""
-    known = sys.modules.get("torch.distributed.tensor")
-    return known is not None and isinstance(tensor, known.DTensor)
+    module = sys.modules.get("torch.distributed.tensor")
+    return module is not None and isinstance(tensor, module.DTensor)
 
 
 def own_part(tensor: Any) -> Tensor:
@@ -64,43 +64,53 @@ def cut_of(parameter: Tensor) -> Cut | None:
     """Return the sharding of a parameter or its stand-in, or None if it is not sharded.
 
     Raises:
-        ValueError: it is cut along two dimensions, or in another way than `fully_shard` cuts.
+        ValueError: If it is sharded along two mesh dimensions, or with a placement other than `Shard`.
     """
-    spread: Any = parameter_of(parameter)
-    if not is_dtensor(spread):
+    dtensor: Any = parameter_of(parameter)
+    if not is_dtensor(dtensor):
         return None
-    mesh = spread.device_mesh
-    cut = [(axis, how) for axis, how in enumerate(spread.placements) if mesh.size(axis) > 1 and not how.is_replicate()]
+    mesh = dtensor.device_mesh
+    cut = [
+        (axis, placement)
+        for axis, placement in enumerate(dtensor.placements)
+        if mesh.size(axis) > 1 and not placement.is_replicate()
+    ]
     if not cut:
         return None
-    (axis, how), *more = cut
-    if more or type(how).__name__ != "Shard":
-        raise ValueError(f"sharded as {spread.placements}")
-    return Cut(tuple(spread.shape), how.dim % spread.dim(), mesh.get_group(axis))
+    (axis, placement), *more = cut
+    if more or type(placement).__name__ != "Shard":
+        raise ValueError(f"sharded as {dtensor.placements}")
+    return Cut(tuple(dtensor.shape), placement.dim % dtensor.dim(), mesh.get_group(axis))
 
 
 def on_owners(parts: Sequence[Tensor], cuts: Sequence[Cut], work: Work, dtype: torch.dtype) -> Sequence[Tensor]:
     """Apply `work` to the full tensors and return this rank's shards of the results. This is a collective.
 
     Args:
-        parts: on this rank.
-        cuts: of each, all over one group.
-        work: is called with those that this rank owns.
-        dtype: in which all travel.
+        parts: This rank's shards.
+        cuts: The sharding of each tensor. All must use the same process group.
+        work: Called with the full tensors that this rank owns.
+        dtype: The dtype in which all tensors are sent.
     """
     group = cuts[0].group
     ranks, rank = range(group.size()), group.rank()
     owners = share_out([_cost(cut.shape) for cut in cuts], group.size())
     owned = [[index for index, owner in enumerate(owners) if owner == each] for each in ranks]
-    mine = owned[rank]
-    there, nothing = [[parts[index] for index in indexes] for indexes in owned], parts[0].new_empty(0, dtype=dtype)
-    came = _swap(there, [[cuts[index].part_shape(each) for index in mine] for each in ranks], nothing, group)
-    wholes = [torch.cat([came[each][n] for each in ranks], cuts[index].dim) for n, index in enumerate(mine)]
-    made = work(mine, wholes) if mine else []
-    pieces = [cuts[index].pieces(whole) for index, whole in zip(mine, made, strict=True)]
+    local = owned[rank]
+    outgoing, template = [[parts[index] for index in indexes] for indexes in owned], parts[0].new_empty(0, dtype=dtype)
+    received = _all_to_all(
+        outgoing, [[cuts[index].part_shape(each) for index in local] for each in ranks], template, group
+    )
+    full_tensors = [torch.cat([received[each][n] for each in ranks], cuts[index].dim) for n, index in enumerate(local)]
+    results = work(local, full_tensors) if local else []
+    pieces = [cuts[index].pieces(whole) for index, whole in zip(local, results, strict=True)]
     shapes = [[cuts[index].part_shape(rank) for index in indexes] for indexes in owned]
-    back = _swap([[each[to] for each in pieces] for to in ranks], shapes, nothing, group)
-    found = {i: part for indexes, got in zip(owned, back, strict=True) for i, part in zip(indexes, got, strict=True)}
+    returned = _all_to_all([[each[to] for each in pieces] for to in ranks], shapes, template, group)
+    found = {
+        i: part
+        for indexes, incoming in zip(owned, returned, strict=True)
+        for i, part in zip(indexes, incoming, strict=True)
+    }
     return [found[index] for index in range(len(parts))]
 
 
@@ -119,24 +129,24 @@ def _cost(shape: Sequence[int]) -> float:
     return float(min(out, rest) * out * rest)
 
 
-def _swap(
+def _all_to_all(
     sent: Sequence[Sequence[Tensor]],
     shapes: Sequence[Sequence[tuple[int, ...]]],
-    nothing: Tensor,
+    template: Tensor,
     group: dist.ProcessGroup,
 ) -> list[list[Tensor]]:
     """Exchange tensors in one all-to-all.
 
     Args:
-        sent: tensors for each rank.
-        shapes: of what comes from each rank.
-        nothing: [0], of the type in which numbers travel.
+        sent: The tensors to send to each rank.
+        shapes: The shapes of the tensors to receive from each rank.
+        template: An empty tensor with the dtype and device used for the transfer.
     """
     counts = [[math.prod(shape) for shape in of_rank] for of_rank in shapes]
-    flat = torch.cat([nothing, *(tensor.reshape(-1).to(nothing.dtype) for tensors in sent for tensor in tensors)])
-    got, size = nothing.new_empty(sum(map(sum, counts))), nothing.element_size()
-    to_get = [size * sum(of_rank) for of_rank in counts]
-    to_send = [size * sum(tensor.numel() for tensor in tensors) for tensors in sent]
-    dist.all_to_all_single(got.view(torch.uint8), flat.view(torch.uint8), to_get, to_send, group=group)
-    flats = iter(got.split([count for of_rank in counts for count in of_rank]))
+    flat = torch.cat([template, *(tensor.reshape(-1).to(template.dtype) for tensors in sent for tensor in tensors)])
+    incoming, size = template.new_empty(sum(map(sum, counts))), template.element_size()
+    receive_bytes = [size * sum(of_rank) for of_rank in counts]
+    send_bytes = [size * sum(tensor.numel() for tensor in tensors) for tensors in sent]
+    dist.all_to_all_single(incoming.view(torch.uint8), flat.view(torch.uint8), receive_bytes, send_bytes, group=group)
+    flats = iter(incoming.split([count for of_rank in counts for count in of_rank]))
     return [[next(flats).view(shape) for shape in of_rank] for of_rank in shapes]

@@ -1,9 +1,10 @@
 """Store the states of any elementwise torch optimizer in 8 bits, which takes a quarter of the memory.
 
-In a step the optimizer itself runs on one portion after the other: the portion's states are decoded, updated by its own
-code, and encoded again. Only one portion is ever there in fp32.
-With Numba AdamW's update is one compiled pass, which rounds differently: ranks need Numba on all hosts, or on none.
-On GPUs, AdamW rounds like that pass, with or without Triton.
+A step processes each parameter in chunks. It decodes a chunk's states, runs the wrapped optimizer on them, and encodes
+them again, so only one chunk is in fp32 at a time.
+
+With Numba, AdamW runs as one fused pass, which rounds differently. Numba must therefore be installed on all hosts or on
+none. On GPUs, AdamW rounds like that pass, with or without Triton.
 """
 
 from __future__ import annotations
@@ -60,21 +61,21 @@ class SmallStates(Optimizer):
                 loss = closure()
         compiled: list[Callable[[], None]] = []
         for group in self.param_groups:
-            small = [parameter for parameter in group["params"] if parameter.grad is not None]
-            large = [parameter for parameter in small if _is_large(parameter)]
-            taken = {id(parameter) for parameter in large}
-            self._update(group, {p: self.state[p] for p in small if id(p) not in taken})
+            with_grad = [parameter for parameter in group["params"] if parameter.grad is not None]
+            large = [parameter for parameter in with_grad if _is_large(parameter)]
+            large_ids = {id(parameter) for parameter in large}
+            self._update(group, {p: self.state[p] for p in with_grad if id(p) not in large_ids})
             for parameter in large:
                 if not parameter.numel():  # an empty shard would never advance a loaded step count, but might save it
                     self.state.pop(parameter, None)
                     continue
-                kept, flat = self.state[parameter], parameter.detach().contiguous().view(-1)
+                stored, flat = self.state[parameter], parameter.detach().contiguous().view(-1)
                 assert parameter.grad is not None
                 gradient = parameter.grad.contiguous().view(-1)
-                if parameter.is_contiguous() and adamw_bytes.fits(self._inner, group, parameter, kept):
-                    compiled += adamw_bytes.pieces(group, flat, gradient, kept)
+                if parameter.is_contiguous() and adamw_bytes.fits(self._inner, group, parameter, stored):
+                    compiled += adamw_bytes.pieces(group, flat, gradient, stored)
                 else:
-                    self._update_large(group, flat, gradient, kept)
+                    self._update_large(group, flat, gradient, stored)
                     if not parameter.is_contiguous():
                         parameter.copy_(flat.view(parameter.shape))
         adamw_bytes.run(compiled)
@@ -102,40 +103,42 @@ class SmallStates(Optimizer):
             self._inner.param_groups = groups
             self._inner.state.clear()
 
-    def _update_large(self, group: Mapping[str, Any], flat: Tensor, gradient: Tensor, kept: dict[str, Any]) -> None:
+    def _update_large(self, group: Mapping[str, Any], flat: Tensor, gradient: Tensor, stored: dict[str, Any]) -> None:
         """Update flat tensors with a GPU kernel, or else in chunks."""
         # The first step creates the states here. A run that took more steps here keeps this path and its rounding.
-        if kept.get(ROUNDINGS, 0) <= 1 and adamw_gpu.try_step(self._inner, group, flat, gradient, kept):
+        if stored.get(ROUNDINGS, 0) <= 1 and adamw_gpu.try_step(self._inner, group, flat, gradient, stored):
             return
-        count, roundings = len(flat), kept.pop(ROUNDINGS, 0) + 1
+        count, roundings = len(flat), stored.pop(ROUNDINGS, 0) + 1
         new: dict[str, Any] = {ROUNDINGS: roundings}
         portion_size = PORTION_GPU if flat.device.type == "cuda" else PORTION
         for start in range(0, count, portion_size):
             stop = min(count, start + portion_size)
             portion = flat[start:stop].float()
             portion.grad = gradient[start:stop].float()
-            state = {name: _read(name, value, count, start, stop) for name, value in kept.items()}
+            state = {name: _read_chunk(name, value, count, start, stop) for name, value in stored.items()}
             for name in SQUARES & state.keys():
                 for other in state.keys() - SQUARES:
-                    if _is_like(state[other], portion):  # else a rounded zero would be a divisor
+                    if _is_elementwise_state(
+                        state[other], portion
+                    ):  # never divide by a second moment that was rounded to zero
                         state[other].mul_(state[name].sign())
             self._update(group, {portion: state})
             if flat.dtype != portion.dtype:
                 flat[start:stop] = portion
             for name, value in state.items():
-                if not _is_like(value, portion):
+                if not _is_elementwise_state(value, portion):
                     new[name] = value
                     continue
                 if start == 0:
-                    own = kept.get(name)
-                    is_there = isinstance(own, Tensor) and own.dtype == torch.uint8
-                    new[name] = own if is_there else torch.empty(room(count), dtype=torch.uint8, device=flat.device)
+                    own = stored.get(name)
+                    is_encoded = isinstance(own, Tensor) and own.dtype == torch.uint8
+                    new[name] = own if is_encoded else torch.empty(room(count), dtype=torch.uint8, device=flat.device)
                 code = new[name][room(start) : room(stop)]
                 encode(value, code, square=name in SQUARES, step=roundings, start=start)
-        kept.update(new)
+        stored.update(new)
 
 
-def _read(name: str, value: Any, count: int, start: int, stop: int) -> Any:
+def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any:
     """Return an fp32 copy of one chunk of a state."""
     if not isinstance(value, Tensor):
         return value
@@ -144,7 +147,7 @@ def _read(name: str, value: Any, count: int, start: int, stop: int) -> Any:
     return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
 
 
-def _is_like(value: Any, portion: Tensor) -> bool:
+def _is_elementwise_state(value: Any, portion: Tensor) -> bool:
     return isinstance(value, Tensor) and value.shape == portion.shape
 
 
@@ -152,10 +155,10 @@ def small_states(optimizer: Optimizer) -> SmallStates:
     """Store a torch optimizer's states in 8 bits. For AdamW, that is 2 bytes per parameter instead of 8.
 
     Args:
-        optimizer: one that works element by element, such as `torch.optim.AdamW`. Use the result in its place.
+        optimizer: An elementwise optimizer, such as `torch.optim.AdamW`. Use the returned optimizer in its place.
 
     Raises:
-        ConfigError: another kind of optimizer, or sharded parameters.
+        ConfigError: If the optimizer is not elementwise or its parameters are sharded.
 
     Example:
         optimizer = trainingkit.small_states(torch.optim.AdamW(model.parameters(), lr=3e-4))

@@ -38,22 +38,22 @@ SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
 
 
 def encode(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:
-    """Write fp32 numbers [count] as `code` [room(count)]. A block that is not finite is written as zeros.
+    """Encode [count] fp32 values into `code` [room(count)]. A block that contains NaN or Inf is written as zeros.
 
     Args:
-        square: none is below zero.
-        step: another one each time that a state is written.
-        start: place of the first one in its parameter, a multiple of `BLOCK`.
+        square: Whether the values are second moments, which are never negative.
+        step: Seeds the stochastic rounding. It must change every time the state is written.
+        start: The offset of the first value in its parameter, a multiple of `BLOCK`.
     """
     whole = len(values) // BLOCK * BLOCK
     for first, stop in ((0, whole), (whole, len(values))):
         if first < stop:
             width = min(BLOCK, stop - first)
             key = key_of(start + first, step, square=square)
-            part, its_code = values[first:stop].view(-1, width), code[room(first) : room(stop)]
+            part, part_code = values[first:stop].view(-1, width), code[room(first) : room(stop)]
             roots = part.abs().sqrt_()
             roots = roots.sqrt_() if square else roots
-            write_roots(roots, part, its_code.view(-1, SCALE_BYTES + width), square=square, key=key)
+            write_roots(roots, part, part_code.view(-1, SCALE_BYTES + width), square=square, key=key)
 
 
 def decode(code: Tensor, count: int, *, square: bool) -> Tensor:

@@ -1,7 +1,7 @@
-"""AdamW (Loshchilov & Hutter, "Decoupled Weight Decay Regularization", ICLR 2019), torch's own, fused.
+"""PyTorch's fused AdamW (Loshchilov & Hutter, "Decoupled Weight Decay Regularization", ICLR 2019).
 
-Costs 8 bytes a parameter for the two moments, or 2 in 8 bits (`optim.small_states`). Matrices decay; vectors (norms,
-biases) do not.
+The two moments take 8 bytes per parameter, or 2 with 8-bit states (`optim.small_states`). Weight decay applies to
+matrices, but not to vectors such as norms and biases.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class AdamWSection(OptimizerSection):
             {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": self.weight_decay},
             {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
         ]
-        groups = [group for group in groups if group["params"]] or groups[:1]  # a pipeline's stage may learn nothing
+        groups = [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
         adamw = AdamW(groups, lr=self.lr, betas=(self.beta1, self.beta2), eps=self.eps, fused=True)
         if self.states == "fp32":
             return adamw

@@ -1,9 +1,10 @@
-"""Muon for hidden matrices (K. Jordan et al., 2024), and AdamW for embeddings, the head and vectors. Results are
-bitwise equal to torch's optimizers with `ns_form = "iterated"` and without `block_rows`.
+"""Muon for hidden matrices (K. Jordan et al., 2024), and AdamW for embeddings, the head and vectors.
 
-Defaults are Jordan's (rate 0.02, momentum 0.95 with Nesterov's look-ahead, five iterations), and for the rest those of
-`adamw`. With `adjust_lr_fn = "match_rms_adamw"` (Liu et al., "Muon is Scalable for LLM Training", 2025) an update is as
-large as AdamW's, so that `muon_lr` can be AdamW's rate.
+With `ns_form = "iterated"` and no `block_rows`, the results are bitwise equal to those of torch's optimizers.
+
+Muon's defaults are Jordan's (learning rate 0.02, Nesterov momentum 0.95, five iterations), and the other defaults are
+those of `adamw`. `adjust_lr_fn = "match_rms_adamw"` (Liu et al., "Muon is Scalable for LLM Training", 2025) scales the
+update to the size of AdamW's, so that `muon_lr` can equal AdamW's learning rate.
 """
 
 from __future__ import annotations
@@ -58,35 +59,35 @@ class MuonSection(OptimizerSection):
         """Build three groups: Muon for hidden matrices, AdamW for other matrices, and AdamW without decay for vectors.
 
         Raises:
-            ConfigError: a hidden matrix is cut along two dimensions.
+            ConfigError: If a hidden matrix is sharded along two mesh dimensions.
         """
         from trainingkit.optim.hidden_matrices import hidden_matrices
         from trainingkit.optim.matrix_layout import layouts
         from trainingkit.optim.muon_adamw import MuonAdamW
         from trainingkit.optim.muon_update import TURNED
 
-        matrices, shown = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
+        matrices, weight_layouts = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
         _check_shards(matrices)
-        if self.split_qkv and not any(layout.parts > 1 for layout in shown.values()):
+        if self.split_qkv and not any(layout.parts > 1 for layout in weight_layouts.values()):
             LOG.warning(
                 "optimizer.split_qkv changes nothing: the model has no fused projection with equally sized queries, "
                 "keys and values in that order"
             )
         if not matrices:
             LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
-        taken = {id(parameter) for parameter in matrices}
-        rest = [p for p in model.parameters() if p.requires_grad and id(p) not in taken]
-        turned = {TURNED: True} if any(each.turned for each in shown.values()) else {}
+        muon_ids = {id(parameter) for parameter in matrices}
+        rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
+        turned = {TURNED: True} if any(each.turned for each in weight_layouts.values()) else {}
         groups = [
             {"params": matrices, **self._muon(), **turned},
             {"params": [p for p in rest if p.dim() >= 2], **self._adamw(self.weight_decay)},
             {"params": [p for p in rest if p.dim() < 2], **self._adamw(0.0)},
         ]
         groups = [group for group in groups if group["params"]] or groups[-1:]
-        return MuonAdamW(groups, shown)
+        return MuonAdamW(groups, weight_layouts)
 
     def _muon(self) -> dict[str, Any]:
-        form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots do not know it
+        form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots lack this key
         return {
             "algorithm": "muon",
             "lr": self.muon_lr,
@@ -127,25 +128,25 @@ def _check_shards(matrices: Iterable[nn.Parameter]) -> None:
 
 
 def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **settings: Any) -> MuonAdamW:
-    """Create one optimizer that combines Muon and AdamW for your own loop, like `[optimizer] kind = "muon"` in a
-    recipe.
+    """Create a combined Muon and AdamW optimizer for your own loop, like `[optimizer] kind = "muon"` in a recipe.
 
-    Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) steps hidden matrices
-    [out, in] and the filters of convolutions [out, in, ...]; AdamW steps embeddings, the head, the first convolution
-    where there is no embedding, and vectors. It keeps 4 bytes a parameter for Muon and 8 for AdamW.
+    Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) updates hidden matrices
+    [out, in] and convolution filters [out, in, ...]. AdamW updates embeddings, the head, vectors, and the first
+    convolution of a model without embeddings. The state takes 4 bytes per parameter for Muon and 8 for AdamW.
 
     Args:
-        model: the whole of it, with its embeddings and head; bare, in DistributedDataParallel, or after `fully_shard`.
-        lr: peak learning rate of AdamW.
-        muon_lr: peak learning rate of Muon. A scheduler keeps the ratio of the two.
-        settings: what else the recipe's section takes: `weight_decay`, `momentum`, `nesterov`, `ns_steps`,
-            `block_rows`, `ns_form`, `split_qkv`, `adjust_lr_fn`, `beta1`, `beta2`, `eps` (see docs/recipes.md).
+        model: The full model, including embeddings and head. It may be wrapped in DistributedDataParallel or sharded
+            with `fully_shard`.
+        lr: Peak learning rate of AdamW.
+        muon_lr: Peak learning rate of Muon. A scheduler keeps the ratio between the two rates.
+        settings: Other keys of the recipe's section: `weight_decay`, `momentum`, `nesterov`, `ns_steps`, `block_rows`,
+            `ns_form`, `split_qkv`, `adjust_lr_fn`, `beta1`, `beta2` and `eps` (see docs/recipes.md).
 
     Returns:
         An ordinary torch optimizer, for `trainingkit.attach`, `trainingkit.compress` or a plain loop.
 
     Raises:
-        ConfigError: a setting that there is not or that cannot be used, or matrices that are cut along two dimensions.
+        ConfigError: If a setting is unknown or invalid, or a matrix is sharded along two mesh dimensions.
 
     Example:
         optimizer = trainingkit.muon(model, muon_lr=0.02, weight_decay=0.01)

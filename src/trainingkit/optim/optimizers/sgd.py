@@ -1,7 +1,7 @@
-"""SGD with momentum (Sutskever et al., "On the importance of initialization and momentum", ICML 2013), torch's own.
+"""PyTorch's SGD with momentum (Sutskever et al., "On the importance of initialization and momentum", ICML 2013).
 
-Costs 4 bytes a parameter for the momentum, none without it, or 1 in 8 bits (`optim.small_states`). Matrices decay;
-vectors (norms, biases) do not.
+The momentum, if enabled, takes 4 bytes per parameter, or 1 with 8-bit states (`optim.small_states`). Weight decay
+applies to matrices, but not to vectors such as norms and biases.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SGDSection(OptimizerSection):
 
     @field_validator("nesterov")
     @classmethod
-    def _looks_ahead_of_something(cls, nesterov: bool, others: ValidationInfo) -> bool:
+    def _require_momentum(cls, nesterov: bool, others: ValidationInfo) -> bool:
         if nesterov and others.data.get("momentum") == 0:
             raise ValueError("false, or a momentum above 0")
         return nesterov

@@ -1,8 +1,8 @@
-"""Warm-up, stable, decay: a linear rise, the peak rate, then a decay over the last share of the run.
+"""Warmup-stable-decay schedule: a linear rise, a constant peak rate, and a decay over the last part of the run.
 
-Hu et al., "MiniCPM" (COLM 2024); the shape 1 - sqrt and a share of 0.2 after Haegele et al., "Scaling Laws and
-Compute-Optimal Training Beyond Fixed Training Durations" (NeurIPS 2024). A run that is prolonged before its decay began
-is the longer run from the start, which a cosine is not.
+See Hu et al., "MiniCPM" (COLM 2024). The 1 - sqrt shape and the decay fraction of 0.2 follow Haegele et al., "Scaling
+Laws and Compute-Optimal Training Beyond Fixed Training Durations" (NeurIPS 2024). Unlike with a cosine schedule,
+extending a run before its decay begins is equivalent to planning the longer run from the start.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pydantic import Field
 from trainingkit.optim.registry import SCHEDULES, ScheduleSection
 
 Shape = Literal["sqrt", "linear"]
-LEFT: dict[Shape, Callable[[float], float]] = {
+DECAY_CURVES: dict[Shape, Callable[[float], float]] = {
     "sqrt": lambda done: 1 - math.sqrt(done),
     "linear": lambda done: 1 - done,
 }
@@ -41,4 +41,4 @@ class WSDSection(ScheduleSection):
             return (update + 1) / warmup
         begin = max(warmup, total - round(self.decay_share * total))
         done = min(1.0, max(0, update - begin) / max(1, total - begin))
-        return self.final + (1 - self.final) * LEFT[self.decay](done)
+        return self.final + (1 - self.final) * DECAY_CURVES[self.decay](done)
