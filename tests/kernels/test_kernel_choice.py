@@ -9,7 +9,7 @@ import pytest
 from trainingkit.codec import Codec
 from trainingkit.core.errors import ConfigError
 from trainingkit.kernels import KERNELS, RowPlan, pick, warm
-from trainingkit.kernels.kernel import _say_it_is_slow
+from trainingkit.kernels.kernel import _warn_numba_missing
 from trainingkit.kernels.numba_kernel import NumbaKernel
 
 PLAN = RowPlan("all", 64, 64, "linear", 4, 64, 34, 34)
@@ -27,7 +27,7 @@ def test_auto_takes_the_fastest_that_can():
 
 
 def test_auto_falls_back_to_torch_and_says_once_what_that_costs(monkeypatch, caplog):
-    _say_it_is_slow.cache_clear()
+    _warn_numba_missing.cache_clear()
     assert pick("auto", PLAN)
     assert not caplog.records
     without_numba(monkeypatch)

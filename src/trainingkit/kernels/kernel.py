@@ -103,7 +103,7 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     if name == "auto":
         return _fastest_on_gpu(plan, device_name(device)) if kind == "cuda" else _fastest(plan, kind or "cpu")
     kernel = KERNELS.get(name, field="kernel")
-    obstacle = _obstacle(kernel, plan, kind)
+    obstacle = _unavailable_reason(kernel, plan, kind)
     if obstacle is None and kind == "cuda":
         obstacle = codec_check(plan, device_name(device)).result(KERNELS.find(name) or name).detail or None
     if obstacle is not None:
@@ -112,14 +112,14 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
             field="kernel",
             found=repr(name),
             expected="an installed kernel that supports the codec, or 'auto'",
-            next_step=_install(name) if "installed" in obstacle else "Choose 'auto'.",
+            next_step=_install_advice(name) if "installed" in obstacle else "Choose 'auto'.",
         )
     return kernel
 
 
 def able(plan: RowPlan, device: str) -> list[str]:
     """Return the names of the kernels that can run a plan on this device type."""
-    return [name for name in KERNELS.names() if _obstacle(KERNELS.get(name), plan, device) is None]
+    return [name for name in KERNELS.names() if _unavailable_reason(KERNELS.get(name), plan, device) is None]
 
 
 def codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
@@ -148,12 +148,12 @@ def _fastest_on_gpu(plan: RowPlan, device: str) -> type[Kernel]:
 
 
 def _fastest(plan: RowPlan, device: str) -> type[Kernel]:
-    obstacles = {name: _obstacle(KERNELS.get(name), plan, device) for name in KERNELS.names()}
+    obstacles = {name: _unavailable_reason(KERNELS.get(name), plan, device) for name in KERNELS.names()}
     able = [KERNELS.get(name) for name, obstacle in obstacles.items() if obstacle is None]
     if able:
         fastest = max(able, key=lambda kernel: kernel.speed)
         if fastest.speed == 1 and "not installed" in (obstacles.get("numba") or ""):
-            _say_it_is_slow()
+            _warn_numba_missing()
         return fastest
     raise ConfigError(
         f"No kernel can encode tensors on {device} here.",
@@ -165,14 +165,14 @@ def _fastest(plan: RowPlan, device: str) -> type[Kernel]:
 
 
 @functools.cache
-def _say_it_is_slow() -> None:
+def _warn_numba_missing() -> None:
     """Warn once per process that Numba is missing."""
     LOG.warning(
         "Numba is not installed, so compressing on the CPU takes about 100 times as long. Run: pip install numba"
     )
 
 
-def _obstacle(kernel: type[Kernel], plan: RowPlan, device: str | None) -> str | None:
+def _unavailable_reason(kernel: type[Kernel], plan: RowPlan, device: str | None) -> str | None:
     if device is not None and device not in kernel.devices():
         return f"it takes tensors on {' and '.join(kernel.devices())}, not on {device}"
     reason = kernel.missing()
@@ -181,5 +181,5 @@ def _obstacle(kernel: type[Kernel], plan: RowPlan, device: str | None) -> str | 
     return reason
 
 
-def _install(name: str) -> str:
+def _install_advice(name: str) -> str:
     return f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."

@@ -48,7 +48,7 @@ class NumbaKernel:
         """See `Kernel.encode`."""
         arrays = (_array(x), _array(residual), _array(message), _array(new_residual))
         encode, _ = _compiled(plan.selection, _format_name(plan), plan.packing)
-        return bool(encode(*arrays, *_rest(plan)))
+        return bool(encode(*arrays, *_scratch_and_sizes(plan)))
 
     @staticmethod
     def decode(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
@@ -56,7 +56,7 @@ class NumbaKernel:
         import numpy as np
 
         _, decode = _compiled(plan.selection, _format_name(plan), plan.packing)
-        return bool(decode(_array(message), _array(out), np.float32(weight), accumulate, *_rest(plan)))
+        return bool(decode(_array(message), _array(out), np.float32(weight), accumulate, *_scratch_and_sizes(plan)))
 
     @staticmethod
     def encode_async(
@@ -85,7 +85,7 @@ def _format_name(plan: RowPlan) -> str:
     return f"linear{plan.bits}" if plan.format == "linear" else plan.format
 
 
-def _rest(plan: RowPlan) -> tuple[Any, ...]:
+def _scratch_and_sizes(plan: RowPlan) -> tuple[Any, ...]:
     from trainingkit.kernels.compiled.formats import FORMATS
     from trainingkit.kernels.compiled.selections import SELECTIONS
 

@@ -10,17 +10,17 @@ class RowPlan:
     """The message layout for rows of `width` values: packed indices, if any, followed by the encoded values.
 
     Args:
-        selection: name of the selection, for example "topk".
-        width: values in a row.
-        keep: values of a row that are sent.
-        format: name of the number format, for example "linear".
-        bits: bits of one coded value.
-        block: values that share a scale; 1 for formats without scales.
-        block_bytes: bytes of one whole block of coded values.
-        value_bytes: bytes of `keep` coded values.
-        packing: name of the index packing; "" where no indices are sent.
-        index_bits: bits of one index; 0 where none are sent.
-        index_bytes: bytes of `keep` packed indices.
+        selection: The selection's name, for example "topk".
+        width: Values per row.
+        keep: Values sent per row.
+        format: The number format's name, for example "linear".
+        bits: Bits per encoded value.
+        block: The number of values that share a scale, or 1 for formats without scales.
+        block_bytes: The encoded size of one full block.
+        value_bytes: The encoded size of `keep` values.
+        packing: The index packing's name, or "" if no indices are sent.
+        index_bits: Fixed-width bits per index, or 0 if no indices are sent.
+        index_bytes: The packed size of `keep` indices.
     """
 
     selection: str

@@ -30,28 +30,28 @@ def read_levels(codes, scale, out):
 @inlined
 def update(weight, gradient, mean, square, numbers):
     """Apply AdamW to one block, whose moments are stored as roots (see `trainingkit.optim.state_bytes`)."""
-    kept, learned, kept_square, learned_square, unit, eps, rate, shrink = numbers
+    beta1, one_minus_beta1, beta2, one_minus_beta2, root_correction, eps, step_size, decay = numbers
     for i in range(BLOCK):
         root, fourth = mean[i], square[i] * square[i]
-        following_square = fourth * fourth
-        following = root * abs(root) if following_square > 0 else np.float32(0)
-        following = following * kept + gradient[i] * learned
-        following_square = following_square * kept_square + gradient[i] * gradient[i] * learned_square
-        size = np.float32(math.sqrt(following_square))
-        weight[i] = weight[i] * shrink - rate * following / (size * unit + eps)
-        root = np.float32(math.sqrt(abs(following)))
-        mean[i] = -root if following < 0 else root
+        second = fourth * fourth
+        first = root * abs(root) if second > 0 else np.float32(0)
+        first = first * beta1 + gradient[i] * one_minus_beta1
+        second = second * beta2 + gradient[i] * gradient[i] * one_minus_beta2
+        size = np.float32(math.sqrt(second))
+        weight[i] = weight[i] * decay - step_size * first / (size * root_correction + eps)
+        root = np.float32(math.sqrt(abs(first)))
+        mean[i] = -root if first < 0 else root
         square[i] = np.float32(math.sqrt(size))
 
 
 @inlined
-def write_means(roots, inverse, phases, turn, codes):
+def write_means(roots, inverse, phases, block_draw, codes):
     """Quantize signed square roots with stochastic rounding that leaves their squares unbiased."""
     for i in range(BLOCK):
         value = roots[i] * inverse
         size = abs(value)
         low = np.float32(np.int32(size))
-        draw = phases[i] + turn
+        draw = phases[i] + block_draw
         draw = draw - ONE if draw >= ONE else draw
         level = low + ONE if draw * (low + low + ONE) < size * size - low * low else low
         level = level if level < LEVELS else LEVELS
@@ -60,12 +60,12 @@ def write_means(roots, inverse, phases, turn, codes):
 
 
 @inlined
-def write_squares(roots, inverse, phases, turn, codes):
+def write_squares(roots, inverse, phases, block_draw, codes):
     """Quantize fourth roots with stochastic rounding that leaves their fourth powers unbiased."""
     for i in range(BLOCK):
         size = roots[i] * inverse
         low = np.float32(np.int32(size))
-        draw = phases[i] + turn
+        draw = phases[i] + block_draw
         draw = draw - ONE if draw >= ONE else draw
         power, low_power = size * size, low * low
         gap = ((FOUR * low + SIX) * low + FOUR) * low + ONE
@@ -75,7 +75,7 @@ def write_squares(roots, inverse, phases, turn, codes):
 
 
 @inlined
-def turn_of(key):
+def block_offset(key):
     """Hash a key to a block's random offset in [0, 1) (see `trainingkit.optim.state_bytes`)."""
     key = np.uint32(np.uint32(key ^ (key >> np.uint32(16))) * np.uint32(0x7FEB352D))
     key = np.uint32(np.uint32(key ^ (key >> np.uint32(15))) * np.uint32(0x846CA68B))
@@ -93,7 +93,7 @@ def adamw(weight, gradient, mean_code, square_code, numbers, keys, phases, mean,
         phases: Per-element offsets, which are added to the block's random offset for stochastic rounding.
         mean, square: Scratch memory for one block each.
     """
-    mean_key, square_key, further = keys
+    mean_key, square_key, key_increment = keys
     offset = START
     for start in range(0, weight.size, BLOCK):
         stop, codes, ends = start + BLOCK, offset + SCALE_BYTES, offset + BLOCK_BYTES
@@ -105,7 +105,7 @@ def adamw(weight, gradient, mean_code, square_code, numbers, keys, phases, mean,
         square_scale = bf16_scale(copy_64(square, square, 0), LEVELS)
         write_bf16(mean_scale, mean_code, offset)
         write_bf16(square_scale, square_code, offset)
-        write_means(mean, inverse_of(mean_scale), phases, turn_of(mean_key), mean_codes)
-        write_squares(square, inverse_of(square_scale), phases, turn_of(square_key), square_codes)
-        mean_key, square_key = np.uint32(mean_key + further), np.uint32(square_key + further)
+        write_means(mean, inverse_of(mean_scale), phases, block_offset(mean_key), mean_codes)
+        write_squares(square, inverse_of(square_scale), phases, block_offset(square_key), square_codes)
+        mean_key, square_key = np.uint32(mean_key + key_increment), np.uint32(square_key + key_increment)
         offset = ends

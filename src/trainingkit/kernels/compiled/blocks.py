@@ -25,9 +25,9 @@ def scale_of(values, count, top):
     """Return a block's scale (0 to send nothing) and the `gauge` argument of `to_code`. `build` replaces this.
 
     Args:
-        values: the block, all finite; filled up with zeros to a run where it is shorter.
-        count: values in the block.
-        top: the largest magnitude, as an integer.
+        values: The block's values, all finite. A short block is zero-padded to 64 values.
+        count: The number of values in the block.
+        top: The bits of the largest magnitude.
     """
     return bf16_scale(top, np.float32(1)), np.float32(0)
 
@@ -77,7 +77,7 @@ def quantise(values, scale, gauge, codes):
 
 
 def pack(codes, count, packed, message, offset):
-    """Write `count` codes, lowest bits first; zero bits fill the last byte."""
+    """Write `count` codes, least significant bit first, and pad the last byte with zeros."""
     whole = count // RUN * RUN
     for first in range(0, whole, RUN):
         join(codes, first, message, offset + first * BITS // 8)
@@ -128,7 +128,7 @@ def measure(x, residual, errors, start, stop):
 
 
 def put_block(values, count, finite, scale, gauge, codes, packed, message, offset):
-    """Write the scale and the codes of a block; its values become their errors, or stay where not all are finite."""
+    """Write a block's scale and codes. If all its values are finite, replace them with their errors."""
     if finite:
         quantise(values, scale, gauge, codes)
     else:
@@ -199,10 +199,11 @@ def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece
     """Build a format by specializing this module's templates with its functions and constants.
 
     Args:
-        tag: the format's name.
-        bits: bits of a code, 1 to 8.
-        scale_of, to_code, from_code: compiled, as above.
-        names: `ZERO`, the code of zero, and where the scale is no bf16: `SCALE_BYTES`, `write_scale`, `read_scale`.
+        tag: The format's name.
+        bits: Bits per code, from 1 to 8.
+        scale_of, to_code, from_code: Compiled replacements for the placeholders in this module.
+        names: Globals to override: `ZERO` (the code of zero) and, if the scale is not bf16, `SCALE_BYTES`,
+            `write_scale` and `read_scale`.
     """
     names |= {"scale_of": scale_of, "to_code": to_code, "from_code": from_code}
     names |= {"BITS": bits, "join": join_64(bits), "spread": spread_64(bits)}

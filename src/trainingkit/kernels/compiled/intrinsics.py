@@ -95,7 +95,7 @@ def prefetch(typing_context: Any, array: Any, index: Any) -> Any:
 def join_64(width: int) -> Any:
     """Build the intrinsic `(codes, start, target, at)`, which packs 64 codes of `width` bits into 8 * width bytes.
 
-    The eight codes of a 64-bit lane move together in three steps: pairs, fours, eights.
+    The eight codes in each 64-bit lane are merged in three steps, into groups of two, four and eight.
     """
     kept = [8 * lane + part for lane in range(8) for part in range(width)]
 
@@ -105,9 +105,11 @@ def join_64(width: int) -> Any:
             lanes = builder.load(_address(context, builder, signature, arguments, 0, 1, LANES), align=1)
             for room in () if width == 8 else (8, 16, 32):
                 used = width * room // 8
-                nearer = builder.lshr(builder.and_(lanes, _bits_from(room, used, 2 * room)), _each(room - used))
-                lanes = builder.or_(builder.and_(lanes, _bits_from(0, used, 2 * room)), nearer)
-            joined = _chosen(builder, builder.bitcast(lanes, BYTES), kept)
+                nearer = builder.lshr(
+                    builder.and_(lanes, _repeated_mask(room, used, 2 * room)), _broadcast(room - used)
+                )
+                lanes = builder.or_(builder.and_(lanes, _repeated_mask(0, used, 2 * room)), nearer)
+            joined = _shuffle(builder, builder.bitcast(lanes, BYTES), kept)
             place = _address(context, builder, signature, arguments, 2, 3, joined.type)
             builder.store(joined, place, align=1)
             return context.get_dummy_value()
@@ -128,11 +130,13 @@ def spread_64(width: int) -> Any:
         def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
             kind = ir.VectorType(ir.IntType(8), 8 * width)
             packed = builder.load(_address(context, builder, signature, arguments, 0, 1, kind), align=1)
-            lanes = builder.bitcast(_chosen(builder, packed, places), LANES)
+            lanes = builder.bitcast(_shuffle(builder, packed, places), LANES)
             for room in () if width == 8 else (32, 16, 8):
                 used = width * room // 8
-                farther = builder.and_(builder.shl(lanes, _each(room - used)), _bits_from(room, used, 2 * room))
-                lanes = builder.or_(builder.and_(lanes, _bits_from(0, used, 2 * room)), farther)
+                farther = builder.and_(
+                    builder.shl(lanes, _broadcast(room - used)), _repeated_mask(room, used, 2 * room)
+                )
+                lanes = builder.or_(builder.and_(lanes, _repeated_mask(0, used, 2 * room)), farther)
             place = _address(context, builder, signature, arguments, 2, 3, LANES)
             builder.store(lanes, place, align=1)
             return context.get_dummy_value()
@@ -171,7 +175,7 @@ def _storer(n_bytes: int, kind: Any) -> Any:
 load_2, load_4, load_8 = _loader(2, types.int32), _loader(4, types.int32), _loader(8, types.uint64)
 """source[at : at + n] as one little-endian number, int32 or uint64."""
 store_2, store_4, store_8 = _storer(2, types.int32), _storer(4, types.int32), _storer(8, types.uint64)
-"""target[at : at + n] = the low bytes of a number, the lowest first."""
+"""Store the low n bytes of a number in target[at : at + n], in little-endian order."""
 
 
 @intrinsic
@@ -220,16 +224,16 @@ def _largest(builder: Any, values: Any) -> Any:
     return builder.call(largest, [magnitudes])
 
 
-def _each(number: int) -> Any:
+def _broadcast(number: int) -> Any:
     return ir.Constant(LANES, [number] * 8)
 
 
-def _bits_from(first: int, count: int, period: int) -> Any:
+def _repeated_mask(first: int, count: int, period: int) -> Any:
     """Return a mask with `count` bits set from bit `first`, repeated every `period` bits."""
-    return _each(sum(((1 << count) - 1) << start for start in range(first, 64, period)))
+    return _broadcast(sum(((1 << count) - 1) << start for start in range(first, 64, period)))
 
 
-def _chosen(builder: Any, source: Any, places: list[int]) -> Any:
+def _shuffle(builder: Any, source: Any, places: list[int]) -> Any:
     """Shuffle a vector's bytes by index. An index equal to its length selects zero."""
     zeros = ir.Constant(source.type, [0] * source.type.count)
     order = ir.Constant(ir.VectorType(ir.IntType(32), len(places)), places)

@@ -35,7 +35,7 @@ def count_reaching(bits, threshold):
 
 @inlined
 def add(x, residual, y, start, stop):
-    """y = x + residual, or x where there is no residual (size 0). Returns the largest magnitude."""
+    """Compute y = x + residual, or y = x if `residual` is empty. Return the bits of the largest magnitude."""
     summed = residual.size > 0
     if stop - start == RUN:
         return add_64(x, residual, y, start) if summed else copy_64(x, y, start)

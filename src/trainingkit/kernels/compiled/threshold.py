@@ -1,8 +1,9 @@
-"""The exact k-th largest magnitude of a chunk, found by counting.
+"""Find the exact k-th largest magnitude of a chunk by counting.
 
-Counting how many magnitudes reach a threshold is one vectorised pass. Guesses narrow a bracket
-`count(low) >= keep > count(high)`; on the whole chunk until few candidates are left, then on those until exact.
-A good first guess (the chunk before) saves passes and never changes the result.
+Counting the magnitudes that reach a threshold takes one vectorized pass. Successive guesses narrow a bracket
+`count(low) >= keep > count(high)`, first over the whole chunk until few candidates remain, and then over those
+candidates until it is exact. The previous chunk supplies the first guess, which saves passes but never changes the
+result.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ def narrow(bits, keep, slack, low, count_low, high, guess, count, step):
     """Narrow the bracket until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
 
     Args:
-        guess, count: the first threshold to try, and how many reach it.
-        step: the first stride in search of the other side of the bracket.
+        guess, count: The first threshold to try, and the number of magnitudes that reach it.
+        step: The initial stride when searching for the other end of the bracket.
 
     Returns:
         low, count(low), high.
@@ -114,14 +115,14 @@ def _mask(bits, base, threshold):
 
 @piece
 def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
-    """Reduce `count_low` candidates in `indices` to the `keep` largest; among equals the first stay.
+    """Reduce the `count_low` candidates in `indices` to the `keep` largest. Ties go to the lowest index.
 
     Args:
-        margin: how far above `low` the k-th largest is expected.
-        kept_bits: overwritten with the float bits of those that stay.
+        margin: The expected distance of the k-th largest magnitude above `low`.
+        kept_bits: Overwritten with the float bits of the selected values.
 
     Returns:
-        The k-th largest magnitude, or a lower threshold that exactly `keep` reach.
+        The k-th largest magnitude, or a lower threshold that exactly `keep` magnitudes reach.
     """
     found = count_low
     padded = (found + LANES - 1) // LANES * LANES

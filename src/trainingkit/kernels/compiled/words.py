@@ -51,10 +51,10 @@ def read_numbers(message, offset, count, width, numbers):
 @piece
 def ascending(indices, count, limit):
     """Return whether the indices are strictly increasing and below `limit`."""
-    sound = True
+    valid = True
     for j in range(1, count):
-        sound &= indices[j] > indices[j - 1]
-    return sound & (indices[count - 1] < limit)
+        valid &= indices[j] > indices[j - 1]
+    return valid & (indices[count - 1] < limit)
 
 
 @inlined

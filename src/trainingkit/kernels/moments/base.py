@@ -41,6 +41,8 @@ class MomentKernel(Protocol):
 
         Returns:
             The fp32 sum of the result's square roots. Each zero-padded tile of 1024 is summed by repeatedly adding its
+            upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
+            first.
                 upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
                 first.
         """

@@ -1,4 +1,4 @@
-"""The `numba` moment kernel: one pass over memory each, without the GIL and on one thread."""
+"""The `numba` moment kernel, which makes one single-threaded pass per operation and releases the GIL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
 """Reference implementations of every selection, number format and index packing. They define the wire format.
 
-`rows` holds the encoder and the decoder. Importing this package imports no torch; its modules do.
+`rows` holds the encoder and the decoder. The package itself does not import torch, but its modules do.
 """

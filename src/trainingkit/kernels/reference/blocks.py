@@ -20,18 +20,19 @@ def encode_blocks(
     """Encode [rows, keep] fp32 block by block, and return the bytes and the decoded values.
 
     Args:
-        one: for blocks of one length, [rows, blocks, n] fp32 -> ([rows, blocks, bytes] uint8, [rows, blocks, n] fp32).
+        one: Encodes blocks of equal length. It maps [rows, blocks, n] fp32 to [rows, blocks, bytes] uint8 and the
+            decoded [rows, blocks, n] fp32 values.
     """
-    coded = [one(part) for part in _cut(values, plan.block)]
-    code, seen = (torch.cat([part.flatten(1) for part in parts], dim=1) for parts in zip(*coded, strict=True))
-    return code, seen
+    coded = [one(part) for part in _split_blocks(values, plan.block)]
+    code, decoded = (torch.cat([part.flatten(1) for part in parts], dim=1) for parts in zip(*coded, strict=True))
+    return code, decoded
 
 
 def decode_blocks(code: Tensor, plan: RowPlan, one: Callable[[Tensor, int], Tensor]) -> Tensor:
     """Decode [rows, value_bytes] uint8 block by block into [rows, keep] fp32.
 
     Args:
-        one: [rows, blocks, bytes] uint8 and n -> [rows, blocks, n] fp32.
+        one: Decodes blocks of equal length. It maps [rows, blocks, bytes] uint8 and n to [rows, blocks, n] fp32.
     """
     whole, tail = divmod(plan.keep, plan.block)
     cut = whole * plan.block_bytes
@@ -72,7 +73,7 @@ def bf16_from_bytes(code: Tensor) -> Tensor:
     return (from_bytes(code.flatten(1), 2) << 16).to(torch.int32).view(torch.float32).unsqueeze(-1)
 
 
-def _cut(values: Tensor, block: int) -> list[Tensor]:
+def _split_blocks(values: Tensor, block: int) -> list[Tensor]:
     whole = values.shape[1] // block
     parts = [values[:, : whole * block].unflatten(1, (whole, block))] if whole else []
     tail = values[:, whole * block :]

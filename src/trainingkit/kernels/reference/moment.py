@@ -29,10 +29,10 @@ def sum_of_roots_async(square: Tensor) -> Tensor:
     while tiles.shape[1] > 1:
         half = tiles.shape[1] // 2
         tiles = tiles[:, :half] + tiles[:, half:]
-    return _folded(tiles.flatten())
+    return _sum_by_halving(tiles.flatten())
 
 
-def _folded(values: Tensor) -> Tensor:
+def _sum_by_halving(values: Tensor) -> Tensor:
     while values.numel() > 1:
         half, odd = divmod(values.numel(), 2)
         folded = values[:half] + values[half : 2 * half]

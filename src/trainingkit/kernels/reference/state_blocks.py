@@ -29,7 +29,7 @@ def key_of(place: int, step: int, *, square: bool) -> int:
 
 def phases(device: torch.device | str = "cpu") -> Tensor:
     """Return the offset of each element's random draw from the first in its block, as fp32 [BLOCK]."""
-    return _share(torch.arange(BLOCK, device=device) * APART)
+    return _to_fraction(torch.arange(BLOCK, device=device) * APART)
 
 
 def read_roots(code: Tensor) -> Tensor:
@@ -45,7 +45,7 @@ def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key
         signs: Values whose signs are stored with the roots.
         key: The random key of the first block.
     """
-    shares = _spread(len(sizes), sizes.shape[1], key, sizes.device)
+    thresholds = _rounding_draws(len(sizes), sizes.shape[1], key, sizes.device)
     top = sizes.amax(-1, keepdim=True)
     scale = torch.where(top.isfinite(), bf16_scale(top, LEVELS), 0.0)
     sizes.mul_(inverse_of(scale)).nan_to_num_(0.0)
@@ -56,22 +56,22 @@ def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key
         power, low_power = power * power, low_power * low_power
     else:
         gap = low + low + 1
-    levels = low.add_(shares.mul_(gap) < power.sub_(low_power)).clamp_(max=LEVELS)
+    levels = low.add_(thresholds.mul_(gap) < power.sub_(low_power)).clamp_(max=LEVELS)
     code[:, SCALE_BYTES:] = levels.copysign_(signs).add_(ZERO)
     bits = scale.view(torch.int32)
     code[:, :1], code[:, 1:SCALE_BYTES] = bits >> 16 & 0xFF, bits >> 24
 
 
-def _spread(blocks: int, width: int, key: int, device: torch.device) -> Tensor:
+def _rounding_draws(blocks: int, width: int, key: int, device: torch.device) -> Tensor:
     """Return random draws in [0, 1) of shape [blocks, width].
 
     Args:
-        key: of the first block.
+        key: The random key of the first block.
     """
-    turns = _share(draws(blocks, key, device, apart=PER_BLOCK))
-    return (turns[:, None] + phases(device)[:width]).frac_()
+    offsets = _to_fraction(draws(blocks, key, device, apart=PER_BLOCK))
+    return (offsets[:, None] + phases(device)[:width]).frac_()
 
 
-def _share(numbers: Tensor) -> Tensor:
+def _to_fraction(numbers: Tensor) -> Tensor:
     """Map the low 32 bits of integers to fractions of 2**32."""
     return (numbers >> 8 & 0xFFFFFF).float() * 2.0**-24

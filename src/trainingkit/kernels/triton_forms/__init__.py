@@ -1,4 +1,5 @@
 """Triton codec kernels. Each program encodes one tile or row in a single pass over the input and residual.
 
-Importing this imports no Triton; its modules do. The arithmetic and its proofs are in `trainingkit.kernels.reference`.
+The package itself does not import Triton, but its modules do. `trainingkit.kernels.reference` documents the arithmetic
+and its proofs.
 """

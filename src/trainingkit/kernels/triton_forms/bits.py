@@ -19,12 +19,13 @@ def group_of(bits: Any) -> Any:
 
 @piece
 def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
-    """Write each line of numbers as `n_bytes` bytes.
+    """Pack each line of integers into `n_bytes` bytes.
 
     Args:
-        numbers: [lines, lanes] int32, below 2**BITS, zero in lanes without a number; whole groups of lanes.
+        numbers: [lines, lanes] int32 below 2**BITS, with zeros in unused lanes. `lanes` must be a multiple of
+            `group_of(BITS)`.
         place: [lines, 1] pointers to the first byte of each line.
-        n_bytes: [lines, 1] bytes of each line; not positive where there is none.
+        n_bytes: [lines, 1] byte counts. An unused line has a count of at most zero.
     """
     GROUP: tl.constexpr = group_of(BITS)
     GROUP_BYTES: tl.constexpr = GROUP * BITS // 8

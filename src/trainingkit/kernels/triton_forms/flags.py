@@ -13,8 +13,8 @@ def write_flags(position, valid, place, flags, n_bytes, FLAGS: tl.constexpr):
     """Write `n_bytes` bytes in which the bits at the valid positions are set, lowest first.
 
     Args:
-        position: [lanes] int32, different ones below 8 * n_bytes.
-        flags: pointer to int32 memory for FLAGS numbers, a power of two from 8 * n_bytes on; overwritten.
+        position: [lanes] distinct int32 positions below 8 * n_bytes.
+        flags: Scratch memory for FLAGS int32 values. FLAGS is a power of two of at least 8 * n_bytes.
     """
     lane = tl.arange(0, FLAGS)
     tl.store(flags + lane, 0)

@@ -14,10 +14,11 @@ class Format:
     """A format's compiled encoder and decoder, and the allocator of their scratch memory.
 
     Args:
-        scratch: plain `(capacity, block) -> memory`, a tuple of arrays, for up to `capacity` values at a time.
-        encode: `(x, residual, errors, block, message, offset, memory) -> finite`; writes the message of
-            y = x + residual (`residual` may be empty) and y minus what it says into `errors`, which may be `x`.
-        decode: `(message, offset, out, block, memory)`; fills `out`.
+        scratch: A Python function `(capacity, block) -> memory` that allocates a tuple of arrays for up to `capacity`
+            values at a time.
+        encode: `(x, residual, errors, block, message, offset, memory) -> finite`. Encodes y = x + residual and writes
+            the compression error to `errors`. `residual` may be empty, and `errors` may alias `x`.
+        decode: `(message, offset, out, block, memory)`. Decodes into `out`.
     """
 
     scratch: Callable[..., Any]

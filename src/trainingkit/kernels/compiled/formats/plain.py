@@ -1,6 +1,6 @@
 """Compiled `fp32` and `bf16` formats: see `trainingkit.kernels.reference.formats.plain`.
 
-A run is coded when the one after it has been summed, so that coding does not wait for memory.
+The next run of values is summed before the current one is encoded, to hide memory latency.
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ class Packing:
     """The compiled functions that pack and unpack one row's indices.
 
     Args:
-        pack: `(indices, count, bits, n_bytes, message, offset)`; writes `n_bytes` bytes. `bits` are the plan's
+        pack: `(indices, count, bits, n_bytes, message, offset)`. Writes `n_bytes` bytes. `bits` is the plan's
             `index_bits`.
-        unpack: `(message, offset, count, bits, n_bytes, limit, indices, spare) -> sound`; False unless there are
-            exactly `count` indices, and they ascend and stay below `limit`. `spare` has room for `count` int32.
+        unpack: `(message, offset, count, bits, n_bytes, limit, indices, spare) -> valid`. Returns whether there are
+            exactly `count` ascending indices below `limit`. `spare` is scratch memory for `count` int32 values.
     """
 
     pack: Callable[..., Any]

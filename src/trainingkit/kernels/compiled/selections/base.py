@@ -12,7 +12,7 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.rowplan import RowPlan
 
 NOTHING = np.empty(0, np.float32)
-"""Stands for a residual that is not given."""
+"""An empty array that represents a missing residual."""
 
 
 @dataclass(frozen=True)
@@ -21,10 +21,10 @@ class Drivers:
 
     Args:
         encode: `(x, residual, message, new_residual, memory, own, *numbers) -> finite`.
-        decode: `(message, out, weight, accumulate, memory, own, *numbers) -> sound`.
-        capacity: the most values that the format sees at a time.
-        scratch: the selection's own memory, a tuple of arrays.
-        numbers: the plan as plain integers.
+        decode: `(message, out, weight, accumulate, memory, own, *numbers) -> valid`.
+        capacity: Returns the maximum number of values that the format processes at a time.
+        scratch: Allocates the selection's scratch memory, a tuple of arrays.
+        numbers: Converts the plan to plain integers.
     """
 
     encode: Callable[..., Any]

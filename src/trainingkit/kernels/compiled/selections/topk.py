@@ -38,7 +38,7 @@ def encode_topk(
     finite, offset, guess = True, START, FIRST_GUESS
     for start in range(0, x.size, width):
         y = new_residual[start : start + width] if new_residual.size else row
-        next_one, part, old = start + width, x[start : start + width], residual[start : start + width]
+        next_row, part, old = start + width, x[start : start + width], residual[start : start + width]
         top, count = add_and_mark(part, old, y, np.int32(guess), masks)
         bits = y.view(np.int32)
         if top > INFINITE:
@@ -47,16 +47,16 @@ def encode_topk(
         low, count, high = narrow(bits, keep, keep // 2 + 8, START, width, ABOVE_ALL, guess, count, FIRST_STEP)
         if low != guess:
             mark(bits, np.int32(low), masks)
-        ask_ahead(x, residual, new_residual, next_one, next_one + ahead)
+        ask_ahead(x, residual, new_residual, next_row, next_row + ahead)
         gather_indices(masks, y.size, indices)
-        ask_ahead(x, residual, new_residual, next_one + ahead, next_one + 2 * ahead)
+        ask_ahead(x, residual, new_residual, next_row + ahead, next_row + 2 * ahead)
         low = resolve(bits, keep, low, count, high, MARGIN, indices, kept_bits)
         guess = max(1, low - MARGIN)
-        ask_ahead(x, residual, new_residual, next_one + 2 * ahead, next_one + 3 * ahead)
+        ask_ahead(x, residual, new_residual, next_row + 2 * ahead, next_row + 3 * ahead)
         PACK(indices, keep, index_bits, index_bytes, message, offset)
-        ask_ahead(x, residual, new_residual, next_one + 3 * ahead, next_one + 4 * ahead)
+        ask_ahead(x, residual, new_residual, next_row + 3 * ahead, next_row + 4 * ahead)
         finite &= FORMAT_ENCODE(kept, residual[:0], values, block, message, offset + index_bytes, memory)
-        ask_ahead(x, residual, new_residual, next_one + 4 * ahead, next_one + 5 * ahead)
+        ask_ahead(x, residual, new_residual, next_row + 4 * ahead, next_row + 5 * ahead)
         for j in range(keep):
             y[np.uint64(indices[j])] = values[j]
         finite &= top < INFINITE
@@ -65,9 +65,9 @@ def encode_topk(
 
 
 def decode_topk(message, out, weight, accumulate, memory, own, width, keep, index_bits, index_bytes, row_bytes, block):
-    """Decode rows; accumulating touches kept values only. Returns False where the indices are damaged."""
+    """Decode rows, and return False if the indices are corrupt. Accumulating touches only the selected values."""
     values, indices, _, spare, _, _ = own
-    sound, offset = True, START
+    valid, offset = True, START
     for start in range(0, out.size, width):
         place = out[start : start + width]
         if not accumulate:
@@ -78,9 +78,9 @@ def decode_topk(message, out, weight, accumulate, memory, own, width, keep, inde
                 i = np.uint64(indices[j])
                 place[i] = place[i] + values[j] * weight if accumulate else values[j] * weight
         else:
-            sound = False
+            valid = False
         offset += row_bytes
-    return sound
+    return valid
 
 
 def _capacity(plan: RowPlan) -> int:

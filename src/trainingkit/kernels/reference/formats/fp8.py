@@ -8,14 +8,14 @@ with largest magnitude m, and F the largest finite number of the format (448 or 
     f     = y * fl(1 / scale), saturated to -F .. F, rounded to the format, ties to even
     code  = f's bits; 0 for a zero of either sign
 
-Blocks of one row follow each other, each as its scale (two bytes, little-endian) and its codes. Cost: 2 / block bytes a
-value and 8 bits.
+A row's blocks are stored consecutively, each as its scale (two bytes, little-endian) followed by its codes. The cost
+per value is 8 bits plus 2 / block bytes.
 
 Why y - f * scale is exact, and with it (y - f * scale) + f * scale == y:
-- f * scale has at most 4 + 8 significant bits, and its last place is worth at least 2**-16 (the least number of e5m2)
-  times 2**-133 (the last place of the least normal bf16): the product is exact, gradual underflow included.
-- f 0: the error is y.
-- Else f is k times the least number of the format or has 3 (4) significant bits. In the first case the argument of
+- f * scale has at most 4 + 8 significant bits, and its last place is worth at least 2**-16 (the smallest e5m2 value)
+  times 2**-133 (the last place of the smallest normal bf16): the product is exact, gradual underflow included.
+- If f is 0, the error is y.
+- Otherwise f is a multiple of the smallest subnormal, or has 3 or 4 significant bits. In the first case, the proof for
   `linear` holds with that number times the scale as the scale. In the second, rounding moved y / scale by at most a
   relative 2**-3 (and 2**-23), and saturation by 2**-7: y and f * scale are within a factor of two of each other, and
   Sterbenz' lemma applies.

@@ -7,12 +7,13 @@ For a block with largest magnitude m, and L = 2**(bits - 1) - 1 levels to each s
     level = round_half_even(y * fl(1 / scale)), within -L .. L
     code  = level + L + 1, in `bits` bits
 
-Blocks of one row follow each other, each as its scale (two bytes, little-endian) and its codes (lowest bits first).
+A row's blocks are stored consecutively, each as its scale (two bytes, little-endian) followed by its codes (least
+significant bit first).
 
 Why y - level * scale is exact, and with it (y - level * scale) + level * scale == y:
 - level * scale has at most 7 + 8 significant bits and is not below the scale, which is normal: the product is exact.
 - level 0: the error is y.
-- level q >= 1 (signs alike): fl(y * fl(1 / scale)) > 1/2. Would y < scale / 2, then y * fl(1 / scale) would be below
+- level q >= 1 (by symmetry): fl(y * fl(1 / scale)) > 1/2. If y were below scale / 2, y * fl(1 / scale) would be below
   1/2 + 2**-25, which rounds to at most 1/2, which rounds to level 0. So y >= scale / 2; and in general y is within
   a half level (and a relative 2**-23) of q * scale, hence q * scale / 2 <= y <= 2 * q * scale: Sterbenz' lemma says
   that the difference of two such numbers is exact, gradual underflow included. A clamped level only brings q * scale
@@ -20,8 +21,8 @@ Why y - level * scale is exact, and with it (y - level * scale) + level * scale 
 The sum of the product and the exact difference is y, which is representable, so it is not rounded either. The sign of
 a zero is not kept.
 
-Scale rounded up means that no value but those of the largest blocks is clipped. Cost: 2 / block bytes a value and
-`bits` bits.
+Because the scale is rounded up, values are clipped only in blocks with m >= 2**127. The cost per value is `bits` bits
+plus 2 / block bytes.
 """
 
 from __future__ import annotations

@@ -32,8 +32,8 @@ class Fp32:
 class Bf16:
     """Stores each value as bf16, rounded to nearest even and clamped to the finite range.
 
-    Rounding moves a value by at most half of a unit in its eighth place, so value and rounded value are within a factor
-    of two of each other (or the latter is zero) and their difference is exact (Sterbenz).
+    Rounding changes a value by at most half a unit in its eighth significant bit. The rounded value is therefore zero
+    or within a factor of two of the original, so their difference is exact (Sterbenz' lemma).
     """
 
     @staticmethod

@@ -1,10 +1,11 @@
 """`ternary`: blocks of levels -1, 0, 1 times one scale, by the threshold of Ternary Weight Networks.
 
-Li, Zhang, Liu 2016 (arXiv:1605.04711) send the magnitudes above 3/4 of the mean magnitude, as their own mean. So what
-is said is orthogonal to what is left, up to the rounding of the scale. With the same scale and the nearest level, where
-nothing below half the scale is sent, training loses several times as much: too little is said, in every round.
-Here in integers, so that the order of a sum cannot matter. For a block of n values with largest magnitude m,
-2**e <= m < 2**(e + 1):
+Following Li, Zhang and Liu (2016, arXiv:1605.04711), magnitudes above 3/4 of the mean magnitude are replaced by their
+own mean, and the rest by zero. The decoded block is then orthogonal to its error, up to the rounding of the scale.
+Rounding to the nearest level with the same scale would drop everything below half the scale. That sends too little in
+every round, and harms training several times as much.
+The sums use integers, so their order does not matter. For a block of n values with largest magnitude m, where 2**e <= m
+< 2**(e + 1):
 
     u_i   = floor(|y_i| * 2**(12 - e))                  0 .. 8191
     t     = floor(3 * sum(u) / (4 * n))
@@ -14,15 +15,15 @@ Here in integers, so that the order of a sum cannot matter. For a block of n val
     scale = 0, level = 0        where that is not above 2**-48, e < -64, or m is not finite
     code  = level + 2, in 2 bits
 
-The scale is one byte: its exponent (from -48) in the upper six bits, its bits of fraction in the lowest two; 0 is zero.
-Finer scales did not train better. Blocks of one row follow each other, each as its scale and its codes (lowest bits
-first). Cost: 1 / block bytes a value and 2 bits.
+The scale takes one byte, with the exponent (starting at -48) in the upper six bits and the mantissa in the lower two.
+Byte 0 means zero. Finer scales did not train better. A row's blocks are stored consecutively, each as its scale
+followed by its codes (least significant bit first). The cost per value is 2 bits plus 1 / block bytes.
 
-y - level * scale is exact where level is 0, and where half the scale <= |y| (as for `linear`; and the mean is at least
-1, so that the scale's lowest bit, worth at least 2**(e - 14), is a multiple of y's last place). A sent magnitude below
-half the scale leaves more than it has bits for, and so does one above 2**37, beyond all scales: there the error is
-rounded to fp32, by at most 2**-24 of itself.
-What is beyond the scale of a level stays in the residual and is sent in the next rounds.
+The error y - level * scale is exact if level is 0 or |y| is at least half the scale. The proof is as for `linear`: the
+mean is at least 1, so the scale's lowest bit is worth at least 2**(e - 14), a multiple of y's last place. If a sent
+magnitude is below half the scale, or above 2**37 and thus beyond all scales, the error needs more bits than fp32 has.
+It is then rounded, with a relative error of at most 2**-24.
+The part of a value that exceeds the scale stays in the residual and is sent in later rounds.
 """
 
 from __future__ import annotations
@@ -61,15 +62,13 @@ class Ternary:
 
 def _encode(values: Tensor) -> tuple[Tensor, Tensor]:
     values = finite_blocks(values)
-    scale_byte, is_sent = _measured(values.abs())
+    scale_byte, is_sent = _scale_and_mask(values.abs())
     level = torch.where(is_sent & (scale_byte > 0), values.sign(), 0.0)
     return torch.cat([scale_byte.to(torch.uint8), to_bits(level.long() + 2, 2)], dim=-1), level * _scale(scale_byte)
 
 
-def _measured(magnitudes: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the scale byte of each block of [rows, blocks, n] magnitudes, and the mask of those above the
-    threshold.
-    """
+def _scale_and_mask(magnitudes: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the scale bytes of [rows, blocks, n] magnitudes, and the mask of those above their block's threshold."""
     exponent = (magnitudes.amax(-1, keepdim=True).view(torch.int32).long() >> 23) - 127
     to_steps = _power_of_two(127 + STEPS - exponent.clamp(min=LEAST_EXPONENT))
     steps = (magnitudes * to_steps).long()

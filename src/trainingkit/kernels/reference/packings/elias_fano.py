@@ -1,7 +1,8 @@
 """`elias_fano`: the low bits of each index as a number, then the high bits in unary.
 
-With l low bits, index j (from 0) of the row sets bit `(index >> l) + j` of the second part: a set bit for each index,
-a clear one wherever the high bits grow by one. See `trainingkit.codec.packings.elias_fano` for the source and the size.
+With l low bits, the row's zero-based index j sets bit `(index >> l) + j` of the second part. That part thus has a 1 for
+each index and a 0 for each increment of the high bits. See `trainingkit.codec.packings.elias_fano` for references and
+the size.
 """
 
 from __future__ import annotations

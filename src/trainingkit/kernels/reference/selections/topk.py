@@ -1,7 +1,7 @@
 """The `topk` selection keeps each row's largest magnitudes. Ties go to the lowest index, and NaN ranks like Inf.
 
-Deep Gradient Compression (Lin et al., ICLR 2018, arXiv:1712.01887) keeps the largest of a whole tensor; here each row
-(a chunk) keeps the same number, so that sizes are known beforehand and any chunk can be addressed.
+Deep Gradient Compression (Lin et al., ICLR 2018, arXiv:1712.01887) selects from the whole tensor. Here every row
+(chunk) keeps the same number of values, so that sizes are known in advance and any chunk can be addressed directly.
 """
 
 from __future__ import annotations

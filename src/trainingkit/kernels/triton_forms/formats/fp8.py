@@ -1,6 +1,6 @@
 """`fp8_e4m3` and `fp8_e5m2` in Triton: see `trainingkit.kernels.reference.formats.fp8`.
 
-Rounding is integer arithmetic on the bits of a float, since what a conversion instruction does differs by chip.
+Rounding uses integer arithmetic on the float's bits, because conversion instructions differ between GPUs.
 """
 
 from __future__ import annotations

@@ -15,12 +15,12 @@ class Packing:
     """The device functions that pack and unpack one row's indices, and the size of their scratch bitmap.
 
     Args:
-        flags: plain `(plan) -> count`: bits of the part that is written as set bits, a multiple of 8, or 0.
-        pack: `(index, slot, keep, place, flags, n_bytes, BITS, FLAGS)`. `index`: [lanes] int32, zero beyond `keep`;
-            `place`: pointer to the row's first byte; `flags`: pointer to int32 memory for FLAGS numbers of the row;
-            `n_bytes`: bytes of the packed indices.
-        unpack: `(slot, keep, place, indices, n_bytes, BITS, FLAGS) -> found`. Writes the indices to the int32
-            memory `indices`, which other threads see after a barrier; if not `keep` are found, the row is damaged.
+        flags: A Python function `(plan) -> count` that returns the bitmap's length in bits, a multiple of 8 or 0.
+        pack: `(index, slot, keep, place, flags, n_bytes, BITS, FLAGS)`. `index` is [lanes] int32, zero beyond `keep`.
+            `place` points to the row's first byte, and `flags` to scratch memory for FLAGS int32 values. `n_bytes` is
+            the size of the packed indices.
+        unpack: `(slot, keep, place, indices, n_bytes, BITS, FLAGS) -> found`. Writes the indices to the int32 buffer
+            `indices`, which other threads can read after a barrier. The row is corrupt unless `found` equals `keep`.
     """
 
     flags: Callable[[RowPlan], int]
