@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
@@ -14,6 +15,7 @@ import psutil
 import pytest
 
 from ranks import Context, DeadlineExpired, Fault, InjectedFault, Pool, RankFailed, until
+from ranks.worker import RETIRE_THREADS
 from support.process_state import wait_until_blocked
 
 MARKER = "RANKS_POOL_TEST"
@@ -103,6 +105,16 @@ def fail_in_teardown(context: Context) -> None:
 def test_a_failed_teardown_does_not_affect_the_next_run(pool: Pool) -> None:
     pool.run(fail_in_teardown, 2)
     assert pool.run(total, 2, 1.0) == [3.0, 3.0]
+
+
+def _leak_threads(context: Context, count: int) -> int:
+    for _ in range(count):
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+    return os.getpid()
+
+
+def test_a_worker_with_leaked_threads_is_replaced(pool: Pool) -> None:
+    assert pool.run(_leak_threads, 1, RETIRE_THREADS) != pool.run(_leak_threads, 1, 0)
 
 
 def test_reuse_keeps_the_processes(pool: Pool) -> None:

@@ -37,7 +37,9 @@ from trainingkit.kernels import notices
 
 PREFIX = "default"
 MOST_THREADS = 16
-"""Then groups of earlier runs may be left that only a cycle holds: three threads each, and one wakes all the time."""
+"""Above this, collect reference cycles that hold old process groups. Each has three threads, one of which polls."""
+RETIRE_THREADS = 64
+"""Above this, the worker exits and the pool replaces it, because leaked groups slow every later job."""
 _LOST_PEER = (
     "Connection closed by peer",
     "Connection reset by peer",
@@ -60,6 +62,9 @@ def serve(connection_fd: int, log_fd: int) -> None:
             return
         try:
             _perform(job, connection)
+            if _count_threads() > RETIRE_THREADS:
+                connection.send("retired")
+                return
             connection.send("idle")
         except BaseException as error:
             _flush()
@@ -127,8 +132,12 @@ def _default_group(job: Job) -> Iterator[Context]:
     forget_groups()
     if "torch.distributed.tensor" in sys.modules:
         forget_meshes()
-    if sum(1 for _ in Path("/proc/self/task").iterdir()) > MOST_THREADS:
+    if _count_threads() > MOST_THREADS:
         gc.collect()
+
+
+def _count_threads() -> int:
+    return sum(1 for _ in Path("/proc/self/task").iterdir())
 
 
 def _flush() -> None:
