@@ -10,7 +10,7 @@ import pytest
 from planner_rows import GPT, write
 
 from trainingkit.core.errors import TrainingKitError
-from trainingkit.planner.interface import MOST, plan
+from trainingkit.planner.interface import MAX_COUNT, plan
 from trainingkit.planner.models.huggingface import from_config
 from trainingkit.planner.score.scoring import score_file
 from trainingkit.planner.search.space import divisors
@@ -68,7 +68,7 @@ def test_numbers_beyond_all_measure_are_refused_at_once() -> None:
     with pytest.raises(TrainingKitError, match="nodes"):
         plan("llama3-8b", {"gpu": "h100", "nodes": 10**8, "per_node": 8})
     with pytest.raises(TrainingKitError, match="--global-batch"):
-        plan("llama3-8b", "h100:2x8", global_batch=MOST + 1)
+        plan("llama3-8b", "h100:2x8", global_batch=MAX_COUNT + 1)
     with pytest.raises(TrainingKitError, match="positions"):
         plan("gpt2", "h100:1x8", seq=5000)
 

@@ -17,7 +17,7 @@ from trainingkit.planner.trainable import lora_trainable, trainable_of
 
 CODEC = "all|int4(block=64)"
 EVERY, TAU = 4, 2
-"""With `CODEC`, a level of local steps that `sync.codec = "auto"` also uses by default."""
+"""Together with `CODEC`, these local-step settings match a default level of `sync.codec = "auto"`."""
 LORA_RANK = 8
 FAST_GBIT = 50.0
 """A host link of at least this rate never counts as slow."""
@@ -63,19 +63,21 @@ def alternatives(best: Plan, space: Space) -> list[Alternative]:
     if is_link_slow(best):
         baseline = best
         if job.trainer is None:
-            job, space = replace(job, trainer=TrainerSettings()), _without_recipe(job, space)
-            found.append(_best("all hosts", job, cluster, space, "the best layout that `train` runs as predicted"))
+            job, space = replace(job, trainer=TrainerSettings()), _space_without_recipe(job, space)
+            found.append(
+                _search_alternative("all hosts", job, cluster, space, "the best layout that `train` runs as predicted")
+            )
             baseline = found[0].plan
-        found += _less_traffic(job, cluster, space, baseline)
+        found += _low_traffic_alternatives(job, cluster, space, baseline)
     for name, count in ((FASTEST_ALONE, 1), (WITHOUT_SLOWEST, cluster.host_count - 1)):
         fewer = fastest_hosts(cluster, count)
         note = ", ".join(host.name for host in fewer.hosts) or f"{count} of {cluster.host_count} equal hosts"
         fixed = (("tp", str(best.layout.tp)),) if fewer.devices > MANY_DEVICES and job is best.job else ()
-        found.append(_best(name, job, fewer, space, f"uses {note}", fixed))
+        found.append(_search_alternative(name, job, fewer, space, f"uses {note}", fixed))
     return found
 
 
-def _without_recipe(job: Job, space: Space) -> Space:
+def _space_without_recipe(job: Job, space: Space) -> Space:
     """Exclude the layouts that `train` may refuse for this model, judging by its shape alone."""
     tied = getattr(job.model, "tied", False)
     has_tensor_plan = getattr(job.model, "gated", False)  # transformers has plans for the Llama-like families
@@ -87,7 +89,7 @@ def _without_recipe(job: Job, space: Space) -> Space:
     return replace(trainer_space(space), accepts=accepts)
 
 
-def _less_traffic(job: Job, cluster: Cluster, space: Space, baseline: Plan | None) -> Iterator[Alternative]:
+def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline: Plan | None) -> Iterator[Alternative]:
     """Yield the settings that send less, starting with the smallest change to the training."""
     assert job.trainer is not None
     pretrained = job.trainer.pretrained
@@ -107,7 +109,7 @@ def _less_traffic(job: Job, cluster: Cluster, space: Space, baseline: Plan | Non
     for group in groups:
         to_beat = baseline.tokens_per_s if baseline else 0.0
         for name, changed, options, note in group:
-            found = _best(name, changed, cluster, options, note)
+            found = _search_alternative(name, changed, cluster, options, note)
             if found.plan is None or (found.plan.layout.replicas == 1 and changed.trainable == job.trainable):
                 continue  # one replica has no exchange to compress
             if found.plan.tokens_per_s > MIN_SPEEDUP * to_beat:
@@ -115,7 +117,9 @@ def _less_traffic(job: Job, cluster: Cluster, space: Space, baseline: Plan | Non
                 yield found
 
 
-def _best(name: str, job: Job, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()) -> Alternative:
+def _search_alternative(
+    name: str, job: Job, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()
+) -> Alternative:
     """Search with the nearest global batch that the devices can share equally."""
     if (
         job.model.params() * (job.width + job.trained_share * job.state_bytes)

@@ -43,18 +43,18 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     precision = answer.job.precision
     text = [
         f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1000000000000.0:.0f} TFLOP/s), {devices:,} x "
-        f"{gpu.name} process {_count(top.tokens_in(HEADLINE_HOURS))} {unit} in {HEADLINE_HOURS:.0f} hours. This is a "
-        "hard upper limit.",
+        f"{gpu.name} process {_abbreviate(top.tokens_in(HEADLINE_HOURS))} {unit} in {HEADLINE_HOURS:.0f} hours. "
+        "This is a hard upper limit.",
         f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
         "prediction exceeds this.",
     ]
     if target_tokens:
         days = top.days_for(target_tokens)
-        text.append(f"{_count(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
+        text.append(f"{_abbreviate(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
     return text
 
 
-def _count(value: float) -> str:
+def _abbreviate(value: float) -> str:
     for size, letter in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
         if value >= size:
             return f"{value / size:.3g} {letter}"

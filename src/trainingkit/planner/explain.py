@@ -39,14 +39,14 @@ class Neighbour:
 def neighbours(plan: Plan) -> list[Neighbour]:
     """Return the layouts that differ in one setting, fastest first and infeasible ones last."""
     found = [
-        _judge(plan, change, layout)
-        for change, layout in _one_away(plan)
+        _evaluate(plan, change, layout)
+        for change, layout in _single_changes(plan)
         if layout.dp * layout.cp % layout.shard_over == 0
     ]
     return sorted(found, key=lambda n: (n.lost is None, n.lost or 0.0))
 
 
-def _one_away(plan: Plan) -> Iterator[tuple[str, Layout]]:
+def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
     one = plan.layout
     yield from _other_shards(one)
     for micro in {one.micro_batch * 2, max(1, one.micro_batch // 2)} - {one.micro_batch}:
@@ -58,9 +58,9 @@ def _one_away(plan: Plan) -> Iterator[tuple[str, Layout]]:
             if getattr(one, second) % 2 == 0 and not (first == "cp" and one.cp == 1):
                 values = {first: getattr(one, first) * 2, second: getattr(one, second) // 2}
                 yield f"{first} {values[first]}, {second} {values[second]}", replace(one, **values)
-    for again in ("none", "selective", "full"):
-        if again != one.recompute:
-            yield f"recompute {again}", replace(one, recompute=again)
+    for mode in ("none", "selective", "full"):
+        if mode != one.recompute:
+            yield f"recompute {mode}", replace(one, recompute=mode)
     if one.tp > 1 and plan.job.software.sequence_parallel:
         yield (
             f"sequence parallel {not one.sequence_parallel}",
@@ -76,7 +76,7 @@ def _other_shards(one: Layout) -> Iterator[tuple[str, Layout]]:
         yield f"shard {shard}", replace(one, shard=shard, shard_group=0)
 
 
-def _judge(plan: Plan, change: str, layout: Layout) -> Neighbour:
+def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbour:
     if layout.replicas == 1:
         layout = replace(layout, codec="none", every=1, tau=0)
     refusal = illegal(plan, layout)
@@ -89,7 +89,7 @@ def _judge(plan: Plan, change: str, layout: Layout) -> Neighbour:
             change, None, f"{memory.verdict(have)}: up to {format_bytes(memory.high)} of {format_bytes(have)}"
         )
     other = timed_plan(plan.job, plan.cluster, layout, memory)
-    return Neighbour(change, other.step_s / plan.step_s - 1, _where(plan.time, other.time))
+    return Neighbour(change, other.step_s / plan.step_s - 1, _describe_slowdown(plan.time, other.time))
 
 
 def illegal(plan: Plan, layout: Layout) -> str:
@@ -111,9 +111,9 @@ def illegal(plan: Plan, layout: Layout) -> str:
     return next((RULES[name] for name, broken in checks.items() if broken), "")
 
 
-def _where(mine: StepTime, other: StepTime) -> str:
+def _describe_slowdown(best: StepTime, other: StepTime) -> str:
     """Describe the part of the step whose time increased most."""
-    grown = {word: getattr(other, name) - getattr(mine, name) for name, word in PARTS.items()}
+    grown = {word: getattr(other, name) - getattr(best, name) for name, word in PARTS.items()}
     word = max(grown, key=lambda w: grown[w])
     return f"{format_seconds(grown[word])} more for {word}" if grown[word] > 0 else "the same or less memory"
 

@@ -26,7 +26,7 @@ from trainingkit.planner.search.fixed_choices import parse_fixed
 from trainingkit.planner.stack import Stack
 from trainingkit.planner.trainable import lora_trainable
 
-MOST = 10_000_000
+MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")
 Objective = Literal["time", "cost"]
 LARGE_PARAMS, LARGE_TOKENS, SMALL_TOKENS, IMAGES = 1e10, 4_194_304, 1_048_576, 4096
@@ -94,24 +94,26 @@ def plan(
     """Rank the layouts of a model on a cluster.
 
     Args:
-        model: a preset ("llama3-70b"), a Hugging Face `config.json`, or a module with a config.
-        cluster: a cluster file, its values, or "h100:16x8" for 16 hosts of 8.
-        seq: tokens per sample; default: the model's own, at most 8,192.
-        global_batch: samples per step; default: about 4 million tokens (1 million below 10 billion parameters).
+        model: A preset such as "llama3-70b", a Hugging Face `config.json`, or a module with a config.
+        cluster: A cluster file, a mapping of its values, or a shorthand such as "h100:16x8" for 16 hosts of 8 GPUs.
+        seq: Tokens per sample. Defaults to the model's context length, up to 8,192.
+        global_batch: Samples per step. Defaults to about 4 million tokens, or 1 million for models below 10 billion
+            parameters.
         precision: "bf16", "fp8", "fp16", "tf32" or "fp32".
-        top: how many plans.
-        objective: "time": the fastest on all devices. "cost": fewer hosts are tried, too, and the cheapest wins.
-        fix: what is already decided, for example "tp=8, recompute=full".
-        space: what may be varied.
-        stack: the features of the training software, such as `Stack(tp_overlap=False)`.
-        lora: the rank of LoRA adapters on all linear layers, or 0 to train all weights.
-        compress_embeddings: apply codecs to embeddings and the head too, which are otherwise sent in bf16.
-        link: the network rate of each host, such as "100mbit", in place of the cluster's.
-        adapt: changes the job before the search. Recipes add their settings with it.
-        show: told the share that is done.
+        top: The number of plans to return.
+        objective: "time" finds the fastest plan on all devices. "cost" also tries fewer hosts and finds the cheapest.
+        fix: Layout settings to hold fixed, for example "tp=8, recompute=full".
+        space: The options that the search may vary.
+        stack: The features of the training software, such as `Stack(tp_overlap=False)`.
+        lora: The rank of LoRA adapters on all linear layers, or 0 to train all weights.
+        compress_embeddings: Also apply codecs to embeddings and the head, which are otherwise sent in bf16.
+        link: The network rate of each host, such as "100mbit". It overrides the cluster's.
+        adapt: Modifies the job before the search. Recipes use it to add their settings.
+        show: Called with the fraction of the search that is complete.
 
     Raises:
-        ConfigError, ModelError: with field, found, expected, and the nearest thing that works.
+        ConfigError, ModelError: If an argument is invalid or no plan fits. The error suggests the nearest setting that
+            works.
 
     Example:
         answer = trainingkit.plan(model="llama3-70b", cluster="cluster.toml")
@@ -125,7 +127,7 @@ def plan(
         report_reading(precision, exact)
     precision = exact or precision
     if where.workers is not None:
-        precision = where.workers.precision  # in which they were measured, and would train
+        precision = where.workers.precision  # CPU workers train in the precision at which they were measured
     _check(precision, where, seq, global_batch, top)
     _check_length(shape, seq)
     length = seq or (shape.seq if isinstance(shape, Transformer) else 1)
@@ -133,8 +135,8 @@ def plan(
     job = Job(shape, length, global_batch or default_batch(shape, length, where.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
     job, space = adapt(job) if adapt else job, space or Space()
-    seek = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
-    answer = Answer(job, where, seek(where)) if objective == "time" else _cheapest(job, where, seek)
+    run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
+    answer = Answer(job, where, run_search(where)) if objective == "time" else _cheapest(job, where, run_search)
     return replace(answer, space=space)
 
 
@@ -197,12 +199,12 @@ def _check(precision: str, cluster: Cluster, seq: int | None, batch: int | None,
             next_step="Use --precision bf16.",
         )
     for option, value in (("--seq", seq), ("--global-batch", batch), ("--top", top)):
-        if value is not None and not 1 <= value <= MOST:
+        if value is not None and not 1 <= value <= MAX_COUNT:
             raise ConfigError(
                 "This number must be positive and within the supported range.",
                 field=option,
                 found=str(value),
-                expected=f"1 to {MOST:,}",
+                expected=f"1 to {MAX_COUNT:,}",
                 next_step="Omit it to use the default.",
             )
 
@@ -221,7 +223,7 @@ def _check_length(shape: Model, seq: int | None) -> None:
     )
 
 
-def _cheapest(job: Job, cluster: Cluster, seek: Callable[[Cluster], Found]) -> Answer:
+def _cheapest(job: Job, cluster: Cluster, run_search: Callable[[Cluster], Found]) -> Answer:
     """Find the plan with the fewest device-seconds per sample, repeatedly halving the number of hosts."""
     if cluster.price_per_gpu_hour is None:
         raise ConfigError(
@@ -236,7 +238,7 @@ def _cheapest(job: Job, cluster: Cluster, seek: Callable[[Cluster], Found]) -> A
     while nodes >= 1:
         fewer = fastest_hosts(cluster, nodes)
         try:
-            answer = Answer(job, fewer, seek(fewer))
+            answer = Answer(job, fewer, run_search(fewer))
         except ConfigError:
             if best is None and nodes == 1:
                 raise

@@ -19,7 +19,7 @@ def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     layout, batch = table["layout"], table["job"]["global_batch"]
     over = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
     parts = max(1, round(batch / (layout["dp"] * layout["micro_batch"])))
-    staged, trained = layout["pp"] > 1, _trained(layout)
+    staged, trained = layout["pp"] > 1, _trainer_schedule(layout)
     parallel = {
         "replicate": layout["dp"] // over,
         "shard": over,
@@ -61,15 +61,15 @@ def _obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
     if layout["cp"] > 1:
         yield "it uses context parallelism; use --fix cp=1"
     if layout["pp"] > 1:
-        yield from _of_pipelines(layout, samples)
+        yield from _pipeline_obstacles(layout, samples)
     if layout["ep"] > 1 and (layout["tp"] > 1 or over % layout["ep"]):
         yield "it uses expert parallelism without full sharding; use --fix shard=3,tp=1"
     if layout["dp"] % over:
         yield "its shard group size does not divide the data-parallel degree"
 
 
-def _of_pipelines(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
-    trained = _trained(layout)
+def _pipeline_obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
+    trained = _trainer_schedule(layout)
     if trained is None:
         yield f"the trainer has no schedule {layout['schedule']!r}; use --fix schedule=1f1b"
         return
@@ -87,6 +87,6 @@ def _of_pipelines(layout: Mapping[str, Any], samples: int | None) -> Iterator[st
         )
 
 
-def _trained(layout: Mapping[str, Any]) -> Trained | None:
+def _trainer_schedule(layout: Mapping[str, Any]) -> Trained | None:
     known = SCHEDULES.find(layout["schedule"])
     return None if known is None else SCHEDULES.get(known).trained

@@ -69,8 +69,8 @@ class Trainable:
     """The number of parameters that receive gradients.
 
     Args:
-        embeddings: Those in embeddings and the output head.
-        small: Those in vectors and small matrices, which no codec compresses.
+        embeddings: How many of them are in embeddings and the output head.
+        small: How many are in vectors and small matrices, which no codec compresses.
         lora_rank: The rank of the adapters, or 0.
     """
 
@@ -88,7 +88,7 @@ class TrainerSettings:
         balanced: Faster replicas take more samples.
         islands: A host's ranks sum their gradients before compressing them.
         keeps_sync: The layouts describe the recipe's own `sync.codec`, so a plan must not override it.
-        pretrained: The model may have pretrained weights, without which LoRA is no alternative.
+        pretrained: The model may have pretrained weights. Otherwise LoRA is not offered as an alternative.
         weight_bytes: Bytes per stored weight, or None if no recipe decides this.
         boundary_bytes: Bytes per activation that is sent between pipeline stages.
         fill: The mean padded length of a batch, as a fraction of the longest sample.
@@ -108,9 +108,9 @@ class Job:
     """A training job: the model, the batch size and the precision.
 
     Args:
-        seq: tokens per sample (1 for images).
-        global_batch: samples per optimizer step.
-        state_bytes: optimizer bytes per parameter beside weight and gradient: fp32 master and two moments.
+        seq: Tokens per sample, or 1 for images.
+        global_batch: Samples per optimizer step.
+        state_bytes: Optimizer state bytes per parameter. The default counts an fp32 master weight and two moments.
         trainable: What is trained, or None for all weights.
         compress_embeddings: The codec also applies to embeddings and the head, as with `sync.embeddings`.
         trainer: Set if `trainingkit train` runs the job. Its rank order and overlap are then modeled.

@@ -18,7 +18,7 @@ STORED = Path(__file__).with_name("residuals.csv")
 """The residuals of the published runs, written by `python -m trainingkit.planner.score.refit`."""
 QUANTILES = (0.05, 0.95)
 POOLED_SOURCES = 3.0
-"""The weight of all kinds together in each kind's interval, in sources. It dominates for a kind with few sources."""
+"""The weight, in sources, that the pool of all kinds has in each kind's interval. It dominates for rare kinds."""
 HALF_WEIGHT_RUNS = 5
 """The number of runs at which a source has half of its full weight, so that a single run cannot set an interval."""
 TUNED_WEIGHT = 0.5

@@ -17,20 +17,20 @@ def meant_by(name: str, valid: Iterable[str]) -> str | None:
     typed = _RUNS.findall(name.lower())
     for one in valid:
         right = _RUNS.findall(one.lower())
-        if len(typed) == len(right) and all(_slips(a, b) for a, b in zip(typed, right, strict=True)):
+        if len(typed) == len(right) and all(_is_typo(a, b) for a, b in zip(typed, right, strict=True)):
             return one
     return None
 
 
-def _slips(typed: str, right: str) -> bool:
+def _is_typo(typed: str, right: str) -> bool:
     if typed == right:
         return True
     if right[0].isdigit():
         return len(typed) == len(right) >= 3 and right[-1] == "0" and typed[:-1] == right[:-1]
     swapped = len(right) >= 3 and typed[0] == right[0] and sorted(typed) == sorted(right)
-    return swapped or _single(typed) == _single(right)
+    return swapped or _collapse_repeats(typed) == _collapse_repeats(right)
 
 
-def _single(letters: str) -> str:
+def _collapse_repeats(letters: str) -> str:
     """Collapse repeated letters."""
     return re.sub(r"(.)\1+", r"\1", letters)

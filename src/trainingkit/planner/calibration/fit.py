@@ -60,7 +60,7 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
         cluster, [_fit_host(run, cluster, *pair) for pair in zip(cluster.hosts, run.hosts, strict=True)]
     )
     coding_s = codec_seconds(cluster, layout, trained_params(job, layout))
-    measured_coding_s = run.typical(lambda step: step.codec_s + _stolen_s(step))
+    measured_coding_s = run.typical(lambda step: step.codec_s + _codec_contention_s(step))
     cluster = _with_constants(
         cluster,
         update=run.typical(lambda step: step.update_s, max) / optimizer_seconds(job, cluster, layout),
@@ -113,13 +113,13 @@ def _fit_host(run: ObservedRun, cluster: Cluster, host: Host, observed: Observed
     return host.model_copy(update={"speed": predicted_s / run.typical(_compute_s, host=observed)})
 
 
-def _stolen_s(step: ObservedStep) -> float:
-    """Return the time that the codec took from backward. Both share the device equally while they overlap."""
+def _codec_contention_s(step: ObservedStep) -> float:
+    """Return the time by which the codec slowed backward. Both share the device equally while they overlap."""
     return min(step.hidden_codec_s, step.compute_s) / 2
 
 
 def _compute_s(step: ObservedStep) -> float:
-    return step.compute_s - _stolen_s(step)
+    return step.compute_s - _codec_contention_s(step)
 
 
 def _fit_mesh(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:

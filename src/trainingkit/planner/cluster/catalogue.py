@@ -40,8 +40,8 @@ class Card:
             return None
         if facts.form and self.form and facts.form != self.form:
             return None
-        off = min(abs(facts.gb / size - 1) for size in self.sizes) if facts.gb else 0.0
-        return off if off <= SIZE_SLACK else None
+        difference = min(abs(facts.gb / size - 1) for size in self.sizes) if facts.gb else 0.0
+        return difference if difference <= SIZE_SLACK else None
 
 
 @lru_cache(maxsize=1)
@@ -49,11 +49,11 @@ def _cards() -> dict[str, Card]:
     text = resources.files("trainingkit.planner.cluster").joinpath("gpus.toml").read_text(encoding="utf-8")
     table: dict[str, dict[str, Any]] = {}
     for name, values in tomllib.loads(text).items():
-        table[name] = _inherited(values, table)
+        table[name] = _with_inherited(values, table)
     return {name: _card(name, values) for name, values in table.items()}
 
 
-def _inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Fill an entry's missing values from the entry that it inherits from."""
     relative = table.get(values.pop("like", ""), {})
     kept = {key: value for key, value in relative.items() if key not in ("also", "clouds", "sizes")}
@@ -97,7 +97,7 @@ def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
     """
     found = find_gpu(name)
     if found is None:
-        raise _unknown(name, field)
+        raise _unknown_gpu_error(name, field)
     count = facts_of(name).count
     if count > 1 and name.strip().lower() not in _cards()[found.name].names:
         raise ConfigError(
@@ -123,12 +123,12 @@ def find_gpu(name: str) -> Gpu | None:
 
 
 def _nearest(facts: Facts) -> Gpu | None:
-    fits = [(off, place, card.gpu) for place, card in enumerate(_cards().values())
-            if (off := card.distance(facts)) is not None]  # fmt: skip
+    fits = [(difference, place, card.gpu) for place, card in enumerate(_cards().values())
+            if (difference := card.distance(facts)) is not None]  # fmt: skip
     return min(fits, key=lambda fit: fit[:2])[2] if fits else None
 
 
-def _unknown(name: str, field: str) -> ConfigError:
+def _unknown_gpu_error(name: str, field: str) -> ConfigError:
     facts = facts_of(name)
     close = meant_by(facts.family, (family for card in _cards().values() for family in card.families))
     meant = _nearest(Facts(close, facts.arch, facts.form, facts.gb)) if close else None

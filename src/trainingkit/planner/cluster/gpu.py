@@ -15,7 +15,7 @@ BOARD_GPUS = 8
 
 
 class Gpu(Section):
-    """A device. Rates are dense, in TFLOP/s; memory in GB (10^9 bytes for rates, 2^30 for capacity)."""
+    """A GPU model. Rates are dense TFLOP/s. Bandwidths are in GB/s (10^9 bytes), and capacity in GiB."""
 
     name: str = Field(min_length=1, description="name in the catalogue")
     also: list[str] = Field(default=[], description="alternative names")
@@ -44,11 +44,11 @@ class Gpu(Section):
 
     def rate(self, precision: str) -> float:
         """Return the achievable FLOP/s in `precision`, or in the next wider precision that the GPU supports."""
-        return 1e12 * _widened(self.achievable, precision)
+        return 1e12 * _rate_or_wider(self.achievable, precision)
 
     def peak_rate(self, precision: str) -> float:
         """Return the data-sheet FLOP/s in `precision`."""
-        return 1e12 * _widened(self.peak, precision)
+        return 1e12 * _rate_or_wider(self.peak, precision)
 
     @property
     def memory_bytes(self) -> float:
@@ -67,7 +67,7 @@ class Gpu(Section):
 WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
 
 
-def _widened(rates: dict[str, float], precision: str) -> float:
+def _rate_or_wider(rates: dict[str, float], precision: str) -> float:
     while precision not in rates and precision in WIDER:
         precision = WIDER[precision]
     return rates[precision]

@@ -51,10 +51,10 @@ class HostEntry(Section):
 
 
 def load_cluster(path: Path) -> Cluster:
-    """Read a cluster file, in either form.
+    """Read a cluster file that was written by hand or by `trainingkit probe`.
 
     Raises:
-        ConfigError: not readable, a field that is missing or wrong, or a GPU that is not known.
+        ConfigError: If the file is unreadable, a field is missing or invalid, or a GPU is unknown.
     """
     remedy = "Create a cluster file with `trainingkit probe`, or write one. Four lines are enough: " + "; ".join(
         EXAMPLE.splitlines()
@@ -69,7 +69,7 @@ def cluster_of(table: Mapping[str, Any]) -> Cluster:
     """Build a cluster from the values of a hand-written cluster file.
 
     Raises:
-        ConfigError: as `load_cluster`.
+        ConfigError: If a field is missing or invalid, or a GPU is unknown.
     """
     if isinstance(table.get("hosts"), list):
         return _listed_cluster(
@@ -80,9 +80,9 @@ def cluster_of(table: Mapping[str, Any]) -> Cluster:
         for k, v in plain_values(table, "cluster").items()
     }
     if "gpu" not in values:
-        _checked(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelt key is the likely cause
-    written = _checked(ClusterFile, values, "cluster")
-    gpu = _overridden(gpu_named(written.gpu, field="cluster.gpu"), written.device)
+        _validate(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelt key is the likely cause
+    written = _validate(ClusterFile, values, "cluster")
+    gpu = _with_overrides(gpu_named(written.gpu, field="cluster.gpu"), written.device)
     far = written.node_gbit / written.per_node if written.node_gbit is not None else gpu.far_gbit
     return Cluster(
         gpu=gpu,
@@ -110,16 +110,16 @@ def _listed_cluster(entries: list[Any], common: Mapping[str, Any]) -> Cluster:
     hosts = []
     for index, entry in enumerate(entries):
         field = f"cluster.hosts[{index}]"
-        written = _checked(HostEntry, defaults | plain_values(entry, field), field)
+        written = _validate(HostEntry, defaults | plain_values(entry, field), field)
         changes = written.device | ({"memory_gib": written.memory_gib} if written.memory_gib else {})
-        gpu = _overridden(gpu_named(written.gpu, field=f"{field}.gpu"), changes)
+        gpu = _with_overrides(gpu_named(written.gpu, field=f"{field}.gpu"), changes)
         name = written.name or f"host {index} ({gpu.name})"
         hosts.append(Host(name=name, gpu=gpu, devices=written.per_node, gbit=written.node_gbit, speed=written.speed))
     rest = {key: value for key, value in common.items() if key not in defaults}
     return with_hosts(cluster_of({**rest, "gpu": hosts[0].gpu.name, "per_node": 1, "island": 1}), hosts)
 
 
-def _overridden(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
+def _with_overrides(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
     if not changes:
         return gpu
     values = gpu.model_dump()
@@ -129,10 +129,10 @@ def _overridden(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
             values[key] = {**known, **{name: float(x) if isinstance(x, int) else x for name, x in value.items()}}
         else:
             values[key] = float(value) if isinstance(value, int) and isinstance(known, float) else value
-    return _checked(Gpu, values, "cluster.device")
+    return _validate(Gpu, values, "cluster.device")
 
 
-def _checked(section: type[S], values: Mapping[str, Any], field: str) -> S:
+def _validate(section: type[S], values: Mapping[str, Any], field: str) -> S:
     """Validate a section, pointing errors to the documentation of cluster files."""
     try:
         return check(section, values, field=field)
@@ -147,7 +147,7 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
     """Build a cluster from probe results, with each host's own speed, memory and link.
 
     Raises:
-        ConfigError: something is missing.
+        ConfigError: If a required measurement is missing.
     """
     hosts = table["hosts"]
     try:
@@ -212,7 +212,7 @@ def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu
         name=name,
         gpu=gpu.model_copy(update={"memory_gib": table["hosts"][ranks[0]]["ram_bytes"] / 2**30 / len(ranks)}),
         devices=len(ranks),
-        gbit=8 * _middle(links)[0] if links else gpu.far_gbit,
+        gbit=8 * _median_link(links)[0] if links else gpu.far_gbit,
         speed=median(rates[rank] for rank in ranks) / median(rates) if len(rates) == len(names) else 1.0,
     )
 
@@ -221,10 +221,10 @@ def _links(links: list[Mapping[str, Any]], names: list[str]) -> tuple[tuple[floa
     """Return the median (GB/s, latency in microseconds) within a host and between hosts."""
     inside = [link for link in links if names[link["source"]] == names[link["target"]]]
     between = [link for link in links if names[link["source"]] != names[link["target"]]]
-    return _middle(inside), _middle(between or inside)
+    return _median_link(inside), _median_link(between or inside)
 
 
-def _middle(links: list[Mapping[str, Any]]) -> tuple[float, float]:
+def _median_link(links: list[Mapping[str, Any]]) -> tuple[float, float]:
     if not links:
         return 1.0, 100.0
     rate = median(link["bandwidth_bps"] for link in links) / 8e9

@@ -37,11 +37,11 @@ class Facts:
     """The attributes parsed from a GPU name. Missing ones are empty or 0.
 
     Args:
-        family: the model without blanks, for example "a100" or "rtx4090".
-        arch: its architecture, for example "ada".
+        family: The model name without spaces, for example "a100" or "rtx4090".
+        arch: The architecture, for example "ada".
         form: "sxm", "pcie" or "nvl".
-        gb: memory of one device.
-        count: how many devices, as in "8x H100".
+        gb: The memory of one device.
+        count: The number of devices, as in "8x H100".
     """
 
     family: str

@@ -13,7 +13,7 @@ from trainingkit.planner.cluster.loading import cluster_of
 from trainingkit.planner.cluster.spec import Cluster
 
 FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
-USUAL = 8
+DEFAULT_PER_HOST = 8
 """The assumed number of GPUs per host if only the total is given."""
 _SPELLED = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
 _FORMS = tuple(
@@ -32,18 +32,18 @@ def from_shorthand(text: str) -> Cluster | None:
     """Parse a shorthand, or return None if `text` is not one.
 
     Raises:
-        ConfigError: the GPU is not known, or a number is zero.
+        ConfigError: If the GPU is unknown or a count is zero.
     """
     plain = _SPELLED.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
     found = [match for form in _FORMS if (match := form.fullmatch(plain))]
-    if not found or (not _named(found) and "nodes" not in found[0].groupdict()):
+    if not found or (not _has_known_gpu(found) and "nodes" not in found[0].groupdict()):
         return None
     match = next((one for one in found if find_gpu(one["gpu"])), found[0])
     sizes = match.groupdict()
     total = int(sizes.get("total") or 0)
-    if total > USUAL and total % USUAL:
+    if total > DEFAULT_PER_HOST and total % DEFAULT_PER_HOST:
         return None
-    hosts = (total // USUAL, USUAL) if total > USUAL else (1, total)
+    hosts = (total // DEFAULT_PER_HOST, DEFAULT_PER_HOST) if total > DEFAULT_PER_HOST else (1, total)
     nodes, each = (int(sizes["nodes"]), int(sizes["each"])) if "nodes" in sizes else hosts
     cluster = cluster_of({"gpu": match["gpu"], "nodes": nodes, "per_node": each})
     if "nodes" not in sizes:
@@ -51,5 +51,5 @@ def from_shorthand(text: str) -> Cluster | None:
     return cluster
 
 
-def _named(found: list[re.Match[str]]) -> bool:
+def _has_known_gpu(found: list[re.Match[str]]) -> bool:
     return any(find_gpu(match["gpu"]) for match in found)

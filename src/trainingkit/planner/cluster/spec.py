@@ -9,9 +9,9 @@ from trainingkit.planner.cluster.gpu import Gpu
 from trainingkit.planner.cluster.workers import Workers
 
 FAR_SHARE = 0.8
-"""Share of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
+"""The fraction of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
 TCP_SHARE = 0.95
-"""The same share for a link whose rate was measured over TCP."""
+"""The equivalent of `FAR_SHARE` for a link whose rate was measured over TCP."""
 
 
 class Host(Section):
@@ -43,7 +43,7 @@ class Calibration(Section):
 class Cluster(Section):
     """A cluster, described by its slowest device, smallest memory and slowest link. `hosts` lists any differences.
 
-    `far_gbit` is the network rate of one device, `far_latency_us` that of one hop between hosts.
+    `far_gbit` is the network rate per device, and `far_latency_us` is the latency of one hop between hosts.
     """
 
     gpu: Gpu = Field(description="the device")
@@ -65,7 +65,7 @@ class Cluster(Section):
 
     @property
     def host_count(self) -> int:
-        """The number of machines. A large one among small ones counts as several `nodes`."""
+        """The number of machines. It can be less than `nodes`, because unequal hosts are split into equal nodes."""
         return len(self.hosts) or self.nodes
 
     @property

@@ -49,7 +49,7 @@ def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
     """Return the table with canonical keys and with quantities converted to numbers.
 
     Raises:
-        ConfigError: a quantity that cannot be read, or the same key twice.
+        ConfigError: If a quantity cannot be parsed or a key is given twice.
     """
     found: dict[str, Any] = {}
     for typed, value in table.items():

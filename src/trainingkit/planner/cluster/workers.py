@@ -11,7 +11,7 @@ from pydantic import Field
 
 from trainingkit.core.section import Section
 
-REDUCES = {"send": 0.5, "shard": 2.0, "split": 4.0}
+ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
 """The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
 LOCAL_MESSAGES = {"reduce": (2e-3, 1e-9), "send": (2e-3, 2e-9), "shard": (0.008, 8e-9), "split": (0.07, 5e-8)}
 """Typical CPU seconds per call and per byte for two ranks. They replace measurements that include a network."""
@@ -34,7 +34,7 @@ class Workers(Section):
 
     def rate(self, width: float) -> float:
         """Return the FLOP/s for transformer blocks of the given width."""
-        return self._between(self.flops, width)
+        return self._interpolate(self.flops, width)
 
     def start(self, width: float) -> float:
         """Return the fixed overhead of a block's forward and backward pass, in seconds. It grows with the weights."""
@@ -46,16 +46,16 @@ class Workers(Section):
         """Return the seconds needed to communicate `n_bytes` among `ranks` ranks.
 
         Args:
-            kind: "reduce", "send", "shard" or "split", see `cluster.probe_training`.
+            kind: "reduce", "send", "shard" or "split" (see `cluster.probe_training`).
         """
         if ranks == 1 or "reduce" not in self.messages:
             return 0.0
-        times = 1.0 if kind in self.messages else REDUCES[kind]
+        times = 1.0 if kind in self.messages else ALL_REDUCE_EQUIVALENTS[kind]
         one, each = (times * figure for figure in self.messages.get(kind, self.messages["reduce"]))
-        fewer = 1.0 if kind == "send" else (1 - 1 / ranks) / (1 - 1 / self.ranks)
-        return one + each * n_bytes * fewer
+        ring_factor = 1.0 if kind == "send" else (1 - 1 / ranks) / (1 - 1 / self.ranks)
+        return one + each * n_bytes * ring_factor
 
-    def _between(self, values: Sequence[float], width: float) -> float:
+    def _interpolate(self, values: Sequence[float], width: float) -> float:
         """Interpolate in the logarithm of the width, clamped to the measured range."""
         low, high = math.log(self.widths[0]), math.log(self.widths[-1])
         place = min(1.0, max(0.0, (math.log(max(1.0, width)) - low) / (high - low)))
@@ -82,8 +82,8 @@ def workers_of(
     """Aggregate the probe's per-rank measurements.
 
     Args:
-        collectives: all-reduces by size.
-        alone: how many times quicker a worker is while the others of its host wait.
+        collectives: The all-reduce timings, ordered by message size.
+        alone: The speedup of a worker while the other workers on its host are idle.
     """
     blocks = range(len(training[0]["widths"]))
     messages = {kind: tuple(each) for kind, each in training[0]["messages"].items()}

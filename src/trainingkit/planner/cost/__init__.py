@@ -1,6 +1,6 @@
 """Cost models for matmuls, elementwise operations and collectives.
 
-`predict` puts them together for one job, cluster and layout.
+`predict` combines them into the step time of one job, cluster and layout.
 """
 
 from trainingkit.planner.cost.step import StepTime, predict

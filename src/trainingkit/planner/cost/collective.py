@@ -1,8 +1,8 @@
 """Estimate the time of collectives from the latency and bandwidth of the links that they use.
 
-Ring algorithms: all-reduce 2(n-1)/n of the bytes, reduce-scatter and all-gather half of it. A group that spans hosts
-enters each host with as many network cards as it has members there, as NCCL's rings do. Latency grows with the hops
-of a tree over hosts plus those of the ring inside one (NCCL switches to trees for small messages).
+With ring algorithms, an all-reduce sends 2(n-1)/n of the bytes, and a reduce-scatter or all-gather half as much. As in
+NCCL, a group that spans hosts uses one NIC for each of its ranks on a host. Latency counts the hops of a tree across
+hosts plus those of a ring within a host, because NCCL switches to trees for small messages.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ def _latency(cluster: Cluster, group: Group) -> float:
 def gather_seconds(cluster: Cluster, group: Group, n_bytes: float, messages: float = 1.0) -> float:
     """Estimate an all-gather or reduce-scatter whose full tensor has `n_bytes`.
 
-    These have ring algorithms only, so each message pays for every hop; at least one is sent for each `BUCKET_BYTES`.
+    Only ring algorithms exist for these collectives, so every message pays the latency of every hop. At least one
+    message is sent per `BUCKET_BYTES`.
     """
     if group.size <= 1:
         return 0.0

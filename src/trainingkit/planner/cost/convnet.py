@@ -24,12 +24,12 @@ def conv_time(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]
     """Estimate the forward and backward time of one micro-batch."""
     model, images, chip = job.model, layout.micro_batch, chip_of(job, cluster.gpu)
     assert isinstance(model, ConvNet)
-    products = [_conv(chip, conv, images, job) for conv in model.convs]
+    matmuls = [_conv(chip, conv, images, job) for conv in model.convs]
     values = sum(conv.side**2 * conv.outside for conv in model.convs) * images * float(job.width)
     kernels = len(model.convs) * KERNELS_PER_CONV
-    turned = LAYOUT_PASSES if job.precision == "tf32" else 0.0
-    forward = sum(products) + stream_seconds(chip, (FORWARD_PASSES + turned) * values, kernels)
-    backward = 2 * sum(products) + stream_seconds(chip, (BACKWARD_PASSES + 2 * turned) * values, 2 * kernels)
+    layout_passes = LAYOUT_PASSES if job.precision == "tf32" else 0.0
+    forward = sum(matmuls) + stream_seconds(chip, (FORWARD_PASSES + layout_passes) * values, kernels)
+    backward = 2 * sum(matmuls) + stream_seconds(chip, (BACKWARD_PASSES + 2 * layout_passes) * values, 2 * kernels)
     host = kernels * job.software.host_us * 1e-6
     return max(forward, host), max(backward, 1.5 * host)
 

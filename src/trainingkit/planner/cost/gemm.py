@@ -1,9 +1,10 @@
 """Estimate a matmul's time from its tiles, waves, start-up costs and memory traffic.
 
-A product of (m x k) by (k x n) is cut into tiles; `waves = ceil(tiles / multiprocessors)` run one after the other, so
-that a little more than a full wave costs a whole one. A long inner dimension may be split, so that few tiles fill the
-device. Each tile costs a fixed time to fill its pipeline and to write its result. The best of all cuts is taken, as
-vendor libraries choose by heuristics. It is never faster than the device's achievable rate, or its memory.
+An (m x k) by (k x n) matmul is divided into tiles, which run in `ceil(tiles / multiprocessors)` waves, so a partial
+wave costs as much as a full one. A long inner dimension may be split to keep the device busy when there are few tiles.
+Each tile takes a fixed time to fill its pipeline and write its result. The fastest tiling is assumed, as vendor
+libraries choose one by heuristics. The estimate respects the device's achievable FLOP/s and memory bandwidth.
+
 Source: NVIDIA, "Matrix Multiplication Background" (tile and wave quantization).
 """
 

@@ -39,7 +39,8 @@ BACKWARD_HOST = 0.7
 class LayerTime:
     """The seconds that one layer takes per micro-batch. `wgrad_s` is the weight-gradient part of `backward_s`.
 
-    `exchange_*` are exposed collectives (tensor, expert, context), not in `forward_s` and `backward_s`.
+    The `exchange_*` fields are the tensor-, expert- and context-parallel collectives that do not overlap with compute.
+    They are not included in `forward_s` and `backward_s`. `again_s` is the recomputation time.
     """
 
     forward_s: float
@@ -89,17 +90,17 @@ def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerT
     assert isinstance(model, Transformer)
     wide, narrow = chip_of(job, cluster.gpu), chip_of(job, cluster.gpu, attention=True)
     tokens = shape.micro_batch * job.seq // shape.cp
-    products = _products(job, model, shape, tokens, dense)
+    matmuls = _matmuls(job, model, shape, tokens, dense)
     width = 1 if job.precision == "fp8" else 2
-    linear_f = sum(count * gemm_seconds(wide, m, n, k, b, width) for m, n, k, b, count in products)
-    dgrad = sum(count * gemm_seconds(wide, m, k, n, b, width) for m, n, k, b, count in products)
-    wgrad = sum(count * gemm_seconds(wide, k, n, m, b, width) for m, n, k, b, count in products)
+    linear_f = sum(count * gemm_seconds(wide, m, n, k, b, width) for m, n, k, b, count in matmuls)
+    dgrad = sum(count * gemm_seconds(wide, m, k, n, b, width) for m, n, k, b, count in matmuls)
+    wgrad = sum(count * gemm_seconds(wide, k, n, m, b, width) for m, n, k, b, count in matmuls)
     attention_f, attention_b = _attention(job, model, shape, narrow)
-    stream_f = _stream(job, model, shape, tokens, narrow, dense)
+    stream_f = _elementwise_seconds(job, model, shape, tokens, narrow, dense)
     stream_b = BACKWARD_STREAM * stream_f
     forward, backward = linear_f + attention_f + stream_f, dgrad + wgrad + attention_b + stream_b
-    exchange_f, exchange_b = _exchange(job, model, shape, tokens, cluster, dense)
-    again, exchange_again = _again(job, shape, (linear_f, attention_f, stream_f), exchange_f)
+    exchange_f, exchange_b = _exposed_collectives(job, model, shape, tokens, cluster, dense)
+    again, exchange_again = _recompute_seconds(job, shape, (linear_f, attention_f, stream_f), exchange_f)
     fused, host_s = job.software.fused, job.software.host_us * 1e-6
     extra = 4 if shape.tp > 1 else 0
     extra += EXPERT_KERNELS if model.experts and not dense else 0
@@ -116,14 +117,14 @@ def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerT
     )
 
 
-Product = tuple[int, int, int, int, float]
+Matmul = tuple[int, int, int, int, float]
 
 
-def _products(job: Job, model: Transformer, shape: Shape, tokens: int, dense: bool) -> list[Product]:
+def _matmuls(job: Job, model: Transformer, shape: Shape, tokens: int, dense: bool) -> list[Matmul]:
     """List the layer's matmuls on one rank as (m, n, k, batch, count)."""
     h, tp = model.hidden, shape.tp
     q, kv = model.heads * model.head_size // tp, max(model.head_size, model.kv_heads * model.head_size // tp)
-    found: list[Product] = []
+    found: list[Matmul] = []
     if model.kv_rank:
         low = model.q_rank + model.kv_rank + model.rope_dim
         found += [(tokens, low, h, 1, 1), (tokens, q + model.heads * model.rope_dim // tp, model.q_rank or h, 1, 1)]
@@ -131,19 +132,19 @@ def _products(job: Job, model: Transformer, shape: Shape, tokens: int, dense: bo
     else:
         found.append((tokens, q + 2 * kv, h, 1, 1))
     found.append((tokens, h, q, 1, 1))
-    ways = 2 if model.gated else 1
+    matrices = 2 if model.gated else 1
     if not model.experts or dense:
         ffn = (model.dense_ffn if dense and model.dense_ffn else model.ffn) // tp
-        return [*found, (tokens, ways * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
+        return [*found, (tokens, matrices * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
     local = max(1, model.experts // shape.ep)
     rows = max(1, tokens * model.experts_per_token // local)
     inner = max(1, model.ffn // tp)
     slower = 1 / EXPERT_SHARE
     found.append((tokens, model.experts, h, 1, 1))
-    found += [(rows, ways * inner, h, local, slower), (rows, h, inner, local, slower)]
+    found += [(rows, matrices * inner, h, local, slower), (rows, h, inner, local, slower)]
     if model.shared_ffn:
         wide = model.shared_ffn // tp
-        found += [(tokens, ways * wide, h, 1, 1), (tokens, h, wide, 1, 1)]
+        found += [(tokens, matrices * wide, h, 1, 1), (tokens, h, wide, 1, 1)]
     return found
 
 
@@ -160,35 +161,35 @@ def _attention(job: Job, model: Transformer, shape: Shape, chip: Chip) -> tuple[
     scores = gemm_seconds(chip, rows, seq, size, b * heads)
     mix = gemm_seconds(chip, rows, size, seq, b * heads)
     score_bytes = b * heads * rows * float(seq)
-    softmax = stream_seconds(chip, score_bytes * (9.0 if job.drops else 4.0) * _eager(job), 2)
+    softmax = stream_seconds(chip, score_bytes * (9.0 if job.drops else 4.0) * _unfused_factor(job), 2)
     back_products = 2 * (scores + mix)
     return scores + mix + softmax, back_products + softmax * 1.3
 
 
-def _eager(job: Job) -> float:
+def _unfused_factor(job: Job) -> float:
     return 1.0 if job.software.fused else EAGER_BYTES
 
 
-def _stream(job: Job, model: Transformer, shape: Shape, tokens: int, chip: Chip, dense: bool) -> float:
+def _elementwise_seconds(job: Job, model: Transformer, shape: Shape, tokens: int, chip: Chip, dense: bool) -> float:
     """Estimate the forward time of norms, residuals, activations, rotary embeddings, casts and token routing."""
     whole = model.hidden * tokens / (shape.tp if shape.sequence_parallel else 1)
     split = tokens / shape.tp
     width = job.width
     n_bytes = whole * (10 * width + (2 if job.drops else 0))
-    ways = 3 if model.gated else 2
+    matrices = 3 if model.gated else 2
     used = model.experts_per_token if model.experts and not dense else 1
     ffn = model.dense_ffn if dense and model.dense_ffn else model.ffn * used + model.shared_ffn
-    n_bytes += split * ffn * ways * width
+    n_bytes += split * ffn * matrices * width
     n_bytes += split * (model.heads + 2 * model.kv_heads) * model.head_size * (2 * width if model.rms else width)
     if job.precision == "fp8":
         casts = whole * 8 + split * (ffn + model.heads * model.head_size) * 4
         n_bytes += casts * FP8_COSTS[job.software.fp8_scaling].cast_traffic
     if model.experts and not dense:
         n_bytes += tokens * model.hidden * model.experts_per_token * EXPERT_PASSES * width / shape.tp
-    return stream_seconds(chip, n_bytes * _eager(job), 8 if job.software.fused else 16)
+    return stream_seconds(chip, n_bytes * _unfused_factor(job), 8 if job.software.fused else 16)
 
 
-def _exchange(
+def _exposed_collectives(
     job: Job, model: Transformer, shape: Shape, tokens: int, cluster: Cluster, dense: bool
 ) -> tuple[float, float]:
     """Estimate the time of collectives that do not overlap with compute, in forward and in backward."""
@@ -212,7 +213,9 @@ def _exchange(
     return total, total
 
 
-def _again(job: Job, shape: Shape, parts: tuple[float, float, float], exchange_f: float) -> tuple[float, float]:
+def _recompute_seconds(
+    job: Job, shape: Shape, parts: tuple[float, float, float], exchange_f: float
+) -> tuple[float, float]:
     """Estimate the compute and communication time that activation checkpointing adds."""
     linear, attention, stream = parts
     if shape.recompute == "full":

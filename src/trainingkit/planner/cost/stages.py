@@ -51,11 +51,13 @@ def dense_dealt(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
     model = job.model
     assert isinstance(model, Transformer)
     folded = SCHEDULES.get(layout.schedule).folded
-    return _dense(model.layers, model.dense_layers, model.dense_first, layout.pp, layout.virtual, folded)
+    return _dense_counts(model.layers, model.dense_layers, model.dense_first, layout.pp, layout.virtual, folded)
 
 
 @lru_cache(maxsize=5000)
-def _dense(layers: int, dense: int, first: bool, stages: int, chunks: int, folded: bool) -> tuple[tuple[int, ...], ...]:
+def _dense_counts(
+    layers: int, dense: int, first: bool, stages: int, chunks: int, folded: bool
+) -> tuple[tuple[int, ...], ...]:
     counts = deal(layers, stages, chunks, folded)
     found, depth = [[0] * chunks for _ in range(stages)], 0
     for chunk in range(chunks):
@@ -181,15 +183,15 @@ def _nominal_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
         times, dense = _partly_frozen(job, times), _partly_frozen(job, dense)
     splits = SCHEDULES.get(layout.schedule).splits
     send = send_time(job, cluster, layout)
-    paid = send if job.software.blocking_p2p else 0.0
-    grown = accumulate_seconds(job, cluster, layout)
+    blocking_s = send if job.software.blocking_p2p else 0.0
+    accumulate_s = accumulate_seconds(job, cluster, layout)
     edges = embedding_seconds(job, cluster, layout), *head_seconds(job, cluster, layout)
     layers = dealt(job, layout)
-    more = {"F": (paid,), "B": (paid, grown / layout.virtual), "W": ()}
+    more = {"F": (blocking_s,), "B": (blocking_s, accumulate_s / layout.virtual), "W": ()}
     forward, backward, weight = (
         _table(job, layout, layers, (times, dense), edges, kind, splits, more[kind]) for kind in "FBW"
     )
-    return PipeCosts(forward, backward, weight, 0.0 if paid else send)
+    return PipeCosts(forward, backward, weight, 0.0 if blocking_s else send)
 
 
 def _worker_costs(job: Job, workers: Workers, layout: Layout, send_s: float) -> PipeCosts:
@@ -231,9 +233,11 @@ def _table(
         return tuple((0.0,) * len(line) for line in layers)
     model = job.model
     assert isinstance(model, Transformer)
-    one, dense = (_piece(time, kind, splits) for time in times)
+    one, dense = (_pass_seconds(time, kind, splits) for time in times)
     start, head_f, head_b = edges
-    kinds, places = _alike(layers, dense_dealt(job, layout) if model.dense_layers else None, last_stage(layout))
+    kinds, places = _distinct_stages(
+        layers, dense_dealt(job, layout) if model.dense_layers else None, last_stage(layout)
+    )
     rows = []
     for counts, plain, first, last in kinds:
         row = [count * one for count in counts]
@@ -253,7 +257,7 @@ _Counts = tuple[int, ...]
 
 
 @lru_cache(maxsize=5000)
-def _alike(
+def _distinct_stages(
     layers: tuple[_Counts, ...], dense: tuple[_Counts, ...] | None, last: int
 ) -> tuple[list[tuple[_Counts, _Counts | None, bool, bool]], list[int]]:
     """Return the distinct stages as (layers, dense layers, is first, is last), and each stage's index among them."""
@@ -264,7 +268,7 @@ def _alike(
     return kinds, [kinds.index(stage) for stage in stages]
 
 
-def _piece(time: LayerTime, kind: str, splits: bool) -> float:
+def _pass_seconds(time: LayerTime, kind: str, splits: bool) -> float:
     if kind == "F":
         return time.whole_forward_s
     weight = time.wgrad_s if splits else 0.0

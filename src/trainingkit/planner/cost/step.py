@@ -18,7 +18,7 @@ DEVICE_SPREAD = 0.012
 """The relative variation in speed between GPUs of one type. Every step waits for the slowest."""
 
 FLAT_ALONE = 0.25
-"""With per-tensor all-gathers, the fraction of compute or communication (the shorter) that is not overlapped."""
+"""With per-tensor all-gathers, the fraction of the shorter of compute and communication that cannot overlap."""
 
 
 @dataclass(frozen=True)
@@ -84,26 +84,30 @@ def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) 
         return costs
     if cluster.workers is not None:
         parameters = stage_params(job, layout)
-        beside_f, beside_b = cost_workers.sharded_seconds(job, cluster.workers, layout, parameters)
+        comm_f, comm_b = cost_workers.sharded_seconds(job, cluster.workers, layout, parameters)
         if replica_group(cluster, layout, layout.shard_over).islands > 1:
             wire_f, wire_b = sharded_seconds(job, cluster, layout)
-            beside_f, beside_b = beside_f + wire_f, beside_b + wire_b
-        return _after(costs, beside_f / layout.virtual, beside_b / layout.virtual)
-    beside_f, beside_b = sharded_seconds(job, cluster, layout)
+            comm_f, comm_b = comm_f + wire_f, comm_b + wire_b
+        return _add_serial(costs, comm_f / layout.virtual, comm_b / layout.virtual)
+    comm_f, comm_b = sharded_seconds(job, cluster, layout)
     first = 1.0 / max(1, job.model.layers) if isinstance(job.model, Transformer) else 0.1
     alone = FLAT_ALONE if job.software.flat_gathers else first
-    forward = tuple(tuple(_beside(x, beside_f / layout.virtual, alone) for x in line) for line in costs.forward_s)
-    backward = tuple(tuple(_beside(x, beside_b / layout.virtual, alone) for x in line) for line in costs.backward_s)
+    forward = tuple(
+        tuple(_overlapped_seconds(x, comm_f / layout.virtual, alone) for x in line) for line in costs.forward_s
+    )
+    backward = tuple(
+        tuple(_overlapped_seconds(x, comm_b / layout.virtual, alone) for x in line) for line in costs.backward_s
+    )
     return PipeCosts(forward, backward, costs.weight_s, costs.send_s)
 
 
-def _after(costs: PipeCosts, forward_s: float, backward_s: float) -> PipeCosts:
+def _add_serial(costs: PipeCosts, forward_s: float, backward_s: float) -> PipeCosts:
     """Add communication time without any overlap, as on CPUs."""
     forward = tuple(tuple(x + forward_s for x in line) for line in costs.forward_s)
     backward = tuple(tuple(x + backward_s for x in line) for line in costs.backward_s)
     return PipeCosts(forward, backward, costs.weight_s, costs.send_s)
 
 
-def _beside(work_s: float, exchange_s: float, alone: float) -> float:
+def _overlapped_seconds(work_s: float, exchange_s: float, alone: float) -> float:
     slowed = work_s + SHARED_SLOWDOWN * min(work_s, exchange_s)
     return max(slowed, exchange_s) + alone * min(work_s, exchange_s)

@@ -94,7 +94,7 @@ def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float,
     sent = params * bytes_per_parameter(job, layout)
     rounds = layout.micro_batches(job.global_batch) if layout.shard == 2 else 1
     update = optimizer_seconds(job, cluster, layout, params) + cluster.calibration.host_s
-    whole = _whole(job, cluster, layout, params, sent, rounds)
+    whole = _collective_seconds(job, cluster, layout, params, sent, rounds)
     whole *= cluster.calibration.stretch if layout.codec != "none" else 1.0
     parts = layout.shard_over if layout.shard >= 3 else 1
     device_s = codec_seconds(cluster, layout, params / parts)
@@ -104,7 +104,7 @@ def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float,
     if layout.every > 1:
         hidden = min(whole, layout.tau * (pipe_s + update))
     elif job.trainer:
-        hidden = _hidden_by_trainer(job, layout, params, whole, last_backward_s)
+        hidden = _trainer_overlap_seconds(job, layout, params, whole, last_backward_s)
     else:
         hidden = min(whole * 0.95, OVERLAP_SHARE * last_backward_s * rounds) if job.software.overlap else 0.0
     exposed = (whole - hidden + SHARED_SLOWDOWN * hidden) / layout.every + device_s
@@ -112,7 +112,7 @@ def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float,
     return Exchange(whole / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
 
 
-def _hidden_by_trainer(job: Job, layout: Layout, params: float, whole_s: float, backward_s: float) -> float:
+def _trainer_overlap_seconds(job: Job, layout: Layout, params: float, whole_s: float, backward_s: float) -> float:
     """Estimate the overlap of bucketed gradients with backward. The last bucket and the embedding cannot overlap."""
     if layout.pp > 1 or layout.tp > 1:
         return 0.0
@@ -121,13 +121,13 @@ def _hidden_by_trainer(job: Job, layout: Layout, params: float, whole_s: float, 
     return min(whole_s * (1 - max(bucket, input_embedding_share(job, layout))), backward_s * (1 - first))
 
 
-def _whole(job: Job, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int) -> float:
+def _collective_seconds(job: Job, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int) -> float:
     """Estimate one exchange of `sent` bytes. Sharded gradients are reduce-scattered `rounds` times."""
     if layout.shard in (0, 3):  # hybrid sharding still all-reduces each shard across the replicas
         over = layout.shard_over
         group = group_of(cluster, layout.replicas, layout.tp * over * (layout.pp if job.trainer else 1))
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
-            # Compressed messages take no ring: each island sends one, or each rank if islands are off.
+            # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
             return reduce_seconds(
                 cluster, Group(group.islands, 1), sent / over / (group.near if job.trainer.islands else 1)
             )

@@ -1,8 +1,8 @@
 """Estimate the activations that a layer saves for backward, extending Korthikanti et al. 2022.
 
-For multi-head GELU layers with dropout in 16 bits this is the paper's s b h (10 + 24/t + 5 a s / (h t)), and
-s b h / t (34 + 5 a s / h) with sequence parallelism. Gated MLPs, grouped queries, fused attention and experts change
-the terms, which are therefore counted one by one.
+For 16-bit multi-head GELU layers with dropout, this equals the paper's s b h (10 + 24/t + 5 a s / (h t)), or s b h / t
+(34 + 5 a s / h) with sequence parallelism. Gated MLPs, grouped queries, fused attention and experts change individual
+terms, so each term is counted separately.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
     model = job.model
     assert isinstance(model, Transformer)
     tokens = layout.micro_batch * job.seq / layout.cp
-    whole = tokens * _whole_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    whole = tokens * _replicated_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
     split = tokens * _split_bytes(job, model, dense) / layout.tp
     scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
-    wide = tokens * _wide_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    wide = tokens * _fp32_norm_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
     full = whole + wide + split + scores
     gathered = GATHERED * tokens * model.hidden * job.width if layout.sequence_parallel and layout.tp > 1 else 0.0
     if layout.recompute == "full":
@@ -51,12 +51,12 @@ def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
     return LayerBytes(full, 0.1 * full + gathered)
 
 
-def _whole_bytes(job: Job, model: Transformer) -> float:
+def _replicated_bytes(job: Job, model: Transformer) -> float:
     """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
     return model.hidden * (4 * job.width + (2 if job.drops else 0))
 
 
-def _wide_bytes(job: Job, model: Transformer) -> float:
+def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
     """Return the bytes per token that unfused norms save in fp32. Selective checkpointing recomputes them."""
     return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
 

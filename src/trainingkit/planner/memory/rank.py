@@ -29,7 +29,7 @@ FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14
 BUCKET_BYTES = 2.0 * GIB
 """The size of a sharded optimizer's communication buffers."""
 CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
-"""Approximate bytes per parameter of residuals and messages, and of those with the global weights."""
+"""Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
 
 
 @dataclass(frozen=True)
@@ -68,11 +68,11 @@ class Memory:
 
 def peak_memory(job: Job, cluster: Cluster, layout: Layout) -> Memory:
     """Estimate the memory of the stage that needs the most."""
-    candidates = (stage_memory(job, cluster, layout, stage) for stage in _fullest(job, layout))
+    candidates = (stage_memory(job, cluster, layout, stage) for stage in _peak_candidates(job, layout))
     return max(candidates, key=lambda memory: memory.total)
 
 
-def _fullest(job: Job, layout: Layout) -> tuple[int, ...]:
+def _peak_candidates(job: Job, layout: Layout) -> tuple[int, ...]:
     """Return the stages that may need the most memory, because of activations, logits or layer count."""
     if not isinstance(job.model, Transformer):
         return (0,)
@@ -93,13 +93,13 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
     kept, working = _activations(job, layout, stage)
     logits = _logits(job, layout, stage)
     era = "classic" if job.software.double_grads else "plain" if job.software.wide_norms else "modern"
-    loosely, fixedly = FRAGMENTATION[era]
+    temporary_overhead, persistent_overhead = FRAGMENTATION[era]
     buckets = BUCKET_BYTES if layout.shard in (1, 2) and era == "classic" else 0.0
     gathered = 2 * largest * job.width + trained * largest * job.grad_bytes if layout.shard >= 3 else 0.0
     degrees = (layout.tp, layout.pp, layout.dp * layout.cp, layout.cp, layout.ep, layout.devices)
     groups = sum(degree > 1 for degree in degrees)
-    fixed = weights + grads + states
-    loose = kept + working + logits
+    persistent = weights + grads + states
+    temporary = kept + working + logits
     return Memory(
         weights=weights,
         gradients=grads,
@@ -109,8 +109,8 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
         buffers=gathered
         + trained * held * _exchange_bytes(cluster, layout)
         + min(buckets, 2 * held)
-        + loosely * loose
-        + fixedly * fixed,
+        + temporary_overhead * temporary
+        + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
         bar=memory_bar(job, layout),
     )
@@ -126,7 +126,7 @@ def _owned_params(job: Job, layout: Layout, stage: int, params: float) -> float:
 
 
 def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:
-    """Return a codec's bytes per trained parameter. GPUs need none, because the host takes what does not fit."""
+    """Return a codec's extra bytes per trained parameter. It is 0 on GPUs, which offload to the host as needed."""
     if cluster.workers is None or (layout.codec == "none" and layout.every == 1):
         return 0
     return LOCAL_STEPS_BYTES if layout.every > 1 else CODEC_BYTES

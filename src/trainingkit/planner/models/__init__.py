@@ -1,6 +1,6 @@
 """Shapes of decoders, encoders, ViTs and ResNets, with analytical parameter and FLOP counts.
 
-`find_model` takes a preset's name, a Hugging Face `config.json`, or a module that carries such a config.
+`find_model` accepts a preset name, a Hugging Face `config.json`, or a module with such a config.
 """
 
 from trainingkit.planner.models.convnet import ConvNet

@@ -41,8 +41,8 @@ class ConvNet:
     """A ResNet of bottleneck blocks.
 
     Args:
-        depth: 50, 101 or 152.
-        image: pixels on one side.
+        depth: 50, 101 or 152 layers.
+        image: The image's side length in pixels.
         groups, group_width: 32 and 4 for ResNeXt 32x4d.
     """
 

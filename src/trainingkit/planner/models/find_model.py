@@ -25,12 +25,12 @@ def find_model(source: Any) -> Transformer | ConvNet:
     """Return the model shape that `source` describes.
 
     Args:
-        source: a shape, a preset's name or the one it has on the Hugging Face Hub, a path of a `config.json` or of its
-            folder, or an object whose `config` has `to_dict` (a transformers model, on the meta device too; PyTorch is
-            not needed to read it).
+        source: A shape, a preset's name or Hugging Face Hub name, the path of a `config.json` or its folder, or an
+            object whose `config` has `to_dict`. The last covers transformers models, including those on the meta
+            device, and does not import PyTorch.
 
     Raises:
-        ModelError: none of these; the message says how to fetch a `config.json`.
+        ModelError: If `source` is none of these. The message explains how to download a `config.json`.
     """
     if isinstance(source, (Transformer, ConvNet)):
         return source
@@ -44,9 +44,9 @@ def find_model(source: Any) -> Transformer | ConvNet:
         return exact
     if path.exists():
         return _from_file(path)
-    name = preset_called(_on_the_hub(text))
+    name = preset_called(_strip_hub_url(text))
     if name is None:
-        raise _unknown(text)
+        raise _unknown_model_error(text)
     report_reading(text, name)
     found = preset(name)
     assert found is not None
@@ -59,7 +59,7 @@ def _architectures(source: Any) -> dict[str, Any]:
     return {"architectures": kinds[:1]} if kinds else {}
 
 
-def _on_the_hub(text: str) -> str:
+def _strip_hub_url(text: str) -> str:
     """Strip the Hub's URL prefix from `text`."""
     found = _HUB.fullmatch(text.strip())
     return found[1] if found else text
@@ -83,8 +83,8 @@ def _from_file(path: Path) -> Transformer | ConvNet:
     return from_config(file.resolve().parent.name or file.stem, values)
 
 
-def _unknown(text: str) -> ModelError:
-    close, hub = meant_by(text, preset_names()), _on_the_hub(text)
+def _unknown_model_error(text: str) -> ModelError:
+    close, hub = meant_by(text, preset_names()), _strip_hub_url(text)
     folder = hub.rpartition("/")[2]
     where = hub if "/" in hub else f"ORGANISATION/{hub}"
     fetch = f"Fetch its config.json: hf download {where} config.json --local-dir {folder}; then use --model {folder}."

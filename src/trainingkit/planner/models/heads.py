@@ -33,7 +33,7 @@ def decoder_head(shape: Transformer, c: Config) -> Transformer:
         "TokenClassification": (labels, hidden * labels + labels),
         "QuestionAnswering": (2, 2 * hidden + 2),
     }
-    return _headed(shape, c, head, sizes)
+    return _with_head(shape, c, head, sizes)
 
 
 def encoder_head(shape: Transformer, c: Config) -> Transformer:
@@ -54,10 +54,10 @@ def encoder_head(shape: Transformer, c: Config) -> Transformer:
         "MultipleChoice": (1, square + hidden + 1),
         "NextSentencePrediction": (2, square + 2 * hidden + 2),
     }
-    return _headed(shape, c, head, sizes)
+    return _with_head(shape, c, head, sizes)
 
 
-def _headed(shape: Transformer, c: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
+def _with_head(shape: Transformer, c: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
     if head not in sizes:
         raise unknown_head(c)
     classes, params = sizes[head]

@@ -14,7 +14,7 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
     """Return the shape that a config describes.
 
     Raises:
-        ModelError: a model type or a head that is not known, or a size that is missing or cannot be used.
+        ModelError: If the model type or head is unknown, or a size is missing or invalid.
     """
     kind = str(config.get("model_type", ""))
     if kind not in MODEL_TYPES.names():

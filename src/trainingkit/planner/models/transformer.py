@@ -1,7 +1,7 @@
 """A transformer's dimensions, with analytical parameter and FLOP counts.
 
-Covers decoders (multi-head, grouped-query, latent attention; GELU or gated MLP; experts), encoders with a masked-LM
-head and vision transformers. Flops are those of matrix products: two per multiply-add (Narayanan et al. 2021).
+This covers decoders (multi-head, grouped-query or latent attention; GELU or gated MLPs; experts), encoders with a
+masked-LM head, and vision transformers. Only matmul FLOPs count, at two per multiply-add (Narayanan et al. 2021).
 """
 
 from __future__ import annotations

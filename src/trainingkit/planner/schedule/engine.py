@@ -1,7 +1,7 @@
 """Compute the start time of every pipeline pass, using plain lists for speed.
 
-Work is coded once per schedule and shape: (kind, slot, stage that is waited for or -1, its kind, its slot), where a
-slot is `micro * chunks + chunk` and kinds are 0 forward, 1 backward, 2 weights.
+Passes are encoded once per schedule and shape as (kind, slot, dependency's stage or -1, dependency's kind, dependency's
+slot). A slot is `micro * chunks + chunk`. Kinds are 0 for forward, 1 for backward and 2 for weight gradients.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds
     """Return the start times of each stage's passes, in order.
 
     Args:
-        seconds: forward, backward, weights; each by stage and chunk.
-        send_s: from the end of a piece to when another stage can use it.
+        seconds: The forward, backward and weight-gradient times, each indexed by stage and chunk.
+        send_s: The delay between the end of a pass and the time when another stage can use its result.
     """
     orders = coded_orders(schedule, shape)
     slots, chunks = shape.micros * shape.chunks, shape.chunks

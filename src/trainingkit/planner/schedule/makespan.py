@@ -1,7 +1,7 @@
 """Compute a pipeline's time from the first forward pass to the last backward pass.
 
-After the pipeline has filled, each further group of p micro-batches takes the same time, so few micro-batches are
-simulated and the rest is added. Where all stages are alike the textbook's closed form is exact and is used.
+Once the pipeline of p stages is full, every further group of p micro-batches takes the same time. Only a few groups are
+therefore simulated, and the rest is extrapolated. If all stages are equal, the exact closed form is used instead.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from trainingkit.planner.schedule.engine import coded_orders, starts
 from trainingkit.planner.schedule.registry import Shape
 from trainingkit.planner.schedule.simulate import PipeCosts
 
-SETTLED = {1: 3, 2: 4}
-"""Groups of p micro-batches after which the steady state is reached, for one chunk and for more. With stages as uneven
-as 1 to 30 interleaving settles later, and the result is then up to 3 % off."""
+STEADY_STATE_GROUPS = {1: 3, 2: 4}
+"""Groups of p micro-batches needed to reach the steady state, with one chunk per stage and with more.
+
+If stage times differ by as much as 1 to 30, interleaving settles later and the result is off by up to 3%.
+"""
 
 
 @lru_cache(maxsize=20_000)
@@ -22,18 +24,18 @@ def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Return the seconds that `micros` micro-batches take under `schedule`."""
     if costs.stages == 1:
         return micros * costs.busy_s(0)
-    closed = _closed(schedule, costs, micros)
+    closed = _closed_form(schedule, costs, micros)
     if closed is not None:
         return closed
     stages = costs.stages
-    few = SETTLED[min(2, costs.chunks)] * stages + micros % stages
+    few = STEADY_STATE_GROUPS[min(2, costs.chunks)] * stages + micros % stages
     if micros <= few + stages:
-        return _simulated(schedule, costs, micros)
-    one, two = (_simulated(schedule, costs, count) for count in (few, few + stages))
+        return _simulate(schedule, costs, micros)
+    one, two = (_simulate(schedule, costs, count) for count in (few, few + stages))
     return two + (micros - few - stages) / stages * (two - one)
 
 
-def _closed(schedule: str, costs: PipeCosts, micros: int) -> float | None:
+def _closed_form(schedule: str, costs: PipeCosts, micros: int) -> float | None:
     """Return (m + p - 1)(F + B) for 1F1B or GPipe with equal stages and no transfer time, otherwise None."""
     alike = len(set(costs.forward_s)) == 1 and len(set(costs.backward_s)) == 1
     if schedule not in ("1f1b", "gpipe") or not alike or costs.send_s:
@@ -41,7 +43,7 @@ def _closed(schedule: str, costs: PipeCosts, micros: int) -> float | None:
     return (micros + costs.stages - 1) * costs.busy_s(0)
 
 
-def _simulated(schedule: str, costs: PipeCosts, micros: int) -> float:
+def _simulate(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Simulate the schedule and return the time at which the last pass ends."""
     shape = Shape(costs.stages, micros, costs.chunks)
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)

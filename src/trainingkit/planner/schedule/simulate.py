@@ -1,7 +1,7 @@
 """Simulate a pipeline in which each stage runs its next pass as soon as the inputs are available.
 
-Forward of a chunk needs forward of the chunk before it, backward needs backward of the chunk after it; a message
-between two stages takes `send_s`. Costs stages * micro-batches * chunks * 2 events.
+A chunk's forward pass depends on that of the previous chunk, and its backward pass on that of the next chunk. A message
+between stages takes `send_s`. The cost is stages * micro-batches * chunks * 2 events.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     """Return all events, sorted by stage and then by time.
 
     Raises:
-        ConfigError: no such schedule.
+        ConfigError: If the schedule is unknown.
     """
     entry = SCHEDULES.get(schedule, field="schedule")
     shape = Shape(costs.stages, micros, costs.chunks)

@@ -10,8 +10,10 @@ from trainingkit.planner.score.rows import Row
 
 
 def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
-    """Measure the noise among repeated runs: return the mean error of predicting each configuration's median (averaged
-    per source, then over sources), the largest ratio between repeats, and the number of repeated rows.
+    """Measure the noise among repeated runs.
+
+    Return the error of predicting each configuration's median (averaged per source, then over sources), the largest
+    ratio between repeats, and the number of repeated rows.
     """
     groups: dict[tuple[str, ...], list[tuple[Row, float]]] = defaultdict(list)
     for row, seconds in items:

@@ -1,7 +1,7 @@
 """Fit correction factors by ridge regression of log(measured / predicted) on features of a run.
 
-Leave-one-source-out: the rows of a source are predicted with coefficients that never saw it. Each source weighs the
-same in the fit, however many rows it has.
+Validation is leave-one-source-out: each source's rows are predicted with coefficients fitted on the other sources.
+Every source has the same weight in the fit, regardless of its number of rows.
 """
 
 from __future__ import annotations

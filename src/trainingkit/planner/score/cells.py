@@ -55,7 +55,7 @@ def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
 def _number(column: str, text: str, decimal: str) -> str | None:
     """Return a cell as text that `float` can parse, or None if it is not a number."""
     try:
-        value = float("" if decimal == "," and "." in text else text)  # there "1.024" is a thousand and more
+        value = float("" if decimal == "," and "." in text else text)  # with decimal commas, "1.024" means 1024
     except ValueError:
         parsed = _quantity(column, _NOTE.sub("", text), decimal)
         if parsed is None:

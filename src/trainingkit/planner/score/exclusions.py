@@ -25,25 +25,25 @@ def why_not(row: Row) -> str:
     """Return the reason for excluding a row, or "" if it is usable."""
     return (
         row.text(UNREADABLE)
-        or _no_number(row)
-        or _unknown_word(row)
+        or _invalid_number(row)
+        or _unsupported_setting(row)
         or invalid_feature(row)
-        or _lacks(row)
-        or _contradicts(row)
+        or _missing_value(row)
+        or _contradiction(row)
     )
 
 
 def replicas(row: Row) -> int:
     """Return the data-parallel degree, as stated or derived from the other degrees, or 0 if it is unknown."""
-    told = row.whole("dp")
-    if told:
-        return told
+    stated = row.whole("dp")
+    if stated:
+        return stated
     others = math.prod(row.whole(column) or 1 for column in ("tp", "pp", "cp"))
     devices = row.whole("n_gpus") or 0
     return devices // others if devices % others == 0 else 0
 
 
-def _no_number(row: Row) -> str:
+def _invalid_number(row: Row) -> str:
     for column in POSITIVE:
         value = row.number(column)
         if row.text(column) and (value is None or value <= 0):
@@ -51,7 +51,7 @@ def _no_number(row: Row) -> str:
     return ""
 
 
-def _unknown_word(row: Row) -> str:
+def _unsupported_setting(row: Row) -> str:
     if "offload" in row.text("zero_or_fsdp"):
         return "CPU offloading is not modelled"
     precision = row.text("precision").lower().removeprefix("mx")
@@ -64,20 +64,20 @@ def _unknown_word(row: Row) -> str:
     return ""
 
 
-def _lacks(row: Row) -> str:
+def _missing_value(row: Row) -> str:
     if not (row.whole("tp") and row.whole("pp") and replicas(row)):
         return "parallel degrees are missing"
     return "" if row.whole("global_batch") else "global batch is missing"
 
 
-def _contradicts(row: Row) -> str:
+def _contradiction(row: Row) -> str:
     devices, degrees = row.whole("n_gpus"), [row.whole(column) or 1 for column in ("tp", "pp", "cp")]
     if devices and math.prod((*degrees, replicas(row))) != devices:
         return f"its degrees do not multiply to {devices} devices"
-    return "its measured rate is above the device's data sheet" if _above_sheet(row) else ""
+    return "its measured rate is above the device's data sheet" if _exceeds_peak_flops(row) else ""
 
 
-def _above_sheet(row: Row) -> bool:
+def _exceeds_peak_flops(row: Row) -> bool:
     """Return whether the row implies more than the GPU's peak FLOP/s, which means that one of its values is wrong."""
     rate = row.number("tflops_6nd")
     try:

@@ -1,6 +1,7 @@
 """Read the software features of a measured run from their columns.
 
-Files without these columns may name the features in `notes` or `precision`. Each reading of a note is reported.
+Files without these columns may name the features in `notes` or `precision`. Every feature inferred from a note is
+reported to the user.
 """
 
 from __future__ import annotations

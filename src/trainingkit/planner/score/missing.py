@@ -46,7 +46,7 @@ def ways_of(row: Row) -> list[Way] | str:
         gpu = gpu_named(row.text("gpu"))
     except ConfigError:
         return f"device not in the catalogue: {row.text('gpu')}"
-    ways = list(_ways(row, model, gpu))
+    ways = list(_configurations(row, model, gpu))
     if not ways:
         return "no valid layout matches the row"
     fitting = [
@@ -57,8 +57,14 @@ def ways_of(row: Row) -> list[Way] | str:
     return [replace(way, weight=way.weight / total) for way in kept]
 
 
-def _ways(row: Row, model: Model, gpu: Gpu) -> Iterator[Way]:
-    choices = product(softwares_of(row, gpu), _networks(row, gpu), _recomputes(row, gpu), _micros(row), _virtuals(row))
+def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[Way]:
+    choices = product(
+        softwares_of(row, gpu),
+        _networks(row, gpu),
+        _recomputes(row, gpu),
+        _micro_batch_sizes(row),
+        _virtual_stage_counts(row),
+    )
     for (sw, w1), (gbit, w2), (again, w3), (micro, w4), (virtual, w5) in choices:
         layout = _layout(row, sw, again, micro, virtual)
         job = Job(model, _length(row, model), row.whole("global_batch") or 1, precision_of(row), sw)
@@ -91,11 +97,11 @@ def _recomputes(row: Row, gpu: Gpu) -> list[tuple[str, float]]:
     return [("none", 0.9), ("selective", 0.08), ("full", 0.02)]
 
 
-def _micros(row: Row) -> list[tuple[int, float]]:
+def _micro_batch_sizes(row: Row) -> list[tuple[int, float]]:
     """Return weighted, plausible micro-batch sizes. PyTorch's pipelines use one micro-batch per stage."""
-    told = row.whole("micro_batch")
-    if told:
-        return [(told, 1.0)]
+    stated = row.whole("micro_batch")
+    if stated:
+        return [(stated, 1.0)]
     share = max(1, (row.whole("global_batch") or 1) // replicas(row))
     stages = row.whole("pp") or 1
     if "fsdp2" in row.text("zero_or_fsdp") and stages > 1 and share % stages == 0:
@@ -104,10 +110,10 @@ def _micros(row: Row) -> list[tuple[int, float]]:
     return [(size, 1.0 / size) for size in fits]
 
 
-def _virtuals(row: Row) -> list[tuple[int, float]]:
-    told = row.whole("virtual_pp")
-    if told or "interleaved" not in row.text("schedule").lower():
-        return [(told or 1, 1.0)]
+def _virtual_stage_counts(row: Row) -> list[tuple[int, float]]:
+    stated = row.whole("virtual_pp")
+    if stated or "interleaved" not in row.text("schedule").lower():
+        return [(stated or 1, 1.0)]
     layers, stages = row.whole("layers") or 1, row.whole("pp") or 1
     fits = [v for v in range(2, 13) if layers % (stages * v) == 0] or [1]
     return [(v, 1.0 / len(fits)) for v in fits]

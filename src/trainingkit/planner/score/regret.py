@@ -14,8 +14,19 @@ from typing import Any
 
 from trainingkit.planner.score.rows import Row
 
-SAME = ("source", "params_b", "layers", "hidden", "heads", "gpu", "n_gpus", "seq_len", "global_batch", "precision")
-FEWEST = 4
+SWEEP_COLUMNS = (
+    "source",
+    "params_b",
+    "layers",
+    "hidden",
+    "heads",
+    "gpu",
+    "n_gpus",
+    "seq_len",
+    "global_batch",
+    "precision",
+)
+MIN_LAYOUTS = 4
 """The minimum number of layouts for a sweep to be scored."""
 SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
 
@@ -27,11 +38,11 @@ def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
     )
     for row, measured, predicted in items:
         if row.source.startswith(SWEEPS):
-            groups[tuple(row.text(column) for column in SAME)][row.key].append((measured, predicted))
-    return [_judge(same, layouts) for same, layouts in groups.items() if len(layouts) >= FEWEST]
+            groups[tuple(row.text(column) for column in SWEEP_COLUMNS)][row.key].append((measured, predicted))
+    return [_score_sweep(same, layouts) for same, layouts in groups.items() if len(layouts) >= MIN_LAYOUTS]
 
 
-def _judge(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
+def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
     pairs = [(median(m for m, _ in found), mean(p for _, p in found)) for found in layouts.values()]
     best = min(measured for measured, _ in pairs)
     ranked = [measured for measured, _ in sorted(pairs, key=lambda pair: pair[1])]

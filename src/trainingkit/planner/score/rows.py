@@ -78,7 +78,7 @@ def read_rows(path: Path) -> list[Row]:
     """Read all runs from a CSV file.
 
     Raises:
-        DataError: not readable, no rows, or columns missing.
+        DataError: If the file is unreadable, has no rows or lacks required columns.
     """
     try:
         columns, lines, decimal = read_sheet(read_text(user_path(path), field="FILE"), (*NEEDED, *LAYOUT_COLUMNS))

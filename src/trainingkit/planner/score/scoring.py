@@ -25,7 +25,7 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
     """Score a file of measured runs. `stack` supplies the software features for rows that leave their cells empty.
 
     Raises:
-        DataError: the file cannot be used.
+        DataError: If the file is invalid or none of its rows can be predicted.
     """
     rows = [with_stack(row, stack) if stack else row for row in read_rows(path)]
     predictions: list[Predicted] = []

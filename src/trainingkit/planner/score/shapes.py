@@ -51,10 +51,10 @@ def _dense(row: Row) -> Transformer:
     choices = [
         _base(row, gated=g, rms=g, bias=not g, dropout=not g, tied=t) for g, t in product((False, True), (True, False))
     ]
-    told = row.number("params_b")
-    if told is None:
+    stated = row.number("params_b")
+    if stated is None:
         return choices[2] if "llama" in row.text("model").lower() else choices[0]
-    return min(choices, key=lambda model: abs(model.params() / 1e9 - told))
+    return min(choices, key=lambda model: abs(model.params() / 1e9 - stated))
 
 
 def _vision(row: Row) -> Transformer:
@@ -73,8 +73,8 @@ def _experts(row: Row) -> Transformer:
     core = _base(row, gated=True, rms=True, **head)
     expert = core.layers * core.mlp_params(core.ffn)
     rest = core.params() - expert
-    all_told, active = (1e9 * (row.number(column) or 0.0) for column in ("params_b", "params_active_b"))
-    count = max(2, round((all_told - rest) / expert))
+    total, active = (1e9 * (row.number(column) or 0.0) for column in ("params_b", "params_active_b"))
+    count = max(2, round((total - rest) / expert))
     used = max(1, round((active - rest) / expert))
     even = min((8, 16, 32, 64, 128, 256, 512), key=lambda n: abs(n - count))
     return replace(core, experts=even, experts_per_token=min(used, even))

@@ -19,7 +19,7 @@ def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[
     """Return the columns, the rows and the decimal separator.
 
     Args:
-        known: columns by which the header is recognised.
+        known: The column names that identify the header line.
     """
     lines = text.lstrip("\ufeff").splitlines(keepends=True)
     best: tuple[int, int, str] = (-1, 0, ",")

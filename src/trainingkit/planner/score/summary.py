@@ -32,8 +32,8 @@ def summarise(
         "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
         "bias": by_source((p.row.source, p.error) for p in predictions),
         "factor": factors(predictions),
-        "factored": _factored(predictions),
-        "loso": _left_out(predictions),
+        "factored": _errors_after_scaling(predictions),
+        "loso": _leave_one_out_errors(predictions),
         "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
         "trivial": by_source(one_mfu_errors(pairs)),
         "coverage": by_source((p.row.source, float(p.covered)) for p in predictions),
@@ -46,7 +46,7 @@ def summarise(
         "coverage": coverage(predictions),
         "coverage_by_source": _mean(columns["coverage"]),
         "mem_coverage": coverage(memory),
-        **_fits(memory),
+        **_verdict_checks(memory),
         "regret_top1": mean_regret(found, "top1"),
         "regret_top3": mean_regret(found, "top3"),
     }
@@ -86,19 +86,19 @@ def factors(predictions: Sequence[Predicted]) -> BySource:
     return {source: median(ratios) for source, ratios in groups.items()}
 
 
-def _factored(predictions: Sequence[Predicted]) -> BySource:
+def _errors_after_scaling(predictions: Sequence[Predicted]) -> BySource:
     found = factors(predictions)
     return by_source((p.row.source, abs(p.predicted_s * found[p.row.source] / p.measured_s - 1)) for p in predictions)
 
 
-def _left_out(predictions: Sequence[Predicted]) -> BySource:
+def _leave_one_out_errors(predictions: Sequence[Predicted]) -> BySource:
     samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
     shifts = leave_one_out(samples)
     errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
     return by_source(zip((p.row.source for p in predictions), errors, strict=True))
 
 
-def _fits(memory: Sequence[MemoryRow]) -> dict[str, float]:
+def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
     """Count the OOM runs predicted to fit, and the fractions of successful runs with the other two verdicts."""
     ran = [m.verdict for m in memory if not m.oom]
     return {

@@ -30,7 +30,7 @@ def shared_bound_s(alone: float, layout: Layout, costs: PipeCosts, micros: int) 
     """Return a lower bound on the time of a pipeline whose stages share CPU cores.
 
     Args:
-        alone: how many times quicker a stage is while all others wait.
+        alone: The speedup of a stage while all other stages are idle.
     """
     work = micros * sum(costs.busy_s(stage) for stage in range(costs.stages)) / costs.stages
     return max(work, pipe_bound_s(layout.schedule, costs, micros) / alone)

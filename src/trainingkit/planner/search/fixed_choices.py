@@ -27,7 +27,7 @@ def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
     """Parse text such as 'tp=8, recompute=full' into (name, value) pairs.
 
     Raises:
-        ConfigError: no `=`, or a name that is no part of a layout.
+        ConfigError: If a part has no `=` or does not name a layout setting.
     """
     fixed = []
     for part in text.split(","):

@@ -11,7 +11,7 @@ from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.memory.rank import peak_memory
 from trainingkit.planner.search.space import Space, layouts
 
-TIMES = (2, 4, 8, 16, 32, 64, 128, 256)
+HOST_MULTIPLES = (2, 4, 8, 16, 32, 64, 128, 256)
 """Multiples of the host count to try. Small hosts need the high ones, because they limit tensor parallelism."""
 
 
@@ -34,7 +34,7 @@ def too_little_memory(
         expected=f"devices with {format_bytes(need)}, or more of them",
         next_step=f"Use {nodes} nodes, on which a plan fits; or {advice}.{lora}"
         if nodes is not None
-        else f"Use {advice}: even {TIMES[-1]} times as many nodes would not be enough.{lora}",
+        else f"Use {advice}: even {HOST_MULTIPLES[-1]} times as many nodes would not be enough.{lora}",
     )
 
 
@@ -43,7 +43,7 @@ def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
 
     Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.
     """
-    for times in TIMES:
+    for times in HOST_MULTIPLES:
         larger = cluster.model_copy(update={"nodes": times * cluster.nodes, "hosts": ()})
         lean = (one for one in layouts(job, larger, space, Counter()) if _is_lean(one, job))
         if any(peak_memory(job, larger, one).high <= larger.gpu.memory_bytes for one in lean):

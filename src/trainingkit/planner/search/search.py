@@ -1,7 +1,7 @@
 """Search layouts in the order of their lower bounds, until no bound beats the K-th best plan.
 
-The bound of a layout is its step with the pipeline at its lower bound, so the K plans found are exactly the K best of
-all legal layouts that fit. Most layouts are never simulated.
+A layout's bound is its step time with the pipeline time replaced by a lower bound. The result is therefore exactly the
+K best valid layouts that fit in memory, although most layouts are never simulated.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Found:
 
 @contextlib.contextmanager
 def _collector_paused() -> Iterator[None]:
-    """Pause garbage collection, which takes a tenth of the search although it creates no cycles."""
+    """Pause garbage collection. It would take a tenth of the search time, and the search creates no cycles."""
     running = gc.isenabled()
     gc.disable()
     try:
@@ -83,7 +83,7 @@ def search(
         advise: If nothing fits, search for a host count to suggest.
 
     Raises:
-        ConfigError: no layout is legal, or none fits; the message says what would.
+        ConfigError: If no layout is valid or none fits in memory. The message suggests what would work.
     """
     cut: Counter[str] = Counter()
     bounds = _bounds(job, cluster, space, cut, fixed, show)

@@ -64,18 +64,18 @@ def layouts(job: Job, cluster: Cluster, space: Space, cut: Counter[str]) -> Iter
     """Yield every valid layout that uses all devices, counting excluded branches by rule in `cut`."""
     for tp, pp, cp, dp in _degrees(job, cluster, cut):
         for ep in _expert_degrees(job, dp * cp, cut):
-            ways = _ways(job, space, (tp, pp, dp, cp, ep), cluster.island, cut)
+            candidates = _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut)
             if job.trainer:
-                ways = _accepted(ways, lambda one: _is_trainable(one, job.global_batch), cut)
-            yield from ways if space.accepts is None else _accepted(ways, space.accepts, cut)
+                candidates = _accepted(candidates, lambda one: _is_trainable(one, job.global_batch), cut)
+            yield from candidates if space.accepts is None else _accepted(candidates, space.accepts, cut)
 
 
 def _is_trainable(layout: Layout, samples: int) -> bool:
     return not layout.sequence_parallel and obstacle(vars(layout), samples) is None
 
 
-def _accepted(ways: Iterator[Layout], accepts: Callable[[Layout], bool], cut: Counter[str]) -> Iterator[Layout]:
-    for layout in ways:
+def _accepted(candidates: Iterator[Layout], accepts: Callable[[Layout], bool], cut: Counter[str]) -> Iterator[Layout]:
+    for layout in candidates:
         if accepts(layout):
             yield layout
         else:
@@ -132,7 +132,7 @@ def _expert_degrees(job: Job, replicas: int, cut: Counter[str]) -> Iterator[int]
             yield ep
 
 
-def _ways(
+def _layouts_for_degrees(
     job: Job, space: Space, degrees: tuple[int, int, int, int, int], island: int, cut: Counter[str]
 ) -> Iterator[Layout]:
     tp, pp, dp, cp, ep = degrees
@@ -155,19 +155,19 @@ def _ways(
     for micro in divisors(job.global_batch // dp):
         if micro > MOST_MICRO_BATCH and not job.is_conv:
             break
-        pipes = list(_pipes(job, space, pp, job.global_batch // dp // micro, cut))
-        for (schedule, virtual), again, (shard, group, codec, every), sp in product(
+        pipes = list(_schedules(job, space, pp, job.global_batch // dp // micro, cut))
+        for (schedule, virtual), recompute, (shard, group, codec, every), sp in product(
             pipes, _recomputes(job, space), exchanges, sequence
         ):
             tau = space.tau if every > 1 else 0
-            yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, again, shard, group, sp, codec, every, tau)
+            yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
 
 
 def _recomputes(job: Job, space: Space) -> tuple[Recompute, ...]:
     return ("none",) if job.is_conv else space.recomputes
 
 
-def _pipes(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
+def _schedules(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
     """Yield each valid schedule with its number of chunks per stage."""
     if pp == 1:
         yield "1f1b", 1

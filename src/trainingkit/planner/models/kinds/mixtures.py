@@ -85,7 +85,7 @@ def qwen2_moe(name: str, c: Config) -> Transformer:
         experts=experts_of(c, 60),
         used=c.get("num_experts_per_tok", 4),
         ffn=c.get("moe_intermediate_size", 1408),
-        dense=_without_experts(c),
+        dense=_dense_layer_indices(c),
         dense_ffn=shape.ffn,
         shared_ffn=c.get("shared_expert_intermediate_size", 5632),
         other=shape.hidden,
@@ -102,12 +102,12 @@ def qwen3_moe(name: str, c: Config) -> Transformer:
         experts=experts_of(c, 128),
         used=c.get("num_experts_per_tok", 8),
         ffn=c.get("moe_intermediate_size", 768),
-        dense=_without_experts(c),
+        dense=_dense_layer_indices(c),
         dense_ffn=shape.ffn,
     )
 
 
-def _without_experts(c: Config) -> list[int]:
+def _dense_layer_indices(c: Config) -> list[int]:
     """Return the indices of the dense layers of a Qwen MoE model."""
     named, step = c.get("mlp_only_layers") or (), c.get("decoder_sparse_step", 1)
     return [layer for layer in range(c["num_hidden_layers"]) if layer in named or (layer + 1) % step]
@@ -136,23 +136,25 @@ def glm4_moe(name: str, c: Config) -> Transformer:
     """Read the config of GLM 4.5 or later, whose first layers are dense."""
     norms = head_norms(c) if c.get("use_qk_norm") else 0
     shape = gated(name, c, kv_heads=8, qkv_bias=bool(c.get("attention_bias")), layer_other=norms)
-    return _behind_dense(shape, c, first=1, experts=128, used=8, ffn=1408, shared=1)
+    return _with_experts_after_dense(shape, c, first=1, experts=128, used=8, ffn=1408, shared=1)
 
 
 @MODEL_TYPES.register("deepseek_v2")
 def deepseek_v2(name: str, c: Config) -> Transformer:
     """Read a DeepSeek V2 config, which has latent attention and dense first layers."""
     bias = bool(c.get("mlp_bias"))
-    return _behind_dense(_latent(name, c, mlp_bias=bias), c, first=0, experts=64, used=0, ffn=1407, shared=2, bias=bias)
+    return _with_experts_after_dense(
+        _latent(name, c, mlp_bias=bias), c, first=0, experts=64, used=0, ffn=1407, shared=2, bias=bias
+    )
 
 
 @MODEL_TYPES.register("deepseek_v3")
 def deepseek_v3(name: str, c: Config) -> Transformer:
     """Read a DeepSeek V3 or R1 config, excluding the multi-token prediction layers."""
-    return _behind_dense(_latent(name, c), c, first=3, experts=256, used=8, ffn=2048, shared=1)
+    return _with_experts_after_dense(_latent(name, c), c, first=3, experts=256, used=8, ffn=2048, shared=1)
 
 
-def _behind_dense(
+def _with_experts_after_dense(
     shape: Transformer, c: Config, *, first: int, experts: int, used: int, ffn: int, shared: int, bias: bool = False
 ) -> Transformer:
     """Add experts to all layers after the first dense ones. The numeric arguments are defaults for missing keys.

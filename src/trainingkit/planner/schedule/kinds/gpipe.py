@@ -1,4 +1,7 @@
-"""GPipe (Huang et al. 2019): all forwards, then all backwards. Bubble (p-1)/(m+p-1); holds all micro-batches."""
+"""GPipe (Huang et al. 2019) runs all forward passes, then all backward passes.
+
+With p stages and m micro-batches, the bubble is (p-1)/(m+p-1). Every stage holds all micro-batches' activations.
+"""
 
 from __future__ import annotations
 

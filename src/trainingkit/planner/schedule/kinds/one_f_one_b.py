@@ -1,11 +1,14 @@
-"""1F1B (PipeDream-Flush; Narayanan et al. 2021): one forward, one backward. Bubble (p-1)/(m+p-1); stage i holds p-i."""
+"""1F1B (PipeDream-Flush; Narayanan et al. 2021) alternates one forward and one backward pass.
+
+With p stages and m micro-batches, the bubble is (p-1)/(m+p-1). Stage i holds the activations of p-i micro-batches.
+"""
 
 from __future__ import annotations
 
 from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Trained, Work
 
 
-def _a_full_pipeline(stages: int, micros: int) -> str | None:
+def _require_full_pipeline(stages: int, micros: int) -> str | None:
     return f"at least {stages}, the number of stages" if micros < stages else None
 
 
@@ -15,7 +18,7 @@ class OneForwardOneBackward:
     splits = False
     folded = False
     needs_chunks = False
-    trained = Trained("1f1b", "Schedule1F1B", lacking=_a_full_pipeline)
+    trained = Trained("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, steady state and cool-down."""

@@ -1,9 +1,11 @@
 """ZB-V (Qi et al. 2024, "Pipeline Parallelism with Controllable Memory"): two chunks per stage, folded like a V.
 
-Chunk 0 runs from the first stage to the last, chunk 1 back to the first, which so has the embedding and the head. With
-backward in two pieces and 1F1B's memory there is nearly no bubble. The order is greedy on unit times: backward for
-inputs when it is there, else forward (the way back first), else a weight piece; memory full means weights first.
-Costs about 6 m ticks for each stage, once per shape.
+Chunk 0 runs from the first stage to the last, and chunk 1 runs back, so the first stage holds both the embedding and
+the head. With backward split in two, there is almost no bubble at the memory of 1F1B.
+
+The order is built greedily, assuming that all passes take equally long. A stage prefers input gradients, then forward
+passes (chunk 1 first), then weight gradients. When its memory is full, weight gradients go before forward passes. This
+takes about 6 m ticks per stage for m micro-batches, once per shape.
 """
 
 from __future__ import annotations
