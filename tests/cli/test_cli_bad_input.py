@@ -207,7 +207,7 @@ def test_extends_knows_bundled_recipes(command: Command, tmp_path: Path) -> None
     (tmp_path / "default").write_text(f'extends = "{TINY}"\nworkers = 3\n')
     assert load_recipe(str(path)).model == load_recipe(str(TINY)).model, "the file beside it comes first"
     (tmp_path / "default").write_text('extends = "mine.toml"\n')
-    explains(command("train", path), 2, "extend each other in a circle", "field:     extends")
+    explains(command("train", path), 2, "forms a cycle", "field:     extends")
 
 
 @pytest.mark.parametrize("name", ["default.toml", "defualt"])

@@ -6,7 +6,7 @@ import pytest
 
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.readings import readings_go_to
+from trainingkit.core.readings import listen_for_readings
 from trainingkit.core.section import Section, check
 
 
@@ -54,6 +54,6 @@ def test_messages_escape_terminal_controls() -> None:
 
 def test_a_count_with_a_thousands_dot_is_reported(tmp_path: Path) -> None:
     said: list[str] = []
-    with readings_go_to(said.append):
+    with listen_for_readings(said.append):
         assert load(tmp_path, "steps = 10.000\nlr = 1.000").steps == 10
     assert said == ["steps 10.000: 10 (the dot is a decimal point)"]

@@ -33,7 +33,7 @@ def test_two_files_of_one_name_are_two_modules(tmp_path):
 @pytest.mark.parametrize(
     ("ref", "words"),
     [
-        ("module", "does not name a Python object"),
+        ("module", "reference to a Python object is malformed"),
         ("math:sinn", "has no name 'sinn'"),
         ("no_such_module_here:f", "cannot be imported: ModuleNotFoundError"),
         ("no/such/file.py:f", "does not exist"),

@@ -12,7 +12,7 @@ from trainingkit.core import units
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.numerals import parse_number
-from trainingkit.core.readings import readings_go_to
+from trainingkit.core.readings import listen_for_readings
 from trainingkit.core.section import Section, check
 from trainingkit.core.toml import apply_overrides
 from trainingkit.trainer.config.recipe import load_recipe, resolved_text
@@ -139,7 +139,7 @@ def test_text_keeps_its_spelling_and_other_numbers_stay_numbers():
 
 def test_what_was_read_is_reported_once_and_only_where_it_was_not_exact():
     lines: list[str] = []
-    with readings_go_to(lines.append):
+    with listen_for_readings(lines.append):
         load_recipe("default", ["run.steps=1k", "run.log_every=5", "run.device=cpu"])
     assert lines == ["steps '1k': 1000"]
 

@@ -76,8 +76,8 @@ def test_images_and_labels(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("table", "problem", "field"),
     [
-        ({}, "does not say how to read", "data"),
-        ({"text_column": "text", "input_ids_column": "ids"}, "does not say how to read", "data"),
+        ({}, "Exactly one data column", "data"),
+        ({"text_column": "text", "input_ids_column": "ids"}, "Exactly one data column", "data"),
         ({"text_column": "txt"}, "Did you mean 'text'", "data.text_column"),
         ({"text_column": "ids"}, "has the wrong type", "data.text_column"),
         ({"input_ids_column": "text"}, "has the wrong type", "data.input_ids_column"),

@@ -114,7 +114,7 @@ def sixteen_bits(path: Path) -> None:
         (cut, "damaged"),
         (overwrite, "damaged"),
         (sixteen_bits, "scale it to 8 bits"),
-        (lambda path: path.write_text("<html>"), "no image"),
+        (lambda path: path.write_text("<html>"), "not an image"),
     ],
 )
 def test_images_that_cannot_be_used_are_found_at_the_start(tmp_path: Path, damage, said: str) -> None:
@@ -131,7 +131,7 @@ def test_images_that_cannot_be_used_are_found_at_the_start(tmp_path: Path, damag
 
 
 def test_an_image_that_was_cut_off_is_found_without_decoding_all(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(imagesurvey, "WHOLE_UP_TO_BYTES", 0)
+    monkeypatch.setattr(imagesurvey, "FULL_DECODE_MAX_BYTES", 0)
     write_folders(tmp_path)
     cut(tmp_path / "cat" / "0.png")
     assert any("damaged" in note and "cat/0.png" in note for note in open_data(path=str(tmp_path)).info.notes)
@@ -210,9 +210,9 @@ def empty_file(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "problem"),
     [
-        (break_magic, "not a whole IDX file"),
-        (cut_images, "not a whole IDX file"),
-        (empty_file, "not a whole IDX file"),
+        (break_magic, "IDX file is invalid or truncated"),
+        (cut_images, "IDX file is invalid or truncated"),
+        (empty_file, "IDX file is invalid or truncated"),
         (fewer_labels, "do not match"),
         (no_labels, "IDX file is missing"),
     ],
@@ -231,7 +231,7 @@ def test_a_damaged_gz_is_explained(tmp_path: Path) -> None:
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 255
     path.write_bytes(content)
-    with pytest.raises(DataError, match="not a whole IDX file"):
+    with pytest.raises(DataError, match="IDX file is invalid or truncated"):
         open_data(path=str(tmp_path))
 
 

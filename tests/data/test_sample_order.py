@@ -75,6 +75,6 @@ def test_each_epoch_sees_each_index_once_however_it_is_sliced(
 
 
 def test_nothing_to_order_is_refused() -> None:
-    with pytest.raises(DataError, match="nothing to put in order") as caught:
+    with pytest.raises(DataError, match="has no samples") as caught:
         SampleOrder(0, 1)
     assert caught.value.found == "0 samples"

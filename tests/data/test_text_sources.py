@@ -149,10 +149,10 @@ def test_the_digest_sees_every_byte_of_small_data_and_names_and_sizes_of_large(m
     monkeypatch.setattr(digest, "SAMPLED_BLOCKS", 100)
     files = find_files(str(folder))[0]
     sampled = digest_files(files)
-    assert "evenly spread" in digest.covers(files)[0] and sampled == digest_files(files)
+    assert "evenly spread" in digest.sampled_digest_notes(files)[0] and sampled == digest_files(files)
     (folder / "b.txt").rename(folder / "c.txt")
     assert digest_files(find_files(str(folder))[0]) != sampled
-    assert [(f.name, start) for f, start in digest._spread(files)][-1] == ("b.txt", 70_000 - 16)
+    assert [(f.name, start) for f, start in digest._sampled_blocks(files)][-1] == ("b.txt", 70_000 - 16)
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_python_models(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="must return a torch module") as caught:
         PythonSection(ref=ref + "number").build(IMAGES)
     assert caught.value.found == "int"
-    with pytest.raises(ModelError, match="cannot be called like this"):
+    with pytest.raises(ModelError, match="does not accept these arguments"):
         PythonSection(ref=ref + "width", args={"m": 4}).build(IMAGES)
     with pytest.raises(ConfigError, match="no name 'widht'") as caught:
         PythonSection(ref=ref + "widht").build(IMAGES)

@@ -122,9 +122,9 @@ def test_a_closed_lab_says_so_and_its_programs_have_ended():
     with Lab(LabSpec()) as lab:
         process = lab.run(0, ["sleep", "60"])
     assert process.wait(END_S) == -signal.SIGKILL
-    with pytest.raises(ClusterError, match="The network lab is gone") as caught:
+    with pytest.raises(ClusterError, match="The network lab has shut down") as caught:
         lab.run(0, ["true"])
-    assert caught.value.next_step == "Make a new one."
+    assert caught.value.next_step == "Create a new lab."
     lab.close()
 
 

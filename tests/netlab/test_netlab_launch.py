@@ -88,13 +88,13 @@ def test_a_rank_that_is_killed_and_one_that_ignores_sigterm(plain_lab: Lab):
 
 
 def test_the_deadline_ends_all_and_says_who_was_still_running(plain_lab: Lab, monkeypatch: pytest.MonkeyPatch):
-    clock, end = ManualTime(), job._Watch._end
+    clock, end = ManualTime(), job._JobMonitor._on_exit
 
     def tick(*_line: object) -> None:
         clock.sleep(END_S / 3)  # The deadline passes after three events: two lines and the exit of rank 0.
 
     monkeypatch.setattr(job, "time", clock)
-    monkeypatch.setattr(job._Watch, "_end", lambda watch, rank: (end(watch, rank), tick()))
+    monkeypatch.setattr(job._JobMonitor, "_on_exit", lambda watch, rank: (end(watch, rank), tick()))
     code = "import os, time; print('I am', os.environ['RANK'], flush=True); time.sleep(60 * int(os.environ['RANK']))"
     with pytest.raises(ClusterError) as caught:
         plain_lab.launch(python(code), deadline_s=END_S, on_line=tick)

@@ -60,7 +60,7 @@ def test_a_spec_survives_json(spec: LabSpec):
         ({"hosts": 0}, "hosts", "1 to 64"),
         ({"hosts": 3, "links": ("1mbit", "1mbit")}, "links", "2 rates for 3 hosts"),
         ({"hosts": 2, "links": ("1mbit", "x")}, "links[1]", "'x'"),
-        ({"hosts": 2, "link": "1mbit", "links": ("1mbit", "1mbit")}, "link", "exclude each other"),
+        ({"hosts": 2, "link": "1mbit", "links": ("1mbit", "1mbit")}, "link", "mutually exclusive"),
         ({"hosts": 4, "islands": (2, 3)}, "islands", "add up to 4 hosts"),
         ({"hosts": 4, "islands": (4,)}, "islands", "two or more sizes"),
         ({"hosts": 4, "between": "1mbit"}, "between", "require `islands`"),
@@ -95,7 +95,7 @@ def test_the_bucket_is_small_beside_a_second_and_holds_ten_frames():
     for rate_bps in (1_000_000, 25_000_000, 100_000_000, 1_000_000_000, 10_000_000_000):
         burst = shaping.burst_bytes(rate_bps)
         assert burst >= 10 * shaping.FRAME_BYTES
-        assert burst == pytest.approx(0.002 * rate_bps / 8, abs=500) or burst == shaping.LEAST_BURST_BYTES
+        assert burst == pytest.approx(0.002 * rate_bps / 8, abs=500) or burst == shaping.MIN_BURST_BYTES
         assert shaping.limit_bytes(rate_bps, 0.04, 100) >= burst + 100 * shaping.FRAME_BYTES
 
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from trainingkit.netlab.holder import refusal
+from trainingkit.netlab.holder import namespace_error
 
 pytestmark = pytest.mark.usefixtures("can_lab")
 LAB = """
@@ -62,7 +62,7 @@ def test_without_iproute2_it_says_what_to_install(tmp_path: object):
     ],
 )
 def test_the_next_step_fits_the_cause(number: int, way: str):
-    error = refusal(OSError(number, os.strerror(number)))
+    error = namespace_error(OSError(number, os.strerror(number)))
     assert way in str(error)
     assert f"user {os.geteuid()}" in str(error)
     assert "CAP_SYS_ADMIN" in str(error)

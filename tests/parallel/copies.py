@@ -52,7 +52,7 @@ def local_steps(
         sync.settle()
         return {
             name: (spread.full_tensor() if spread is not None else part).detach().clone()
-            for name, part, spread in placed.parts.spread()
+            for name, part, spread in placed.parts.named_shards()
         }
 
 

@@ -40,16 +40,16 @@ def over_ranks(context: Context, family: str, degrees: dict[str, int], form: str
     mesh, samples = Mesh(Degrees(**degrees), "cpu"), batch(family, ROWS)
     placed = place(MODELS[family](), mesh, loss=find_loss, weigh=lambda piece: len(piece["labels"]), sample=samples)
     optimizer = OPTIMIZERS.get("muon")(ns_form=form).build(placed.module)
-    placed.parts.hand_to(optimizer)
+    placed.parts.replace_optimizer_params(optimizer)
     gradients = []
     for _ in range(STEPS):
         optimizer.zero_grad()
-        placed.parts.forget_gradients()
+        placed.parts.clear_model_gradients()
         find_loss(placed.module(**samples)).backward()
         placed.parts.take_gradients()
-        gradients.append({name: gathered(part.grad, whole) for name, part, whole in placed.parts.spread()})
+        gradients.append({name: gathered(part.grad, whole) for name, part, whole in placed.parts.named_shards()})
         optimizer.step()
-    return {name: gathered(part, whole) for name, part, whole in placed.parts.spread()}, gradients
+    return {name: gathered(part, whole) for name, part, whole in placed.parts.named_shards()}, gradients
 
 
 def assert_matches_one_process(weights, family, form, *, tolerance, gradients=None):

@@ -46,7 +46,7 @@ def compare_ragged_batches(_context: Context) -> None:
         placed.module(**batches[mesh.data_rank]).backward()
         for each in batches:
             (plain(**each).loss / 2).backward()
-    for name, _, parameter in placed.parts.spread():
+    for name, _, parameter in placed.parts.named_shards():
         assert parameter is not None and isinstance(parameter.grad, DTensor)
         torch.testing.assert_close(parameter.grad.full_tensor(), plain.get_parameter(name).grad)
 

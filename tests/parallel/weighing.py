@@ -64,7 +64,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
                 weights.scaled(loss, _labels(piece), last=last).backward()
         sync.commit()
         found = {}
-        for name, part, spread in placed.parts.spread():
+        for name, part, spread in placed.parts.named_shards():
             assert part.grad is not None
             found[name] = part.grad if spread is None else _joined(part.grad, mesh)
         return found

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.readings import readings_go_to
+from trainingkit.core.readings import listen_for_readings
 from trainingkit.planner.cluster import gpu_named, gpu_names
 
 CALLED = {
@@ -38,7 +38,7 @@ CALLED = {
 def test_a_card_is_known_by_its_names(card: str) -> None:
     for name in CALLED[card].split("; "):
         said: list[str] = []
-        with readings_go_to(said.append):
+        with listen_for_readings(said.append):
             assert gpu_named(name).name == card, name
         assert said == ([] if name.lower() == card else [f"{name}: {card}"])
 

@@ -11,7 +11,7 @@ import torch
 import transformers
 
 from trainingkit.core.errors import ModelError
-from trainingkit.core.readings import readings_go_to
+from trainingkit.core.readings import listen_for_readings
 from trainingkit.planner.models import ConvNet, Transformer, find_model, preset_names
 from trainingkit.planner.models.config import MODEL_TYPES
 from trainingkit.planner.models.huggingface import from_config
@@ -149,7 +149,7 @@ PUBLISHED = {
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_a_name_of_the_hub_is_the_model_with_its_published_count(name: str) -> None:
     said: list[str] = []
-    with readings_go_to(said.append):
+    with listen_for_readings(said.append):
         model = find_model(name)
     assert model.params() == PUBLISHED[name]
     assert said == [f"{name}: {model.name}"]

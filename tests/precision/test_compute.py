@@ -33,7 +33,7 @@ def test_a_batch_that_runs_in_fp32_has_the_gradients_of_fp32(kind: str) -> None:
     model = network()
     expected = gradients(model, ComputePrecision("fp32", CPU).forward())
     compute = ComputePrecision(kind, CPU, model)
-    with compute.highest():
+    with compute.force_fp32():
         found = gradients(model, compute.forward())
     assert all(map(torch.equal, found, expected))
     assert not all(map(torch.equal, gradients(model, compute.forward()), expected))
@@ -43,7 +43,7 @@ def test_weights_in_bf16_are_seen_as_fp32_and_get_their_gradients() -> None:
     model = network().bfloat16()
     compute = ComputePrecision("bf16", CPU, model)
     expected = gradients(copy.deepcopy(model).float(), ComputePrecision("fp32", CPU).forward())
-    with compute.highest():
+    with compute.force_fp32():
         found = gradients(model, compute.forward())
     assert all(torch.equal(a, b.bfloat16()) for a, b in zip(found, expected, strict=True))
     assert all(type(module.weight) is nn.Parameter for module in (model[0], model[2]))
@@ -52,7 +52,7 @@ def test_weights_in_bf16_are_seen_as_fp32_and_get_their_gradients() -> None:
 def test_modules_that_are_kept_high_compute_in_fp32() -> None:
     model = network()
     compute = ComputePrecision("bf16", CPU, model)
-    compute.keep_high(["2", "of.another.stage"])
+    compute.pin_to_fp32(["2", "of.another.stage"])
     seen: dict[int, torch.dtype] = {}
     for number in (0, 2):
         model[number].register_forward_hook(lambda *call, number=number: seen.update({number: call[2].dtype}))

@@ -78,7 +78,7 @@ def test_auto_precision_runs_compiled_code_unless_a_layer_is_measured_or_pinned(
     compute = build_compute(PrecisionSection(), "bf16", CPU, model, worst=list, gather=lambda offer: [offer])
     for step in range(1, 8):
         calls.clear()
-        compute.keep_high(["1.linear"] if step == 7 else [])
+        compute.pin_to_fp32(["1.linear"] if step == 7 else [])
         with compute.forward():
             loss = model(torch.randn(32, 8)).square().mean()
         loss.backward()

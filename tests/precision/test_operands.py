@@ -19,7 +19,7 @@ def figures(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: fl
     samples, output = OperandSamples(), layer(x)
     samples.watch(layer, x, output)
     output.backward(g)
-    return samples.judge([layer], [FORMATS[name]])[0][0]
+    return samples.rounding_stats([layer], [FORMATS[name]])[0][0]
 
 
 def test_rounding_errors_are_those_of_the_format() -> None:
@@ -45,4 +45,4 @@ def test_what_a_format_cannot_hold_and_what_never_was_a_number() -> None:
 
 
 def test_a_layer_that_did_not_run_has_no_figures() -> None:
-    assert OperandSamples().judge([nn.Linear(2, 2)], [FORMATS["fp8"]]) == [[UNKNOWN]]
+    assert OperandSamples().rounding_stats([nn.Linear(2, 2)], [FORMATS["fp8"]]) == [[UNKNOWN]]

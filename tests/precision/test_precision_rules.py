@@ -15,7 +15,7 @@ GOOD, BAD = RoundingStats(-31.0, 0.0, 0.0, -20.0), RoundingStats(-8.0, 0.3, 0.0,
 def windows(standing: LayerFormatState, *good: bool) -> list[str]:
     found = []
     for each in good:
-        standing.judge({"fp8": GOOD if each else BAD, "bf16": GOOD}, FORMATS, 27.0)
+        standing.record_measurement({"fp8": GOOD if each else BAD, "bf16": GOOD}, FORMATS, 27.0)
         found.append(standing.format)
     return found
 
@@ -35,12 +35,12 @@ def test_each_reason_names_its_figure() -> None:
         "times the weight gradient": GOOD._replace(loss_of_gain=-1.0),
     }
     for words, figures in reasons.items():
-        assert words in str(LayerFormatState("fp8").judge({"fp8": figures}, FORMATS, 27.0))
+        assert words in str(LayerFormatState("fp8").record_measurement({"fp8": figures}, FORMATS, 27.0))
 
 
 def test_a_layer_that_did_not_run_stays_as_it_is() -> None:
     standing = LayerFormatState("fp32", clean={"fp8": 1})
-    assert standing.judge({"fp8": UNKNOWN, "bf16": UNKNOWN}, FORMATS, 27.0) is None
+    assert standing.record_measurement({"fp8": UNKNOWN, "bf16": UNKNOWN}, FORMATS, 27.0) is None
     assert standing == LayerFormatState("fp32", clean={"fp8": 1})
 
 

@@ -8,42 +8,42 @@ from trainingkit.precision.scaler import FP16_MAX, GROWTH_STEPS, INITIAL_SCALE, 
 def held(scale: float = INITIAL_SCALE) -> LossScaler:
     scaler = LossScaler(scale)
     for _ in range(RECOVERY_STEPS):
-        scaler.clean()
+        scaler.record_finite_step()
     return scaler
 
 
 def test_one_overflow_is_forgiven_and_two_are_not() -> None:
     scaler = held()
-    assert not scaler.overflowed() and scaler.get_scale() == INITIAL_SCALE
-    assert scaler.overflowed() and scaler.get_scale() == INITIAL_SCALE / 2
+    assert not scaler.record_overflow() and scaler.get_scale() == INITIAL_SCALE
+    assert scaler.record_overflow() and scaler.get_scale() == INITIAL_SCALE / 2
     for _ in range(GROWTH_STEPS + 2 * RECOVERY_STEPS):
-        scaler.clean()
+        scaler.record_finite_step()
     assert scaler.get_scale() >= INITIAL_SCALE
 
 
 def test_a_scale_that_never_held_falls_at_once_and_to_where_the_gradient_fits() -> None:
     scaler = LossScaler(2.0**24)
-    assert scaler.overflowed(largest=2.0**10 * FP16_MAX)
+    assert scaler.record_overflow(largest=2.0**10 * FP16_MAX)
     assert scaler.get_scale() == 2.0**12
-    assert not scaler.overflowed(largest=0.0) or scaler.get_scale() < 2.0**12
+    assert not scaler.record_overflow(largest=0.0) or scaler.get_scale() < 2.0**12
 
 
 def test_a_stuck_scale_is_down_after_few_steps_without_a_measurement() -> None:
     scaler, steps = LossScaler(2.0**24), 0
-    while not scaler.at_end:
-        scaler.overflowed()
+    while not scaler.at_minimum:
+        scaler.record_overflow()
         steps += 1
     assert steps <= 6 and scaler.get_scale() == MIN_SCALE
-    assert not scaler.overflowed()
+    assert not scaler.record_overflow()
 
 
 def test_its_state_goes_on_exactly() -> None:
     first = held()
-    first.overflowed()
+    first.record_overflow()
     second = LossScaler()
     second.load_state_dict(first.state_dict())
     for scaler in (first, second):
-        scaler.overflowed(largest=1e6)
+        scaler.record_overflow(largest=1e6)
         for _ in range(3 * RECOVERY_STEPS):
-            scaler.clean()
+            scaler.record_finite_step()
     assert first.state_dict() == second.state_dict()

@@ -20,8 +20,8 @@ from trainingkit.cluster import machine
 from trainingkit.codec import Codec
 from trainingkit.kernels import KERNELS
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, choice_cache, surroundings
-from trainingkit.tuning.comparing import difference
-from trainingkit.tuning.turns import quickest, speedup
+from trainingkit.tuning.comparing import max_relative_error
+from trainingkit.tuning.turns import select_fastest, speedup
 
 INT4 = "all|int4(block=64)"
 
@@ -125,9 +125,9 @@ def test_a_changed_driver_version_or_source_is_measured(
 
 def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(surroundings, "DRIVERS", (tmp_path / "version",))
-    assert surroundings.driver() == "unknown"
+    assert surroundings.gpu_driver_version() == "unknown"
     (tmp_path / "version").write_text("580.65.06\n")
-    assert surroundings.driver() == "580.65.06"
+    assert surroundings.gpu_driver_version() == "580.65.06"
 
 
 @simulated_cost()
@@ -152,7 +152,7 @@ def keep_many(context: Any) -> list[bool]:
     """Ranks that write all the time, and read what the others write."""
     cache = ChoiceCache(context.tmp / "choices.json")
     for number in range(20):
-        with cache.alone():
+        with cache.measurement_lock():
             cache.keep({"choice": f"{context.rank}/{number}"}, Winner("sum", "fast"))
     context.group.barrier().wait()
     return [cache.find({"choice": f"{rank}/{number}"}) is not None for rank in range(2) for number in range(20)]
@@ -200,7 +200,7 @@ def test_a_candidate_that_fails_or_differs_is_left_out(cache: ChoiceCache) -> No
     tuner = Tuner(cache)
     tuner.choose(Choice("vector", ways, usual="usual", tolerance=0.01))
     assert tuner.winners["vector"].refused == {
-        "broken": "it fails: RuntimeError: no such instruction",
+        "broken": "it raised RuntimeError: no such instruction",
         "off": "its result differs from the reference by a relative error of 0.1",
     }
     assert Tuner(cache).choose(Choice("all wrong", {"off": ways["off"]}, usual="off", reference=lambda: right)) is None
@@ -218,7 +218,7 @@ def test_a_damaged_cache_is_made_anew(cache: ChoiceCache, caplog: pytest.LogCapt
 
 
 def test_the_cache_is_bounded(cache: ChoiceCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice_cache, "MOST", 3)
+    monkeypatch.setattr(choice_cache, "MAX_ENTRIES", 3)
     for number in range(5):
         cache.keep({"choice": str(number)}, Winner(str(number), "fast"))
     assert [cache.find({"choice": str(number)}) is not None for number in range(5)] == [False] * 2 + [True] * 3
@@ -233,18 +233,20 @@ def test_a_cache_that_cannot_be_written_stops_nothing(tmp_path: Path) -> None:
 
 def test_only_what_is_faster_beyond_the_noise_replaces_the_usual_one() -> None:
     noisy = {"usual": [1.0, 1.2, 0.9, 1.1], "other": [0.99, 1.3, 0.7, 1.0]}
-    assert quickest(noisy, "usual") == "usual"
+    assert select_fastest(noisy, "usual") == "usual"
     faster = {"usual": [1.0, 1.2, 0.9, 1.1], "other": [0.8, 0.9, 0.7, 0.9], "third": [0.95, 1.1, 0.8, 1.0]}
-    assert quickest(faster, "usual") == "other"
-    assert quickest({"a": [2.0], "b": [1.0]}, "refused") == "b"
+    assert select_fastest(faster, "usual") == "other"
+    assert select_fastest({"a": [2.0], "b": [1.0]}, "refused") == "b"
     assert speedup(faster, "other", "usual") == pytest.approx(1.27, abs=0.05)
 
 
 def test_differences() -> None:
     one = torch.tensor([3.0, 4.0])
-    assert difference((one, 1), (one.clone(), 1)) == 0.0
-    assert difference(one, one + torch.tensor([0.0, 0.5])) == pytest.approx(0.5 / torch.tensor([3.0, 4.5]).norm())
-    assert difference(torch.tensor([0.0]), torch.tensor([-0.0])) > 0  # another bit
-    assert difference([one, torch.tensor([1e-9])], [one, torch.tensor([-1e-9])]) < 1e-6
+    assert max_relative_error((one, 1), (one.clone(), 1)) == 0.0
+    assert max_relative_error(one, one + torch.tensor([0.0, 0.5])) == pytest.approx(
+        0.5 / torch.tensor([3.0, 4.5]).norm()
+    )
+    assert max_relative_error(torch.tensor([0.0]), torch.tensor([-0.0])) > 0  # another bit
+    assert max_relative_error([one, torch.tensor([1e-9])], [one, torch.tensor([-1e-9])]) < 1e-6
     for other in (one.double(), one[:1], torch.tensor([3.0, float("nan")]), [one], 5):
-        assert difference(other, one) == float("inf")
+        assert max_relative_error(other, one) == float("inf")

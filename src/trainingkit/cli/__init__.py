@@ -125,13 +125,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from trainingkit.cli.rank_output import full_message, one_line, prints_full_message, show_reading
     from trainingkit.core.errors import TrainingKitError
     from trainingkit.core.exitcodes import BAD_INPUT, FAILED, INTERRUPTED
-    from trainingkit.core.readings import readings_go_to
+    from trainingkit.core.readings import listen_for_readings
 
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # a terminal in ASCII still shows what it can
     try:
-        with exit_on_closed_pipe(), readings_go_to(show_reading):
+        with exit_on_closed_pipe(), listen_for_readings(show_reading):
             code = make_app()(
                 sys.argv[1:] if arguments is None else arguments,
                 exit_on_error=False,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-_SAME = (
+_SYNONYMS = (
     {"bf16", "bfloat16", "bfloat"},
     {"fp16", "float16", "f16", "half"},
     {"fp32", "float32", "f32", "single", "float"},
@@ -24,10 +24,10 @@ def match_choice(text: str, choices: Iterable[str]) -> str | None:
     known = list(choices)
     if text in known:
         return text
-    word = _folded(text)
-    found = [choice for choice in known if _folded(choice) == word]
+    word = _normalize(text)
+    found = [choice for choice in known if _normalize(choice) == word]
     if not found:
-        found = [choice for group in _SAME if word in group for choice in known if _folded(choice) in group]
+        found = [choice for group in _SYNONYMS if word in group for choice in known if _normalize(choice) in group]
     return found[0] if len(found) == 1 else None
 
 
@@ -37,5 +37,5 @@ def parse_bool(text: str) -> bool | None:
     return True if word in _YES else False if word in _NO else None
 
 
-def _folded(text: str) -> str:
+def _normalize(text: str) -> str:
     return re.sub(r"[\s_-]", "", text).casefold()

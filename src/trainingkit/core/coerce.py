@@ -77,7 +77,7 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
             report_reading(f"{name} {value!r}".strip(), found)
         return found
     if isinstance(value, bool):
-        return _text(value) if str in kinds and bool not in kinds else value
+        return _to_text(value) if str in kinds and bool not in kinds else value
     if isinstance(value, (int, float)):
         if isinstance(value, TypedFloat) and int in kinds and LOOKS_GROUPED.fullmatch(value.spelling):
             report_reading(f"{name} {value.spelling}".strip(), f"{value:g} (the dot is a decimal point)")
@@ -103,10 +103,10 @@ def _from_number(value: float, kinds: tuple[Any, ...]) -> Any:
         return bool(value)
     if float in kinds:
         return float(value)
-    return _text(value) if str in kinds else value
+    return _to_text(value) if str in kinds else value
 
 
-def _text(value: Any) -> str:
+def _to_text(value: Any) -> str:
     return getattr(value, "spelling", str(value).lower() if isinstance(value, bool) else str(value))
 
 
@@ -115,17 +115,17 @@ def _from_text(text: str, kinds: tuple[Any, ...], name: str) -> Any:
     if NoneType in kinds and text in ("None", "null"):
         return None
     if str in kinds and int in kinds and parse_number(text) is not None:
-        return _read(text, int, name) or text
+        return _parse_as(text, int, name) or text
     if str in kinds:
         return str(user_path(text)) if _HOME.match(text) else text
     for kind in kinds:
-        found = _read(text, kind, name)
+        found = _parse_as(text, kind, name)
         if found is not None:
             return found
     return text
 
 
-def _read(text: str, kind: Any, name: str) -> Any:
+def _parse_as(text: str, kind: Any, name: str) -> Any:
     if get_origin(kind) is Literal:
         return match_choice(text, [choice for choice in get_args(kind) if isinstance(choice, str)])
     if kind is bool:
@@ -133,12 +133,12 @@ def _read(text: str, kind: Any, name: str) -> Any:
     if kind is Path:
         return user_path(text)
     if kind in (int, float):
-        number = _number(text, name)
+        number = _parse_setting_number(text, name)
         return None if number is None or (kind is int and not float(number).is_integer()) else kind(number)
     return None
 
 
-def _number(text: str, name: str) -> float | None:
+def _parse_setting_number(text: str, name: str) -> float | None:
     """Parse a count, a fraction, or a quantity in the unit that ends the setting's name."""
     plain = parse_number(text)
     if plain is not None:

@@ -25,9 +25,9 @@ def record(path: Path, *, step: int, choice: str, value: Any, reason: str, requi
     """Append one decision.
 
     Args:
-        choice: what was decided, for example `threads` or `precision`.
-        value: the outcome, JSON-able.
-        reason: one sentence a person can check.
+        choice: What was decided, for example `threads` or `precision`.
+        value: The outcome. It must be JSON-serializable.
+        reason: One sentence that lets the user verify the decision.
         required: Raise OSError if the disk is full. By default the decision is only logged, and training continues.
     """
     row = {"time_s": time.time(), "step": step, "choice": choice, "value": value, "reason": reason}

@@ -20,7 +20,7 @@ BLOCK_BYTES = 1 << 20
 SECTOR_BYTES = 4096
 """O_DIRECT needs addresses, offsets and lengths aligned to the device's block size of 512 to 4096 bytes."""
 _DIRECT: int = getattr(os, "O_DIRECT", 0)
-_REFUSED = {errno.EINVAL, errno.EOPNOTSUPP}
+_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.EOPNOTSUPP}
 
 
 class DirectWriter(io.RawIOBase):
@@ -30,13 +30,13 @@ class DirectWriter(io.RawIOBase):
     valid.
 
     Attributes:
-        crc32: zlib CRC-32 of the bytes written so far.
+        crc32: The zlib CRC-32 of the bytes written so far.
     """
 
     def __init__(self, path: Path) -> None:
         self.crc32 = 0
         self._fd = -1
-        self._at = self._filled = self._flushed = 0
+        self._block_offset = self._filled = self._flushed = 0
         self._fd = _open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         self._block = mmap.mmap(-1, BLOCK_BYTES)
 
@@ -46,30 +46,30 @@ class DirectWriter(io.RawIOBase):
 
     def write(self, data: bytes | bytearray | memoryview, /) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Write all of `data` and return its size in bytes."""
-        left = memoryview(data).cast("B")
-        size = len(left)
-        self.crc32 = zlib.crc32(left, self.crc32)
-        while left:
-            taken = min(BLOCK_BYTES - self._filled, len(left))
-            self._block[self._filled : self._filled + taken] = left[:taken]
+        remaining = memoryview(data).cast("B")
+        size = len(remaining)
+        self.crc32 = zlib.crc32(remaining, self.crc32)
+        while remaining:
+            taken = min(BLOCK_BYTES - self._filled, len(remaining))
+            self._block[self._filled : self._filled + taken] = remaining[:taken]
             self._filled += taken
-            left = left[taken:]
+            remaining = remaining[taken:]
             if self._filled == BLOCK_BYTES:
-                self._put(BLOCK_BYTES)
-                self._at += BLOCK_BYTES
+                self._write_block(BLOCK_BYTES)
+                self._block_offset += BLOCK_BYTES
                 self._filled = 0
         return size
 
     def tell(self) -> int:
         """Return the number of bytes written so far."""
-        return self._at + self._filled
+        return self._block_offset + self._filled
 
     def flush(self) -> None:
         """Write the last block with padding, then truncate the file to its true length."""
         if self.closed or self.tell() == self._flushed:
             return
         if self._filled:
-            self._put(-(-self._filled // SECTOR_BYTES) * SECTOR_BYTES)
+            self._write_block(-(-self._filled // SECTOR_BYTES) * SECTOR_BYTES)
             os.ftruncate(self._fd, self.tell())
         self._flushed = self.tell()
 
@@ -85,34 +85,36 @@ class DirectWriter(io.RawIOBase):
         try:
             self.flush()
         finally:
-            self._at, self._filled = self._flushed, 0  # the inherited close flushes again
+            self._block_offset, self._filled = self._flushed, 0  # the inherited close flushes again
             if self._fd >= 0:
                 os.close(self._fd)
             super().close()
 
-    def _put(self, size: int) -> None:
+    def _write_block(self, size: int) -> None:
         with memoryview(self._block) as block:
             done = 0
             while done < size:
-                done += _directly(self._fd, lambda done=done: os.pwrite(self._fd, block[done:size], self._at + done))
+                done += _run_with_buffered_fallback(
+                    self._fd, lambda done=done: os.pwrite(self._fd, block[done:size], self._block_offset + done)
+                )
 
 
 def _open(path: Path, flags: int) -> int:
     try:
         return os.open(path, flags | _DIRECT, 0o666)
     except OSError as error:
-        if error.errno not in _REFUSED:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
             raise
         return os.open(path, flags, 0o666)
 
 
-def _directly(fd: int, transfer: Callable[[], int]) -> int:
+def _run_with_buffered_fallback(fd: int, transfer: Callable[[], int]) -> int:
     """Run an I/O operation, and switch to buffered I/O for good if the file system rejects its alignment."""
     try:
         return transfer()
     except OSError as error:
         flags = fcntl.fcntl(fd, fcntl.F_GETFL)
-        if error.errno not in _REFUSED or not flags & _DIRECT:
+        if error.errno not in _UNSUPPORTED_ERRNOS or not flags & _DIRECT:
             raise
         fcntl.fcntl(fd, fcntl.F_SETFL, flags & ~_DIRECT)
         return transfer()

@@ -20,11 +20,11 @@ class TrainingKitError(Exception):
     """Base class of all errors that the user can act on.
 
     Args:
-        problem: one sentence, what is wrong.
-        field: the setting, file or argument concerned, for example `data.path`.
-        found: the value that was seen.
-        expected: what would have been accepted.
-        next_step: what the reader should do now.
+        problem: One sentence that states what is wrong.
+        field: The setting, file or argument concerned, for example `data.path`.
+        found: The value that was seen.
+        expected: What would have been accepted.
+        next_step: What the reader should do now.
     """
 
     exit_code = FAILED
@@ -129,15 +129,15 @@ class OutOfMemory(TrainingKitError):
     """A rank could not allocate what it needed."""
 
 
-_REFUSED = ("can't allocate memory", "not enough memory", "out of memory")
+_OOM_MESSAGES = ("can't allocate memory", "not enough memory", "out of memory")
 """Fragments of PyTorch's out-of-memory messages on CPUs and GPUs."""
 
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether `error` is a failed allocation on the host or a device."""
-    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":  # torch's, without its import
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":  # avoids importing torch
         return True
-    return isinstance(error, RuntimeError) and any(words in str(error).lower() for words in _REFUSED)
+    return isinstance(error, RuntimeError) and any(words in str(error).lower() for words in _OOM_MESSAGES)
 
 
 def explained(error: BaseException) -> BaseException:

@@ -16,7 +16,7 @@ from typing import IO
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.logging import LOG
 
-LET_GO_S = 6.0
+RELEASE_WAIT_S = 6.0
 """Seconds to wait for a killed job's processes to exit. DataLoader workers check their parent every 5 s."""
 POLL_S = 0.05
 
@@ -33,16 +33,16 @@ def hold(path: Path, *, wait_s: float = 0.0, shared: bool = False, joins: bool =
     Raises:
         RunFolderError: If another job holds the lock, or the file cannot be opened.
     """
-    with _opened(path) as handle:
-        _take(handle, path, fcntl.LOCK_SH if joins else fcntl.LOCK_EX, wait_s)
+    with _open_lock_file(path) as handle:
+        _acquire(handle, path, fcntl.LOCK_SH if joins else fcntl.LOCK_EX, wait_s)
         if shared:
-            _take(handle, path, fcntl.LOCK_SH, 0.0)
+            _acquire(handle, path, fcntl.LOCK_SH, 0.0)
         yield
 
 
-def _opened(path: Path) -> IO[str]:
+def _open_lock_file(path: Path) -> IO[str]:
     try:
-        return open(path, "a+", encoding="utf-8")  # NFS shares a lock only on a file that can be read
+        return open(path, "a+", encoding="utf-8")  # NFS grants a shared lock only on a readable file
     except OSError as error:
         raise RunFolderError(
             f"The run folder cannot be locked: {error.strerror}.",
@@ -53,22 +53,22 @@ def _opened(path: Path) -> IO[str]:
         ) from error
 
 
-def _take(handle: IO[str], path: Path, how: int, wait_s: float) -> None:
+def _acquire(handle: IO[str], path: Path, operation: int, wait_s: float) -> None:
     end_s = time.monotonic() + wait_s
     while True:
         try:
-            fcntl.flock(handle, how | fcntl.LOCK_NB)
+            fcntl.flock(handle, operation | fcntl.LOCK_NB)
             return
         except BlockingIOError as error:
             if time.monotonic() >= end_s:
-                raise _held(path) from error
+                raise _already_locked_error(path) from error
         except OSError as error:
             LOG.warning("Cannot lock %s (%s), so a second job in this folder would go undetected", path.parent, error)
             return
         time.sleep(POLL_S)
 
 
-def _held(path: Path) -> RunFolderError:
+def _already_locked_error(path: Path) -> RunFolderError:
     return RunFolderError(
         "Another job is using this run folder.",
         field="run.folder",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from decimal import Decimal
 
-LONGEST = 60
+MAX_NUMBER_CHARS = 60
 """Maximum length of a number, in characters."""
 
 _PLAIN = str.maketrans(
@@ -33,7 +33,7 @@ def parse_number(text: str, *, decimal: str = ".") -> Decimal | None:
         decimal: The decimal separator to assume for ambiguous numbers such as "1,024" and "1.024".
     """
     text = plain_text(text)
-    match = _PARTS.fullmatch(text) if len(text) <= LONGEST else None
+    match = _PARTS.fullmatch(text) if len(text) <= MAX_NUMBER_CHARS else None
     if match is None:
         return None
     sign, mantissa, exponent = match.groups(default="")
@@ -50,7 +50,7 @@ def parse_number(text: str, *, decimal: str = ".") -> Decimal | None:
 def split_quantity(text: str) -> tuple[Decimal, str] | None:
     """Split '2,5 GB/s' into (2.5, 'GB/s'). Return None unless the text starts with its only number."""
     text = plain_text(text)
-    match = _QUANTITY.fullmatch(text) if len(text) <= 4 * LONGEST else None
+    match = _QUANTITY.fullmatch(text) if len(text) <= 4 * MAX_NUMBER_CHARS else None
     number = parse_number(match[1]) if match else None
     return None if match is None or number is None else (number, match[2].strip())
 
@@ -66,5 +66,5 @@ def _split(mantissa: str, decimal: str) -> tuple[str, str]:
     if {",", "."} <= set(mantissa) or sign == decimal:
         return before, after
     groups = decimal == "," or sign == ","
-    open_to_both = len(after) == 3 and re.fullmatch(r"[1-9][0-9]{0,2}", before) is not None
-    return (mantissa, "") if groups and open_to_both else (before, after)
+    ambiguous = len(after) == 3 and re.fullmatch(r"[1-9][0-9]{0,2}", before) is not None
+    return (mantissa, "") if groups and ambiguous else (before, after)

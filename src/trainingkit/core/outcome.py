@@ -70,11 +70,11 @@ class Verdict:
 def failed(rank: int, step: int, error: BaseException) -> Outcome:
     """Build the outcome of a rank that raised `error`."""
     error = explained(error)
-    advises = isinstance(error, TrainingKitError)
-    message = str(error) if advises else f"{type(error).__name__}: {error}"
+    is_user_error = isinstance(error, TrainingKitError)
+    message = str(error) if is_user_error else f"{type(error).__name__}: {error}"
     code = error.exit_code if isinstance(error, TrainingKitError) else exitcodes.FAILED
     secondary = isinstance(error, PeerLost)
-    trace = "" if advises else "".join(traceback.format_exception(error))
+    trace = "" if is_user_error else "".join(traceback.format_exception(error))
     advised = isinstance(error, TrainingKitError) and error.next_step is not None
     return Outcome(rank, "failed", code, step, message, trace, secondary, advised)
 
@@ -87,8 +87,8 @@ def leave_failure(run: RunFolder, rank: int, step: int, error: BaseException) ->
     outcome = failed(rank, step, error)
     try:
         outcome.write(run)
-    except OSError as unwritten:
-        LOG.error("the outcome of rank %d cannot be written: %s", rank, unwritten)
+    except OSError as write_error:
+        LOG.error("the outcome of rank %d cannot be written: %s", rank, write_error)
     return outcome
 
 
@@ -106,14 +106,14 @@ def clear(run: RunFolder) -> None:
 
 def read(run: RunFolder) -> dict[int, Outcome]:
     """Return the outcomes in the run folder by rank."""
-    found: dict[int, Outcome] = {}
+    by_rank: dict[int, Outcome] = {}
     for path in sorted(run.outcomes_folder.glob("rank-*.json")):
         try:
             outcome = Outcome(**json.loads(path.read_text(encoding="utf-8")))
         except (ValueError, TypeError, OSError):
             continue
-        found[outcome.rank] = outcome
-    return found
+        by_rank[outcome.rank] = outcome
+    return by_rank
 
 
 def verdict(outcomes: dict[int, Outcome], world_size: int, crashed: dict[int, str]) -> Verdict:

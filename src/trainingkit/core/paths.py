@@ -10,7 +10,7 @@ def user_path(path: str | Path) -> Path:
     """Expand a leading `~` or `~name`, as a shell does."""
     try:
         return Path(path).expanduser()
-    except RuntimeError:  # no such user: a file of that name
+    except RuntimeError:  # unknown user, so "~name" is a literal file name
         return Path(path)
 
 

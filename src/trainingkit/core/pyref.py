@@ -19,12 +19,12 @@ def load_ref(ref: str, *, field: str) -> Any:
     """Import the object that `ref` names. The current folder is searched too, as with `python -m`.
 
     Raises:
-        ConfigError: the text is not of that form, the module is missing or raises, or it has no such name.
+        ConfigError: If `ref` is malformed, the module cannot be imported, or it does not define the name.
     """
     module_name, colon, name = ref.rpartition(":")
     if not colon or not module_name or not name:
         raise ConfigError(
-            "This does not name a Python object.",
+            "The reference to a Python object is malformed.",
             field=field,
             found=repr(ref),
             expected=EXPECTED,
@@ -39,7 +39,7 @@ def load_ref(ref: str, *, field: str) -> Any:
             field=field,
             found=repr(ref),
             expected=EXPECTED,
-            next_step=f"Did you mean {close!r}?" if close else "Define it there, or name another.",
+            next_step=f"Did you mean {close!r}?" if close else "Define it in that module, or correct the name.",
         )
     return getattr(module, name)
 

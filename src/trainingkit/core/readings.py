@@ -17,7 +17,7 @@ def report_reading(typed: str, meaning: object) -> None:
 
 
 @contextlib.contextmanager
-def readings_go_to(listener: Callable[[str], None]) -> Iterator[None]:
+def listen_for_readings(listener: Callable[[str], None]) -> Iterator[None]:
     """Send each distinct notice in this context to `listener`."""
     known: set[str] = set()
 

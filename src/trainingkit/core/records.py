@@ -54,14 +54,14 @@ class StepRecord:
     """The metrics of one optimizer step on one rank.
 
     Args:
-        step: 1-based number of this step.
-        time_s: Unix time at its end.
-        loss: mean loss over this rank's own samples of the step (None where it was not finite).
-        tokens: tokens (or samples, for a model without tokens) of this rank.
-        step_s: wall seconds of the step.
-        phases: seconds by PHASES; absent means zero.
-        hidden: seconds of encode / wire / decode that ran behind other phases.
-        wire_bytes: bytes this rank sent for the step's exchange.
+        step: The step number, counted from 1.
+        time_s: Unix time at the end of the step.
+        loss: Mean loss over this rank's samples, or None if it was NaN or Inf.
+        tokens: Tokens that this rank processed, or samples if the model has no tokens.
+        step_s: Wall-clock duration of the step in seconds.
+        phases: Seconds spent in each of `PHASES`. A missing phase took no time.
+        hidden: Seconds of encoding, communication and decoding that overlapped with other phases.
+        wire_bytes: Bytes this rank sent for the step's exchange.
         committed: False when the step was aborted, with `reason`.
     """
 
@@ -138,8 +138,8 @@ class RecordWriter:
         row = {"kind": _NAMES[type(record)], **vars(record)}
         try:
             line = _ENCODE(row)
-        except ValueError:  # a number that JSON does not have
-            line = _ENCODE(_finite(row))
+        except ValueError:  # JSON cannot represent NaN or Inf
+            line = _ENCODE(_nonfinite_to_none(row))
         self._handle.write(line + "\n")
 
     def close(self) -> None:
@@ -177,11 +177,11 @@ def latest_steps(records: Iterable[Record]) -> list[StepRecord]:
     return [latest[step] for step in sorted(latest)]
 
 
-def _finite(value: Any) -> Any:
+def _nonfinite_to_none(value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _nonfinite_to_none(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_finite(item) for item in value]
+        return [_nonfinite_to_none(item) for item in value]
     return value

@@ -52,7 +52,7 @@ class Registry(Generic[T]):
         """Return the entry called `name`, ignoring case.
 
         Raises:
-            ConfigError: there is none; the message lists all and the nearest.
+            ConfigError: If there is no such entry. The message lists the valid names and suggests the closest.
         """
         known = self.find(name)
         if known is None:

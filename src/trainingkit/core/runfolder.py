@@ -1,7 +1,7 @@
 """The layout of a run folder. Each disk of a multi-host run has its own copy.
 
 recipe.toml             resolved recipe                  written by the CLI, read by resume / eval / export / report
-metrics/rank-*.jsonl    one record a line                written by each rank, read by the report
+metrics/rank-*.jsonl    one record per line              written by each rank, read by the report
 decisions.jsonl         automatic choices, with reasons  written by rank 0
 logs/rank-*.log         log lines and native stderr      written by each rank
 outcomes/rank-*.json    how each rank ended              written by each rank, read by the CLI for its exit code
@@ -10,15 +10,15 @@ snapshots/step-*/       checkpoints, manifest last       written by recovery
 .lock                   held by the running job          taken by the disk's first rank and the launcher
 stop                    a request to save and stop       created by the user, removed after the stop
 journal/rank-*/         steps since a snapshot           written by each rank, read by resume and recover
-journal/run-id          which snapshots belong to them   written by rank 0, read by resume
-choices.json            what was chosen by timing        written by each host's first rank, read by resume
+journal/run-id          ties the journal to snapshots    written by rank 0, read by resume
+choices.json            autotuning results               written by each host's first rank, read by resume
 skips.json              batches to skip                  written by recover, read by the loop
 history.json            run ID and rollbacks             compared between hosts with separate disks
 hosts.json              this host's place in the run     written by the launcher, read by resume and join
 precision.json          number format of each layer      written by rank 0, read by another run's precision.policy
 preprocessing/          tokenizer or image processor     written at the start, read by export
 tracker-id              the run's ID in trackers         written by rank 0, read by resume
-aside/                  steps that a rollback undid      written by recover, for people
+aside/                  steps that a rollback undid      written by recover, kept for inspection
 report.html             the HTML report                  written by report
 """
 
@@ -36,7 +36,7 @@ from pathlib import Path
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.folderlock import hold
 
-_FREE_SPACE = "Free space there and resume, or begin with run.folder on another disk."
+_FREE_SPACE = "Free space on that disk and resume, or start a new run with run.folder on another disk."
 _REMEDIES = {errno.ENOSPC: _FREE_SPACE, errno.EDQUOT: _FREE_SPACE}
 
 

@@ -24,7 +24,7 @@ class Section(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _read_as_typed(cls, values: Any) -> Any:
+    def _coerce_values(cls, values: Any) -> Any:
         if not isinstance(values, Mapping):
             return values
         fields = cls.model_fields
@@ -39,12 +39,12 @@ def check(section: type[S], values: Mapping[str, Any], *, field: str = "", optio
     """Validate `values` as `section`.
 
     Args:
-        field: dotted name of the section, put before each field in messages.
-        options: the values can also be given with `--set`, which the advice then names.
+        field: The section's dotted name, which prefixes field names in messages.
+        options: Whether the values can also be given with `--set`. If so, the error suggests it.
 
     Raises:
-        ConfigError: the first problem, with field, found, expected, and the nearest valid name for an unknown key. A
-            ConfigError that a validator found is told as it is.
+        ConfigError: For the first invalid setting. An unknown key gets a spelling suggestion, and a validator's own
+            ConfigError keeps its wording.
     """
     try:
         return section.model_validate(dict(values))
@@ -68,7 +68,7 @@ def choose(registry: Registry[Any], values: Mapping[str, Any], *, field: str) ->
 
 
 def _explain(section: type[BaseModel], error: ValidationError, field: str, *, options: bool) -> ConfigError:
-    # A misspelled key is missing, too: the misspelling is what to name.
+    # A misspelled key also causes a "missing" error. Report the misspelling first.
     first = min(error.errors(), key=lambda found: found["type"] != "extra_forbidden")
     path = [str(part) for part in first["loc"]]
     dotted = ".".join([field, *path] if field else path)

@@ -35,7 +35,7 @@ def detect_encoding(head: bytes) -> str | None:
     """Return the Python codec name for a file that starts with `head`, or None if it is uncertain.
 
     Args:
-        head: up to `SAMPLE` bytes; a character may be cut at their end.
+        head: Up to `SAMPLE` bytes, which may end in the middle of a character.
     """
     for bom, name in _BOMS:
         if head.startswith(bom):
@@ -71,7 +71,7 @@ def read_text(path: Path, *, field: str, max_bytes: int = 256 * 10**6) -> str:
     with open(path, "rb") as handle:
         data = handle.read(SAMPLE)
         encoding = detect_encoding(data)
-        data += handle.read(max_bytes) if encoding is not None else b""  # weights given by mistake are not read whole
+        data += handle.read(max_bytes) if encoding is not None else b""  # do not load a large binary file
     if len(data) > max_bytes:
         raise ConfigError(
             "This file is too large.",
@@ -86,7 +86,7 @@ def read_text(path: Path, *, field: str, max_bytes: int = 256 * 10**6) -> str:
         if encoding is not None:
             return data.decode(encoding)
     except UnicodeDecodeError:
-        pass  # damaged further on
+        pass  # invalid bytes after the sample; reported below
     likely = likely_encoding(data)
     convert = f"iconv -f {likely} -t utf-8 {path.name} > new-{path.name}" if likely else "save it again as UTF-8 text"
     raise ConfigError(

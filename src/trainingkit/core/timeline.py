@@ -13,7 +13,7 @@ from typing import Any
 
 from trainingkit.core.files import write_atomic
 
-MOST_BYTES = 20_000_000
+MAX_FILE_BYTES = 20_000_000
 """Larger files are not read."""
 ROWS = ("step", "stages", "exchange")
 """The tracks of a trace: step phases, pipeline micro-batches, and background encoding, sending and decoding."""
@@ -21,11 +21,11 @@ ROWS = ("step", "stages", "exchange")
 
 @dataclass(frozen=True)
 class Span:
-    """One piece of work.
+    """A named time interval in a trace.
 
     Args:
-        row: one of ROWS.
-        begin_s: Unix time.
+        row: The track that shows it, one of `ROWS`.
+        begin_s: The start as Unix time.
     """
 
     row: str
@@ -78,7 +78,7 @@ def trace(timelines: Iterable[Timeline]) -> str:
 def read(path: Path) -> Timeline | None:
     """Read a timeline, or return None if the file is incomplete or invalid."""
     try:
-        if path.stat().st_size > MOST_BYTES:
+        if path.stat().st_size > MAX_FILE_BYTES:
             return None
         found = json.loads(path.read_bytes())
         [(rank, facts)] = found["otherData"].items()

@@ -54,11 +54,11 @@ def load(
     """
     path = path.resolve()
     if len(_seen) > MAX_DEPTH:
-        raise _too_deep("extends", str(path))
+        raise _too_deep_error("extends", str(path))
     if path in _seen:
         circle = " -> ".join(p.name for p in (*_seen, path))
         raise ConfigError(
-            "Recipes extend each other in a circle.",
+            "The `extends` chain of these recipes forms a cycle.",
             field="extends",
             found=circle,
             expected="an `extends` chain without cycles",
@@ -98,11 +98,11 @@ def extend(
             expected="a file name",
             next_step='Write it as text: extends = "other.toml".',
         )
-    base = _extended(path, parent, named or {})
+    base = _resolve_extends(path, parent, named or {})
     return overlay(load(base, field="extends", remedy=REMEDY_PARENT, named=named, _seen=_seen), own)
 
 
-def _extended(path: Path, name: str, named: Mapping[str, Path]) -> Path:
+def _resolve_extends(path: Path, name: str, named: Mapping[str, Path]) -> Path:
     """Resolve `extends` to a file next to `path` or to one of `named`."""
     beside = path.parent / user_path(name)
     if os.path.isfile(beside) or not named:  # noqa: PTH113 - Path.is_file raises for an overlong name
@@ -138,7 +138,7 @@ def read(path: Path, *, field: str = "recipe") -> Table:
             next_step="Correct that line.",
         ) from error
     except RecursionError:
-        raise _too_deep(field, str(path)) from None
+        raise _too_deep_error(field, str(path)) from None
     except ValueError:
         raise ConfigError(
             "A number in this file has too many digits.",
@@ -173,7 +173,7 @@ def _check_limits(value: Any, depth: int) -> None:
         raise ValueError("too many digits")
 
 
-def _too_deep(field: str, found: str) -> ConfigError:
+def _too_deep_error(field: str, found: str) -> ConfigError:
     return ConfigError(
         "The settings are nested too deeply.",
         field=field,
@@ -214,19 +214,19 @@ def apply_overrides(table: Table, overrides: Iterable[str]) -> Table:
     """
     changes: Table = {}
     for text in overrides:
-        keys, change = _override(text)
-        _check_way(table, keys)
+        keys, change = _parse_override(text)
+        _check_parents_are_tables(table, keys)
         for key in reversed(keys):
             change = {key: change}
         changes = _merge(changes, change)
     return overlay(table, changes)
 
 
-def _override(text: str) -> tuple[list[str], Any]:
+def _parse_override(text: str) -> tuple[list[str], Any]:
     name, equals, raw = text.partition("=")
     keys = [key.strip() for key in name.split(".")]
     if len(keys) > MAX_DEPTH:
-        raise _too_deep("--set", name)
+        raise _too_deep_error("--set", name)
     if not equals or not all(keys):
         raise ConfigError(
             "An override must name a setting and a value.",
@@ -238,7 +238,7 @@ def _override(text: str) -> tuple[list[str], Any]:
     return keys, parse_value(raw)
 
 
-def _check_way(table: Mapping[str, Any], keys: list[str]) -> None:
+def _check_parents_are_tables(table: Mapping[str, Any], keys: list[str]) -> None:
     place: Any = table
     for depth, key in enumerate(keys[:-1], start=1):
         place = place.get(key, {})

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from fractions import Fraction
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.numerals import LONGEST, parse_number, plain_text, split_quantity
+from trainingkit.core.numerals import MAX_NUMBER_CHARS, parse_number, plain_text, split_quantity
 from trainingkit.core.readings import report_reading
 
 _PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "p": 10**15}
@@ -30,7 +30,7 @@ _SECONDS = {
     **dict.fromkeys(("w", "week"), Fraction(604800)),
 }
 _CLOCK = re.compile(r"(?:([0-9]+)-)?([0-9]{1,3}):([0-5][0-9]):([0-5][0-9])")
-_SEVERAL_TIMES = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([a-z]+)[\s,]*")
+_DURATION_PART = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([a-z]+)[\s,]*")
 _DOCUMENTED = re.compile(r"[0-9.]+(e[+-]?[0-9]+)?\s*([kmgt]?i?b|us|ms|s|min|h|[kmg]?bit(/s)?)?", re.IGNORECASE)
 _RATE = re.compile(
     r"(?P<prefix>[kmgt]i?|kilo|mega|giga|tera)?\s*(?P<what>bits?|bytes?|be|b(?=p?s?$|\W)|)\s*(?P<per>ps|/\s*s(ec(ond)?)?|"
@@ -41,14 +41,14 @@ _RATE = re.compile(
 
 def format_bytes(n_bytes: float) -> str:
     """Format a size in decimal units with three digits, such as '65.1 MB'."""
-    scaled = _scaled(n_bytes, (("TB", 10**12), ("GB", 10**9), ("MB", 10**6), ("kB", 10**3)))
+    scaled = _format_scaled(n_bytes, (("TB", 10**12), ("GB", 10**9), ("MB", 10**6), ("kB", 10**3)))
     return scaled or f"{n_bytes:.0f} B"
 
 
 def format_seconds(seconds: float) -> str:
     """Format a duration, such as '350 us', '7.5 s' or '2 h 05 min'."""
     if _three_digits(seconds) < 60:
-        return _scaled(seconds, (("s", 1.0), ("ms", 1e-3))) or f"{seconds * 1e6:.0f} us"
+        return _format_scaled(seconds, (("s", 1.0), ("ms", 1e-3))) or f"{seconds * 1e6:.0f} us"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:
         return f"{minutes} min {rest:02d} s"
@@ -57,11 +57,11 @@ def format_seconds(seconds: float) -> str:
 
 def format_count(count: float) -> str:
     """Format a count, such as '5 M', '12.3 k' or '950'."""
-    scaled = _scaled(count, (("T", 10**12), ("B", 10**9), ("M", 10**6), ("k", 10**3)))
+    scaled = _format_scaled(count, (("T", 10**12), ("B", 10**9), ("M", 10**6), ("k", 10**3)))
     return scaled or f"{count:.3g}"
 
 
-def _scaled(value: float, units: tuple[tuple[str, float], ...]) -> str | None:
+def _format_scaled(value: float, units: tuple[tuple[str, float], ...]) -> str | None:
     """Format `value` in the largest unit in which it rounds to at least 1, so that 999_999 becomes '1 M'."""
     for unit, size in units:
         shown = _three_digits(value / size)
@@ -78,14 +78,16 @@ def parse_count(text: str, *, field: str) -> float:
     """Parse a count such as '7B', '1.5 billion', '7,000,000,000' or '1e9 tokens'."""
     expected = "a number, for example '350M', '7B' or '7,000,000,000'"
     value = _parse(_COUNTED.sub("", plain_text(text)), _count_unit, field, expected, "k, M, B (billion), T")
-    return _reported(text, field, value, format_count)
+    return _report_if_unusual(text, field, value, format_count)
 
 
 def parse_bytes(text: str, *, field: str) -> int:
     """Parse a size such as '2 MB', '512KiB', '64M' or '100' into bytes."""
     units = "B, kB, MB, GB, TB, KiB, MiB, GiB, TiB"
     return round(
-        _reported(text, field, _parse(text, _byte_unit, field, "bytes, for example '2 MB'", units), format_bytes)
+        _report_if_unusual(
+            text, field, _parse(text, _byte_unit, field, "bytes, for example '2 MB'", units), format_bytes
+        )
     )
 
 
@@ -96,10 +98,12 @@ def parse_device_gib(text: str, *, field: str) -> float:
 
 def parse_seconds(text: str, *, field: str) -> float:
     """Parse a duration such as '20ms', '5 minutes', '1h30m' or SLURM's '2-12:00:00' into seconds."""
-    several = _several_times(plain_text(text).lower())
-    if several is None:
-        several = float(_parse(text, _time_unit, field, "a time, for example '20ms' or '5min'", "us, ms, s, min, h, d"))
-    return _reported(text, field, several, format_seconds)
+    duration_s = _parse_compound_duration(plain_text(text).lower())
+    if duration_s is None:
+        duration_s = float(
+            _parse(text, _time_unit, field, "a time, for example '20ms' or '5min'", "us, ms, s, min, h, d")
+        )
+    return _report_if_unusual(text, field, duration_s, format_seconds)
 
 
 def parse_rate(text: str, *, field: str) -> float:
@@ -113,7 +117,7 @@ def parse_rate(text: str, *, field: str) -> float:
         problem="This is not a valid link rate.",
         next_step="Use the unit kbit, mbit or gbit. (`mbps` is ambiguous: tc reads it as megabytes.)",
     )
-    return _reported(text, field, rate_bps, lambda value: f"{value / 1e6:,.15g} Mbit/s")
+    return _report_if_unusual(text, field, rate_bps, lambda value: f"{value / 1e6:,.15g} Mbit/s")
 
 
 def parse_share(text: str, *, field: str) -> float:
@@ -122,7 +126,7 @@ def parse_share(text: str, *, field: str) -> float:
     found = split_quantity(over)
     below = parse_number(under) if slash else None
     if found is None or found[1].lower() not in ("", "%", "percent", "per cent") or (slash and not below):
-        raise _unreadable(
+        raise _parse_error(
             "This is not a valid fraction.",
             field,
             text,
@@ -146,19 +150,21 @@ def _parse(
     found = split_quantity(text)
     size = unit_of(found[1]) if found else None
     if found is None or size is None or found[0] < 0:
-        raise _unreadable(problem, field, text, expected, next_step or f"Use a number and one of these units: {units}.")
+        raise _parse_error(
+            problem, field, text, expected, next_step or f"Use a number and one of these units: {units}."
+        )
     value = Fraction(found[0]) * size
     return int(value) if value.denominator == 1 else float(value)
 
 
-def _reported(text: str, field: str, value: float, show: Callable[[float], str]) -> float:
+def _report_if_unusual(text: str, field: str, value: float, show: Callable[[float], str]) -> float:
     """Return the value, with a "Read as" notice if the option used an undocumented spelling."""
     if field.startswith("--") and not _DOCUMENTED.fullmatch(text.strip()):
         report_reading(f"{field} {text!r}", show(value))
     return value
 
 
-def _unreadable(problem: str, field: str, text: str, expected: str, next_step: str) -> ConfigError:
+def _parse_error(problem: str, field: str, text: str, expected: str, next_step: str) -> ConfigError:
     return ConfigError(problem, field=field, found=repr(text), expected=expected, next_step=next_step)
 
 
@@ -181,14 +187,14 @@ def _byte_unit(unit: str) -> int | None:
     return _BINARY.get(prefix) or _PREFIXES.get(prefix)
 
 
-def _several_times(text: str) -> float | None:
+def _parse_compound_duration(text: str) -> float | None:
     """Parse a compound duration such as '1h30m' or '1-12:00:00' into seconds, or return None."""
     clock = _CLOCK.fullmatch(text)
     if clock:
         days, hours, minutes, seconds = (int(part or 0) for part in clock.groups())
         return float(((days * 24 + hours) * 60 + minutes) * 60 + seconds)
-    parts = _SEVERAL_TIMES.findall(text) if len(text) <= LONGEST else []
-    if len(parts) < 2 or _SEVERAL_TIMES.sub("", text):
+    parts = _DURATION_PART.findall(text) if len(text) <= MAX_NUMBER_CHARS else []
+    if len(parts) < 2 or _DURATION_PART.sub("", text):
         return None
     sizes = [_time_unit(unit) or Fraction(0) for _, unit in parts]
     if 0 in sizes or sorted(set(sizes), reverse=True) != sizes:

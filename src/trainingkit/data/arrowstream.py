@@ -13,9 +13,9 @@ class ArrowStream:
     """A token stream over selected rows, read on demand from the memory-mapped table.
 
     Args:
-        column: pyarrow ChunkedArray of strings (their UTF-8 bytes are the tokens) or of lists of integers.
-        rows: [r] int64, row numbers that belong to this split.
-        separator: a token put after each row, or None.
+        column: A pyarrow ChunkedArray of integer lists, or of strings whose UTF-8 bytes are the tokens.
+        rows: The int64 indices of the rows in this split.
+        separator: A token to append to each row, or None.
     """
 
     column: Any

@@ -53,7 +53,7 @@ class ChatFormat:
         if not any(column in values for column in self.body):
             raise ValueError(f"the row has no column {self.body[0]!r}")
         messages = self.convert(*(values.get(column) for column in self.body))
-        system = _text(values.get(self.system)) if self.system else ""
+        system = _content_to_text(values.get(self.system)) if self.system else ""
         if system and messages and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": system})
         return messages
@@ -69,15 +69,15 @@ def detect_format(values: Mapping[str, Any]) -> ChatFormat | None:
     system = find(*SYSTEM_COLUMNS)
     conversations = [columns[name] for name in CONVERSATION_COLUMNS if name in columns]
     for column in conversations:
-        if _turns(values[column]):
+        if _as_list(values[column]):
             return conversation_format(column, values[column], system)
     answer = find(*ANSWER_COLUMNS)
     if answer and (instruction := find("instruction")):
         context = find("input", "context")
-        return ChatFormat("Alpaca", (instruction, *filter(None, [context]), answer), _instruction, system)
+        return ChatFormat("Alpaca", (instruction, *filter(None, [context]), answer), _instruction_to_messages, system)
     if answer and (prompt := find(*PROMPT_COLUMNS)):
         if context := find("context"):
-            return ChatFormat(PROMPT_COMPLETION, (prompt, context, answer), _instruction, system)
+            return ChatFormat(PROMPT_COMPLETION, (prompt, context, answer), _instruction_to_messages, system)
         return pair_format(prompt, answer, system)
     empty = next((column for column in conversations if values[column] == []), None)
     return conversation_format(empty, [], system) if empty else None
@@ -85,23 +85,23 @@ def detect_format(values: Mapping[str, Any]) -> ChatFormat | None:
 
 def conversation_format(column: str, value: Any, system: str | None = None) -> ChatFormat:
     """Return the layout in which `column` holds a whole conversation, such as `value`."""
-    turns = _turns(value)
+    turns = _as_list(value)
     sharegpt = turns and isinstance(turns[0], Mapping) and "from" in turns[0]
-    return ChatFormat("ShareGPT" if sharegpt else "messages", (column,), _conversation, system)
+    return ChatFormat("ShareGPT" if sharegpt else "messages", (column,), _parse_conversation, system)
 
 
 def pair_format(prompt: str, answer: str, system: str | None = None) -> ChatFormat:
     """Return the layout with one column for the prompt and one for the answer."""
-    return ChatFormat(PROMPT_COMPLETION, (prompt, answer), _pair, system)
+    return ChatFormat(PROMPT_COMPLETION, (prompt, answer), _pair_to_messages, system)
 
 
 def is_conversation(value: Any) -> bool:
     """Return whether a cell holds a list of messages."""
-    turns = _turns(value)
+    turns = _as_list(value)
     return bool(turns) and isinstance(turns[0], Mapping) and ("role" in turns[0] or "from" in turns[0])
 
 
-def _turns(value: Any) -> list[Any] | None:
+def _as_list(value: Any) -> list[Any] | None:
     """Return the list in a cell, or None. CSV files hold lists as JSON text."""
     if isinstance(value, str) and value.lstrip().startswith("["):
         try:
@@ -111,27 +111,29 @@ def _turns(value: Any) -> list[Any] | None:
     return value if isinstance(value, list) else None
 
 
-def _conversation(value: Any) -> list[Message]:
-    turns = [] if value is None else _turns(value)
+def _parse_conversation(value: Any) -> list[Message]:
+    turns = [] if value is None else _as_list(value)
     if turns is None:
         raise ValueError(f"the conversation is of type {type(value).__name__}, not a list of messages")
-    return [_message(turn, number) for number, turn in enumerate(turns, start=1)]
+    return [_parse_message(turn, number) for number, turn in enumerate(turns, start=1)]
 
 
-def _instruction(*cells: Any) -> list[Message]:
-    *prompt, answer = map(_text, cells)
-    return _pair("\n\n".join(part for part in prompt if part.strip()), answer)
+def _instruction_to_messages(*cells: Any) -> list[Message]:
+    *prompt, answer = map(_content_to_text, cells)
+    return _pair_to_messages("\n\n".join(part for part in prompt if part.strip()), answer)
 
 
-def _pair(prompt: Any, answer: Any) -> list[Message]:
+def _pair_to_messages(prompt: Any, answer: Any) -> list[Message]:
     def as_messages(cell: Any, role: str) -> list[Message]:
-        return _conversation(cell) if isinstance(cell, list) else [{"role": role, "content": _text(cell)}]
+        return (
+            _parse_conversation(cell) if isinstance(cell, list) else [{"role": role, "content": _content_to_text(cell)}]
+        )
 
     context = [{**turn, "weight": 0} if turn["role"] == "assistant" else turn for turn in as_messages(prompt, "user")]
     return context + as_messages(answer, "assistant")
 
 
-def _message(turn: Any, number: int) -> Message:
+def _parse_message(turn: Any, number: int) -> Message:
     if not isinstance(turn, Mapping):
         raise ValueError(f"message {number} is of type {type(turn).__name__}, not an object with a role and content")
     # Parquet fills the keys that a message lacks with nulls, which templates would mistake for values.
@@ -144,10 +146,10 @@ def _message(turn: Any, number: int) -> Message:
     if not {"content", "value", "text", "tool_calls"} & turn.keys():
         raise ValueError(f"message {number} has no content")
     content = next((message.pop(key) for key in ("content", "value", "text") if key in message), None)
-    return {"role": role, "content": _text(content), **message}
+    return {"role": role, "content": _content_to_text(content), **message}
 
 
-def _text(content: Any) -> str:
+def _content_to_text(content: Any) -> str:
     if content is None:
         return ""
     if isinstance(content, (str, int, float)):

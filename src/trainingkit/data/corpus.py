@@ -21,9 +21,9 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.lfspointer import NEXT_STEP, is_pointer
 from trainingkit.core.textfile import SAMPLE, detect_encoding, is_mostly_utf8, likely_encoding
 from trainingkit.data import legacy_tables
-from trainingkit.data.files import DataFile, find_files, listing
+from trainingkit.data.files import DataFile, files_cache_key, find_files
 from trainingkit.data.rows import TableError, is_table, table_format
-from trainingkit.data.streams import ERRORS, open_unpacked, packing
+from trainingkit.data.streams import ERRORS, open_decompressed, packing
 from trainingkit.data.table_text import TableSummary, describe_tables, table_texts
 from trainingkit.data.tables import NoTextColumn
 
@@ -72,7 +72,7 @@ def text_files(
     skipped = [each for each in results if isinstance(each, SkippedFile)]
     unread = [each for each in skipped if each.may_hold_text]
     if not kept or sum(each.file.n_bytes for each in unread) > sum(file.n_bytes for file in kept):
-        raise _no_text(path, unread or skipped, field)
+        raise _no_text_error(path, unread or skipped, field)
     table_notes, warnings = describe_tables(converter.summaries)
     if converter.legacy_names:
         warnings.append(f"Tables were read without checks (data.legacy_tables): {_first_few(converter.legacy_names)}")
@@ -98,7 +98,7 @@ class _Converter:
         if file.path.name.lower() in JUNK:
             return SkippedFile(file, "operating system files")
         try:
-            with open_unpacked(file.path) as stream:
+            with open_decompressed(file.path) as stream:
                 head = stream.read(SAMPLE)
             if is_pointer(head):
                 return SkippedFile(file, f"git-lfs pointers; {NEXT_STEP}", may_hold_text=True)
@@ -121,7 +121,7 @@ class _Converter:
         if summary is None:
             summary = TableSummary()
             texts = table_texts(file.path, self._column, summary, column_field=self._column_field)
-            _write_cache(target, _separated(texts))
+            _write_cache(target, _join_with_nul(texts))
             _write_cache(target.with_suffix(".json"), [json.dumps(asdict(summary))])
         self.summaries.append(summary)
         return DataFile(file.name, target, target.stat().st_size, rows=True)
@@ -133,7 +133,7 @@ class _Converter:
         target = _cache_path(file, f"legacy column {self._column!r}")
         try:
             if not target.is_file():
-                _write_cache(target, _separated(legacy_tables.texts(file.path, self._column)))
+                _write_cache(target, _join_with_nul(legacy_tables.texts(file.path, self._column)))
         except legacy_tables.UnclearColumn as error:
             return SkippedFile(file, f"no clear text column; {error}", not str(error).endswith("none"))
         except ValueError:
@@ -144,7 +144,7 @@ class _Converter:
         return DataFile(file.name, target, target.stat().st_size, rows=True)
 
 
-def _separated(texts: Iterable[str]) -> Iterator[str]:
+def _join_with_nul(texts: Iterable[str]) -> Iterator[str]:
     return (("\0" if i else "") + text.replace("\0", " ") for i, text in enumerate(texts))
 
 
@@ -205,13 +205,13 @@ def _is_printable(text: str) -> bool:
 
 
 def _decode_blocks(path: Path, encoding: str) -> Iterator[str]:
-    with io.TextIOWrapper(open_unpacked(path), encoding=encoding, errors="replace", newline="") as text:
+    with io.TextIOWrapper(open_decompressed(path), encoding=encoding, errors="replace", newline="") as text:
         while block := text.read(BLOCK_CHARS):
             yield block
 
 
 def _cache_path(file: DataFile, conversion: str) -> Path:
-    key = f"{CACHE_VERSION}\n{conversion}\n{listing([file])}".encode("utf-8", "surrogateescape")
+    key = f"{CACHE_VERSION}\n{conversion}\n{files_cache_key([file])}".encode("utf-8", "surrogateescape")
     return cache_folder("text") / f"{hashlib.sha256(key).hexdigest()[:32]}.txt"
 
 
@@ -256,7 +256,7 @@ def _first_few(names: Sequence[str], shown: int = 5) -> str:
     return "; ".join(names[:shown]) + "; ..." * (len(names) > shown)
 
 
-def _no_text(path: str, skipped: Sequence[SkippedFile], field: str) -> DataError:
+def _no_text_error(path: str, skipped: Sequence[SkippedFile], field: str) -> DataError:
     error = max(skipped, key=lambda each: each.file.n_bytes).error if skipped else None
     if error is not None:
         details = {"found": error.found, "expected": error.expected, "next_step": error.next_step}

@@ -16,13 +16,13 @@ SAMPLED_BLOCKS = 4096
 def digest_files(files: Sequence[DataFile]) -> str:
     """Return the hex SHA-256 of the files in the given order.
 
-    Always covers each file's name (relative, with forward slashes) and size. Up to 256 MB in all it covers the whole
-    content, each file after its name and size. Beyond, after all names and sizes it covers 4096 blocks of 64 KiB,
-    evenly spread over the files laid end to end (a block ends where its file ends), so a change between two blocks
-    that keeps all sizes is not seen.
+    The digest always covers each file's size and relative POSIX name. If the files total at most 256 MB, each file's
+    content follows its name and size. Otherwise, all names and sizes are followed by 4096 blocks of 64 KiB, evenly
+    spaced over the concatenated files and truncated at file ends. A change between two blocks then goes undetected
+    unless it alters a file's size.
 
     Raises:
-        DataError: a file cannot be read.
+        DataError: If a file cannot be read.
     """
     digest = hashlib.sha256()
     whole = sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES
@@ -31,19 +31,19 @@ def digest_files(files: Sequence[DataFile]) -> str:
         if whole:
             _update(digest, file, 0, file.n_bytes)
     if not whole:
-        for file, start in _spread(files):
+        for file, start in _sampled_blocks(files):
             _update(digest, file, start, min(BLOCK_BYTES, file.n_bytes - start))
     return digest.hexdigest()
 
 
-def covers(files: Sequence[DataFile]) -> tuple[str, ...]:
+def sampled_digest_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
     """Return a note for `DataInfo.notes` if the digest covers only sampled blocks."""
     if sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES:
         return ()
     return (f"sha256 covers names, sizes and {SAMPLED_BLOCKS} evenly spread blocks of {BLOCK_BYTES} bytes.",)
 
 
-def _spread(files: Sequence[DataFile]) -> list[tuple[DataFile, int]]:
+def _sampled_blocks(files: Sequence[DataFile]) -> list[tuple[DataFile, int]]:
     """Return the (file, offset) of each sampled block, in order."""
     total = sum(file.n_bytes for file in files)
     places: list[tuple[DataFile, int]] = []
@@ -71,5 +71,5 @@ def _update(digest: hashlib._Hash, file: DataFile, start: int, count: int) -> No
             field="data.path",
             found=str(file.path),
             expected="a readable file",
-            next_step="Check its permissions, or take it out of the folder.",
+            next_step="Check its permissions, or remove it from the folder.",
         ) from error

@@ -30,10 +30,10 @@ class Piece:
     """Part of a document.
 
     Args:
-        text: decoded UTF-8.
-        n_bytes: bytes read from the file for it (give or take a character that straddles a block).
-        replaced: bytes that are no UTF-8 and became U+FFFD.
-        last: True for the end of a document.
+        text: The decoded text.
+        n_bytes: Its size in the file. This can be off by a character that straddles two blocks.
+        replaced: The number of invalid UTF-8 bytes that were replaced by U+FFFD.
+        last: Whether this piece ends a document.
     """
 
     text: str
@@ -59,7 +59,7 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
     begin = 0
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
-        cut = _after_line(file, cut) if 0 < cut < file.n_bytes else cut
+        cut = _next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
         between = file.rows and 0 < cut < file.n_bytes and _ends_row(file, cut)  # this NUL belongs to neither split
         train += [Span(file, 0, cut - between)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
@@ -71,14 +71,14 @@ def pieces(spans: Iterable[Span]) -> Iterator[Piece]:
     """Yield all documents in pieces that end at a line break, or after 256 Ki characters without one.
 
     Raises:
-        DataError: a file cannot be read, or became shorter.
+        DataError: If a file cannot be read or has been truncated.
     """
     for span in spans:
-        for piece in _of_span(span):
-            yield from _rows(piece) if span.file.rows else (piece,)
+        for piece in _read_pieces(span):
+            yield from _split_rows(piece) if span.file.rows else (piece,)
 
 
-def _rows(piece: Piece) -> Iterator[Piece]:
+def _split_rows(piece: Piece) -> Iterator[Piece]:
     """Split a piece at the NUL separators between table rows."""
     *ended, rest = piece.text.split("\0")
     n_bytes, replaced = piece.n_bytes, piece.replaced
@@ -88,9 +88,9 @@ def _rows(piece: Piece) -> Iterator[Piece]:
     yield Piece(rest, n_bytes, replaced, last=piece.last)
 
 
-def _of_span(span: Span) -> Iterator[Piece]:
+def _read_pieces(span: Span) -> Iterator[Piece]:
     carry, read, replaced = "", 0, 0
-    for decoded, n_bytes, strays in _decoded(span):
+    for decoded, n_bytes, strays in _decode_blocks(span):
         carry, read, replaced = carry + decoded, read + n_bytes, replaced + strays
         cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= LONGEST_PIECE else 0)
         if cut:
@@ -99,7 +99,7 @@ def _of_span(span: Span) -> Iterator[Piece]:
     yield Piece(carry, read, replaced, last=True)
 
 
-def _decoded(span: Span) -> Iterator[tuple[str, int, int]]:
+def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
     """Yield each block's text, byte count and number of invalid bytes, which become U+FFFD."""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
     left = span.stop - span.start
@@ -129,7 +129,7 @@ def _ends_row(file: DataFile, offset: int) -> bool:
         return handle.read(1) == b"\0"
 
 
-def _after_line(file: DataFile, offset: int) -> int:
+def _next_line_start(file: DataFile, offset: int) -> int:
     """Return the next line start from `offset`, or the next character boundary if no line ends nearby."""
     with open(file.path, "rb") as handle:
         handle.seek(offset)

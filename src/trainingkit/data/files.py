@@ -16,10 +16,10 @@ class DataFile:
     """One file of a corpus.
 
     Args:
-        name: path relative to the corpus, with forward slashes; the same on every machine.
-        path: where it is here.
-        n_bytes: its size when the corpus was opened.
-        rows: it holds many documents, with a NUL between two.
+        name: The POSIX path relative to the corpus, which is the same on every machine.
+        path: The location on this machine.
+        n_bytes: Its size when the corpus was opened.
+        rows: Whether the file holds several documents separated by NUL bytes.
     """
 
     name: str
@@ -40,7 +40,9 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     root, found, hidden = _candidates(path, field)
     readable = [each for each in found if _is_regular(each)]
     if len(found) == 1 and not readable:
-        raise _unreadable(found[0], field, "not a regular file" if found[0].exists() else "a broken symbolic link")
+        raise _unreadable_error(
+            found[0], field, "not a regular file" if found[0].exists() else "a broken symbolic link"
+        )
     files = [_describe(each, root, field) for each in readable]
     kept = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
     if not kept:
@@ -52,12 +54,12 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
             next_step="Check the path; names that begin with a dot are not read.",
         )
     notes = [(len(files) - len(kept), "empty files were skipped."), (hidden, "hidden files were skipped.")]
-    odd = [each.relative_to(root).as_posix() for each in sorted(set(found) - set(readable))]
-    named = f"broken links, pipes and devices were skipped: {', '.join(odd[:5])}{', ...' * (len(odd) > 5)}"
-    return kept, tuple(f"{count} {text}" for count, text in (*notes, (len(odd), named)) if count)
+    irregular = [each.relative_to(root).as_posix() for each in sorted(set(found) - set(readable))]
+    named = f"broken links, pipes and devices were skipped: {', '.join(irregular[:5])}{', ...' * (len(irregular) > 5)}"
+    return kept, tuple(f"{count} {text}" for count, text in (*notes, (len(irregular), named)) if count)
 
 
-def missing(path: str, field: str, expected: str) -> DataError:
+def missing_path_error(path: str, field: str, expected: str) -> DataError:
     """Build the error for a path that does not exist."""
     return DataError(
         "There is nothing at this path.",
@@ -80,7 +82,7 @@ def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     matches = [Path(each) for each in _expand(root)] if glob.has_magic(path) else []
     matches = [each for each in matches if not each.is_dir()]
     if not matches:
-        raise missing(path, field, "a file, a folder or a glob of text files")
+        raise missing_path_error(path, field, "a file, a folder or a glob of text files")
     return Path(os.path.commonpath([each.parent for each in matches])), matches, 0
 
 
@@ -92,17 +94,17 @@ def _walk(root: Path, field: str) -> list[Path]:
     """List all files below `root`, following symbolic links but visiting each folder once."""
 
     def refuse(error: OSError) -> None:
-        raise _unreadable(Path(error.filename), field, str(error.strerror)) from error
+        raise _unreadable_error(Path(error.filename), field, str(error.strerror)) from error
 
     seen: set[tuple[int, int]] = set()
     found: list[Path] = []
-    for folder, below, names in os.walk(root, followlinks=True, onerror=refuse):
-        status = os.stat(folder)  # noqa: PTH116 - os.walk gives text
+    for folder, subfolders, names in os.walk(root, followlinks=True, onerror=refuse):
+        status = os.stat(folder)  # noqa: PTH116 - os.walk yields strings
         if (status.st_dev, status.st_ino) in seen:
-            below.clear()
+            subfolders.clear()
             continue
         seen.add((status.st_dev, status.st_ino))
-        below.sort()
+        subfolders.sort()
         found += [Path(folder) / name for name in names]
     return found
 
@@ -120,19 +122,19 @@ def _describe(path: Path, root: Path, field: str) -> DataFile:
     try:
         status = path.stat()
     except OSError as error:
-        raise _unreadable(path, field, str(error.strerror)) from error
+        raise _unreadable_error(path, field, str(error.strerror)) from error
     if not os.access(path, os.R_OK):
-        raise _unreadable(path, field, "permission denied")
+        raise _unreadable_error(path, field, "permission denied")
     return DataFile(path.relative_to(root).as_posix(), path, status.st_size)
 
 
-def _unreadable(path: Path, field: str, why: str) -> DataError:
+def _unreadable_error(path: Path, field: str, why: str) -> DataError:
     return DataError(
         f"A data file cannot be read: {why}.",
         field=field,
         found=str(path),
         expected="a readable file",
-        next_step="Check its permissions, or take it out of the folder.",
+        next_step="Check its permissions, or remove it from the folder.",
     )
 
 
@@ -147,6 +149,6 @@ def total_bytes(files: Iterable[DataFile]) -> int:
     return sum(file.n_bytes for file in files)
 
 
-def listing(files: Iterable[DataFile]) -> str:
+def files_cache_key(files: Iterable[DataFile]) -> str:
     """Return a cache key made of each file's path, size and modification time."""
     return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)

@@ -14,8 +14,8 @@ import numpy as np
 from trainingkit.core.errors import DataError
 from trainingkit.data.hubfolder import Part
 from trainingkit.data.images import Normaliser, pixels_of
-from trainingkit.data.imageshape import Shape, common_shape, require_usable, unusable
-from trainingkit.data.imagesurvey import survey
+from trainingkit.data.imageshape import Shape, common_shape, require_usable, unusable_image_notes
+from trainingkit.data.imagesurvey import scan_headers
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,21 +50,22 @@ def usable_images(
     """Drop unusable images, and return the remaining rows, their common shape, and notes for the user.
 
     Args:
-        name: column of the images.
-        labels: for each part, the Arrow column of its classes.
-        key: changes whenever the data do; total_bytes: of the data, about.
-        image_size: height and width to resize to; None takes the size that most images have.
+        name: The name of the image column.
+        labels: The Arrow column of class labels for each part.
+        key: A cache key that changes whenever the data does.
+        total_bytes: The approximate size of the data.
+        image_size: The height and width to resize to. None selects the most common size.
 
     Raises:
-        DataError: the column holds no images, or a class has none that can be used.
+        DataError: If the column does not hold images, or a class has no usable image.
     """
-    tables = [_raw(part, name) for part in parts]
+    tables = [_undecoded_column(part, name) for part in parts]
     openers = [
         partial(_open, table, int(r), name) for table, part in zip(tables, parts, strict=True) for r in part.rows
     ]
     rows = [int(row) for part in parts for row in part.rows]
     chosen = hashlib.sha256(np.array(rows, dtype=np.int64).tobytes()).hexdigest()
-    headers = survey(openers, f"{key} {name} {chosen}", total_bytes)
+    headers = scan_headers(openers, f"{key} {name} {chosen}", total_bytes)
     classes = [each for part, column in zip(parts, labels, strict=True) for each in column.to_numpy()[part.rows]]
     names = [f"row {row}" for row in rows]
     require_usable([int(each) for each in classes], names, headers, "data.image_column")
@@ -72,10 +73,10 @@ def usable_images(
     splits = np.split(good, np.cumsum([len(part.rows) for part in parts])[:-1])
     kept = [Part(part.table, part.rows[split]) for part, split in zip(parts, splits, strict=True)]
     shape = common_shape([header for header in headers if not header.problem], channels=None, image_size=image_size)
-    return kept, shape, (*unusable(names, headers), *shape.notes)
+    return kept, shape, (*unusable_image_notes(names, headers), *shape.notes)
 
 
-def _raw(part: Part, name: str) -> Any:
+def _undecoded_column(part: Part, name: str) -> Any:
     """Return the image column with decoding disabled."""
     from datasets import Image
 

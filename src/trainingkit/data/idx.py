@@ -1,7 +1,7 @@
-"""IDX files, the format of MNIST and Fashion-MNIST, plain (mapped) or .gz (unpacked in memory).
+"""Read IDX files, the format of MNIST. Plain files are memory-mapped, and .gz files are decompressed into memory.
 
-A big-endian header (0, 0, type, number of dimensions, then each size as 32 bits) and the values in C order. Type 8,
-unsigned bytes, is the one that image sets use (Y. LeCun, C. Cortes, C. Burges, "The MNIST database", format notes).
+A file has a big-endian header (0, 0, type, number of dimensions, then each size in 32 bits) followed by the values in C
+order. Image datasets use type 8, unsigned bytes (Y. LeCun, C. Cortes, C. Burges, "The MNIST database", format notes).
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ def read_idx(path: Path, dimensions: int) -> np.ndarray:
     """Read an IDX file as a read-only uint8 array with the given number of dimensions.
 
     Raises:
-        DataError: unreadable, not IDX, another type or number of dimensions, or not as long as its header says.
+        DataError: If the file is unreadable or not IDX, has another dtype or number of dimensions, or its size does not
+            match its header.
     """
     try:
         raw = _content(path)
     except (OSError, EOFError, ValueError, zlib.error) as error:
-        raise _not_idx(path, f"{type(error).__name__}: {error}", dimensions) from error
+        raise _invalid_idx_error(path, f"{type(error).__name__}: {error}", dimensions) from error
     header = 4 + 4 * dimensions
     if bytes(raw[:4]) != bytes([0, 0, UNSIGNED_BYTES, dimensions]) or len(raw) < header:
-        raise _not_idx(path, f"first bytes {bytes(raw[:4]).hex()}", dimensions)
+        raise _invalid_idx_error(path, f"first bytes {bytes(raw[:4]).hex()}", dimensions)
     shape = tuple(int(size) for size in np.frombuffer(bytes(raw[4:header]), dtype=">u4"))
     expected = header + int(np.prod(shape, dtype=np.int64))
     if len(raw) != expected:
-        raise _not_idx(path, f"{len(raw)} bytes, where its header {shape} means {expected}", dimensions)
+        raise _invalid_idx_error(path, f"{len(raw)} bytes, where its header {shape} means {expected}", dimensions)
     return raw[header:].reshape(shape)
 
 
@@ -62,16 +63,16 @@ def idx_folder(folder: Path) -> Path | None:
 
 def _content(path: Path) -> np.ndarray:
     with open(path, "rb") as handle:
-        packed = handle.read(2) == b"\x1f\x8b"  # whatever its name: browsers unpack a .gz and keep the name
+        packed = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
     if packed:
         with gzip.open(path, "rb") as handle:
             return np.frombuffer(handle.read(), dtype=np.uint8)
     return np.memmap(path, dtype=np.uint8, mode="r")
 
 
-def _not_idx(path: Path, what: str, dimensions: int) -> DataError:
+def _invalid_idx_error(path: Path, what: str, dimensions: int) -> DataError:
     return DataError(
-        "This is not a whole IDX file.",
+        "The IDX file is invalid or truncated.",
         field="data.path",
         found=f"{path}: {what}",
         expected=f"an IDX file of unsigned bytes with {dimensions} dimensions, plain or .gz",

@@ -1,4 +1,4 @@
-"""A folder of four IDX files as a corpus; the t10k pair is validation."""
+"""Open a folder of four IDX files as a corpus, with the t10k images and labels as the validation split."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.data import split
 from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import covers, digest_files
+from trainingkit.data.digest import digest_files, sampled_digest_notes
 from trainingkit.data.files import DataFile
 from trainingkit.data.idx import find_idx, read_idx
 from trainingkit.data.images import Normaliser
@@ -20,7 +20,7 @@ from trainingkit.data.images import Normaliser
 
 @dataclass(frozen=True, eq=False)
 class ImageArray:
-    """Images in one array. images: [n, H, W] uint8; labels: [n]; rows: the ones that belong to this split."""
+    """The `rows` of one split, selected from uint8 `images` [n, H, W] and their `labels` [n]."""
 
     images: np.ndarray
     labels: np.ndarray
@@ -47,17 +47,17 @@ def open_idx(
     """Train on `train-*`. Validate on the folder `held_out`, else on `t10k-*`, else on a fixed random `share`.
 
     Raises:
-        DataError: a file is missing or damaged, counts differ, or there is nothing for a split.
+        DataError: If a file is missing or damaged, the numbers of images and labels differ, or a split is empty.
     """
     normaliser = Normaliser(mean, std, channels=1)
-    train, files = _pair(folder, "train", normaliser)
+    train, files = _load_split(folder, "train", normaliser)
     notes: tuple[str, ...] = ()
     if held_out is not None:
         part = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
-        validation, more = _pair(held_out, part, normaliser)
+        validation, more = _load_split(held_out, part, normaliser)
         files += more
     elif find_idx(folder, "t10k-images-idx3-ubyte"):
-        validation, more = _pair(folder, "t10k", normaliser)
+        validation, more = _load_split(folder, "t10k", normaliser)
         files += more
     else:
         own, held = split.rows(len(train), share)
@@ -79,13 +79,13 @@ def open_idx(
             len(validation),
             classes=classes,
             image_shape=(1, height, width),
-            notes=(*notes, *covers(files)),
+            notes=(*notes, *sampled_digest_notes(files)),
         ),
     )
 
 
-def _pair(folder: Path, part: str, normaliser: Normaliser) -> tuple[ImageArray, list[DataFile]]:
-    paths = [_need(folder, f"{part}-images-idx3-ubyte"), _need(folder, f"{part}-labels-idx1-ubyte")]
+def _load_split(folder: Path, part: str, normaliser: Normaliser) -> tuple[ImageArray, list[DataFile]]:
+    paths = [_require_idx(folder, f"{part}-images-idx3-ubyte"), _require_idx(folder, f"{part}-labels-idx1-ubyte")]
     images, labels = read_idx(paths[0], 3), read_idx(paths[1], 1)
     if len(images) != len(labels):
         raise DataError(
@@ -99,7 +99,7 @@ def _pair(folder: Path, part: str, normaliser: Normaliser) -> tuple[ImageArray, 
     return ImageArray(images, labels, np.arange(len(images)), normaliser), files
 
 
-def _need(folder: Path, stem: str) -> Path:
+def _require_idx(folder: Path, stem: str) -> Path:
     path = find_idx(folder, stem)
     if path is None:
         raise DataError(

@@ -13,12 +13,12 @@ import numpy as np
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import covers, digest_files
-from trainingkit.data.files import DataFile, find_files, listing, total_bytes, without_files
-from trainingkit.data.imagelayout import LabeledImage, images_of_split, sort_images
+from trainingkit.data.digest import digest_files, sampled_digest_notes
+from trainingkit.data.files import DataFile, files_cache_key, find_files, total_bytes, without_files
+from trainingkit.data.imagelayout import LabeledImage, images_of_split, split_images
 from trainingkit.data.images import Normaliser, image_module, pixels_of
-from trainingkit.data.imageshape import common_shape, require_usable, unusable
-from trainingkit.data.imagesurvey import ImageHeader, survey
+from trainingkit.data.imageshape import common_shape, require_usable, unusable_image_notes
+from trainingkit.data.imagesurvey import ImageHeader, scan_headers
 
 SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
 PHONE_SUFFIXES = {".heic", ".heif"}
@@ -40,7 +40,7 @@ class ImageFiles:
         """Decode one file; see Normaliser.sample.
 
         Raises:
-            DataError: the file changed since the data were opened, or is damaged inside.
+            DataError: If the file is damaged or has changed since the dataset was opened.
         """
         file, label = self.files[index]
         return self.normaliser.sample(_decode(file, self.shape, self.resize), label)
@@ -63,24 +63,25 @@ def open_folders(
 ) -> Corpus:
     """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
 
-    Every image is looked at first: one that cannot be used is left out and named.
+    All images are checked first. Unusable ones are skipped and listed in a warning.
 
     Raises:
-        DataError: no classes, no images, classes of validation that train does not have, or pillow is missing.
+        DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
+            installed.
     """
     image_module()
     files, notes = find_files(str(folder))
     pictures = [file for file in files if _is_in_class_folder(file)]
     taken = set(pictures)
-    others = _left_out([file for file in files if file not in taken])
+    others = _skipped_file_notes([file for file in files if file not in taken])
     if held_out is None:
-        train, validation, more = sort_images(pictures, share)
+        train, validation, more = split_images(pictures, share)
     else:
         found, _ = find_files(str(held_out), field="data.validation_path")
-        others += _left_out([file for file in found if not _is_in_class_folder(file)])
+        others += _skipped_file_notes([file for file in found if not _is_in_class_folder(file)])
         train = images_of_split(without_files(pictures, found), validation=False)
         validation, more = images_of_split(list(filter(_is_in_class_folder, found)), validation=True), ()
-    train, validation, headers, problems = _usable(train, validation)
+    train, validation, headers, problems = _drop_unusable(train, validation)
     classes = sorted({image.label for image in train})
     _check_splits(folder, train, validation, classes)
     common = common_shape(headers, channels=channels, image_size=image_size)
@@ -103,7 +104,7 @@ def open_folders(
         classes=len(classes),
         label_names=tuple(classes),
         image_shape=common.shape,
-        notes=(*warnings, *notes, *covers(used)),
+        notes=(*warnings, *notes, *sampled_digest_notes(used)),
         warnings=warnings,
     )
     return Corpus(splits[0], splits[1], info)
@@ -113,7 +114,7 @@ def _is_in_class_folder(file: DataFile) -> bool:
     return file.path.suffix.lower() in SUFFIXES and "/" in file.name
 
 
-def _left_out(others: Sequence[DataFile]) -> tuple[str, ...]:
+def _skipped_file_notes(others: Sequence[DataFile]) -> tuple[str, ...]:
     """Return a note that counts the skipped files by extension."""
     if not others:
         return ()
@@ -123,13 +124,15 @@ def _left_out(others: Sequence[DataFile]) -> tuple[str, ...]:
     return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{phone}",)
 
 
-def _usable(
+def _drop_unusable(
     train: list[LabeledImage], validation: list[LabeledImage]
 ) -> tuple[list[LabeledImage], list[LabeledImage], list[ImageHeader], tuple[str, ...]]:
     """Drop unusable images, and return both splits, the remaining images' headers, and notes on those dropped."""
     every = train + validation
     files = [image.file for image in every]
-    headers = survey([partial(open, file.path, "rb") for file in files], listing(files), total_bytes(files))
+    headers = scan_headers(
+        [partial(open, file.path, "rb") for file in files], files_cache_key(files), total_bytes(files)
+    )
     names = [file.name for file in files]
     require_usable([image.label for image in every], names, headers, "data.path")
     kept = [
@@ -139,7 +142,7 @@ def _usable(
             zip(validation, headers[len(train) :], strict=True),
         )
     ]
-    return kept[0], kept[1], [header for header in headers if not header.problem], unusable(names, headers)
+    return kept[0], kept[1], [header for header in headers if not header.problem], unusable_image_notes(names, headers)
 
 
 def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:
@@ -161,7 +164,7 @@ def _read(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.nda
         with image_module().open(file.path) as picture:
             return pixels_of(picture, channels, size=size)
     except (OSError, SyntaxError, ValueError) as error:
-        raise _broken(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
+        raise _bad_image_error(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
 
 
 def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.ndarray:
@@ -169,15 +172,15 @@ def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.nda
     pixels = _read(file, channels, (height, width) if resize else None)
     if pixels.shape[:2] != (height, width):
         found = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
-        raise _broken(file, found, f"{height} x {width} pixels, as when the data were opened")
+        raise _bad_image_error(file, found, f"{height} x {width} pixels, as when the data were opened")
     return pixels
 
 
-def _broken(file: DataFile, found: str, expected: str) -> DataError:
+def _bad_image_error(file: DataFile, found: str, expected: str) -> DataError:
     return DataError(
         "An image file cannot be used.",
         field="data.path",
         found=f"{file.path}: {found}",
         expected=expected,
-        next_step="Repair it or take it out of the folder.",
+        next_step="Repair it, or remove it from the folder.",
     )

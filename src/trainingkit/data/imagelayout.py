@@ -1,7 +1,7 @@
 """Derive the labels and splits of images from their folder names.
 
-The class is the first folder below the data (or below its train and validation folders). Folders around all of it,
-as archives leave them (`pets/pets/cat/1.jpg`), do not count.
+The class is the first folder below the dataset's root, or below its train and validation folders. Outer folders that
+contain all the images, as in an extracted archive (`pets/pets/cat/1.jpg`), are ignored.
 """
 
 from __future__ import annotations
@@ -28,25 +28,29 @@ class LabeledImage:
         return self.folders[0]
 
 
-def sort_images(
+def split_images(
     files: Sequence[DataFile], share: float
 ) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
     """Return (train, validation, notes). Without split folders, a fraction is held out by file name hash.
 
     Args:
-        files: images that lie in at least one folder each, by name.
+        files: The images, sorted by name. Each must be inside at least one folder.
 
     Raises:
-        DataError: it is not clear which level of folders names the classes.
+        DataError: If it is not clear which level of folders names the classes.
     """
     images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, held = find_splits(dict.fromkeys(image.label for image in images))
     if train and held:
-        return _given_splits(images, train, held)
+        return _split_by_folder(images, train, held)
     _refuse_unclear_classes(images)
     is_validation = split.by_name([image.file.name for image in images], share)
     pairs = list(zip(images, is_validation, strict=True))
-    return [image for image, own in pairs if not own], [image for image, own in pairs if own], _nested(images)
+    return (
+        [image for image, own in pairs if not own],
+        [image for image, own in pairs if own],
+        _nested_folder_notes(images),
+    )
 
 
 def images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
@@ -54,29 +58,30 @@ def images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[Labe
     images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, held = find_splits(dict.fromkeys(image.label for image in images))
     if train and held:
-        training, held_out, _ = _given_splits(images, train, held)
+        training, held_out, _ = _split_by_folder(images, train, held)
         return held_out if validation else training
     _refuse_unclear_classes(images)
     return images
 
 
-def _given_splits(
+def _split_by_folder(
     images: Sequence[LabeledImage], train: str, held: str
 ) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
     """Return the images in the folders `train` and `held`, and notes on any others."""
     below = [
-        [_below(each) for each in images if each.label == part and len(each.folders) > 1] for part in (train, held)
+        [_strip_outer_folder(each) for each in images if each.label == part and len(each.folders) > 1]
+        for part in (train, held)
     ]
     own = _without_wrappers(below[0])
     validation = _without_wrappers(below[1], known={image.label for image in own})
     notes = () if held == "validation" else (f"Validation is the folder {held!r}.",)
     if unread := len(images) - len(own) - len(validation):
         others = sorted({image.label for image in images} - {train, held}) or ["they are not in a class folder"]
-        notes += (f"{unread} images in neither the train nor the validation folder were skipped: {_few(others)}.",)
+        notes += (f"{unread} images in neither the train nor the validation folder were skipped: {_shorten(others)}.",)
     return own, validation, notes
 
 
-def _below(image: LabeledImage) -> LabeledImage:
+def _strip_outer_folder(image: LabeledImage) -> LabeledImage:
     return replace(image, folders=image.folders[1:])
 
 
@@ -85,16 +90,17 @@ def _without_wrappers(images: list[LabeledImage], known: Collection[str] = ()) -
     while len(around := {image.label for image in images}) == 1 and all(len(image.folders) > 1 for image in images):
         if around <= set(known):
             break
-        images = [_below(image) for image in images]
+        images = [_strip_outer_folder(image) for image in images]
     return images
 
 
-def _nested(images: Sequence[LabeledImage]) -> tuple[str, ...]:
+def _nested_folder_notes(images: Sequence[LabeledImage]) -> tuple[str, ...]:
     below = sorted({"/".join(image.folders) for image in images if len(image.folders) > 1})
     if not below:
         return ()
     return (
-        f"The first folder names the class; {len(below)} nested folders belong to the class above them: {_few(below)}.",
+        f"The first folder names the class; {len(below)} nested folders belong to the class above them: "
+        f"{_shorten(below)}.",
     )
 
 
@@ -111,12 +117,12 @@ def _refuse_unclear_classes(images: Sequence[LabeledImage]) -> None:
     raise DataError(
         "It is not clear which folders name the classes.",
         field="data.path",
-        found=f"{_few(sorted(repeated))} in each of {_few(sorted(below))}",
+        found=f"{_shorten(sorted(repeated))} in each of {_shorten(sorted(below))}",
         expected="CLASS/*, or train/CLASS/* and validation/CLASS/*",
         next_step="Name the splits train and validation, or put the images of a class into one folder.",
     )
 
 
-def _few(names: Sequence[str], shown: int = 4) -> str:
+def _shorten(names: Sequence[str], shown: int = 4) -> str:
     more = f" and {len(names) - shown} more" if len(names) > shown else ""
     return ", ".join(names[:shown]) + more

@@ -17,13 +17,13 @@ SIDEWAYS = (5, 6, 7, 8)
 
 @dataclass(frozen=True)
 class Normaliser:
-    """(pixel / 255 - mean) / std, per channel.
+    """Computes (pixel / 255 - mean) / std per channel.
 
     Args:
-        mean, std: one value for all channels, or one per channel; std above 0.
+        mean, std: One value for all channels, or one per channel. `std` must be positive.
 
     Raises:
-        ConfigError: the numbers do not fit the channels.
+        ConfigError: If the number of values does not match `channels`, or `std` is not positive.
     """
 
     mean: Sequence[float]
@@ -78,10 +78,10 @@ def pixels_of(picture: Any, channels: int, *, size: tuple[int, int] | None = Non
     """Apply the EXIF orientation and return uint8 pixels: [H, W] for one channel, [H, W, 3] for three.
 
     Args:
-        size: resize to this height and width.
+        size: The (height, width) to resize to.
 
     Raises:
-        ValueError: more than 8 bits per channel, which pillow would clip.
+        ValueError: If the image has more than 8 bits per channel, which pillow would clip.
     """
     from PIL import ImageOps
 
@@ -97,7 +97,7 @@ def image_module() -> Any:
     """Import and return `PIL.Image`.
 
     Raises:
-        DataError: pillow is not installed.
+        DataError: If pillow is not installed.
     """
     try:
         from PIL import Image

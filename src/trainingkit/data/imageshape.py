@@ -10,7 +10,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.imagesurvey import ImageHeader
 
 LARGE_PIXELS = 1 << 20
-SHOWN = 5
+MAX_NAMES_SHOWN = 5
 
 
 @dataclass(frozen=True)
@@ -41,14 +41,15 @@ def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_
     return Shape((colours, height, width), len(sizes) > 1, tuple(notes))
 
 
-def unusable(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
+def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
     """Return one note per kind of problem, naming the first affected images."""
     by_problem: dict[str, list[str]] = {}
     for name, header in zip(names, headers, strict=True):
         if header.problem:
             by_problem.setdefault(header.problem, []).append(name)
     return tuple(
-        f"{len(found)} images were left out, {problem}: {', '.join(found[:SHOWN])}" + ", ..." * (len(found) > SHOWN)
+        f"{len(found)} images were skipped, {problem}: {', '.join(found[:MAX_NAMES_SHOWN])}"
+        + ", ..." * (len(found) > MAX_NAMES_SHOWN)
         for problem, found in by_problem.items()
     )
 

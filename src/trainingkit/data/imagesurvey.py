@@ -20,10 +20,10 @@ from trainingkit.core.files import write_atomic
 from trainingkit.data.images import channels_of, image_module, more_than_8_bits, upright_size
 
 Opener = Callable[[], IO[bytes]]
-WHOLE_UP_TO_BYTES = 32 * 10**6
-"""Up to so many bytes in all every image is decoded."""
+FULL_DECODE_MAX_BYTES = 32 * 10**6
+"""Datasets up to this size are fully decoded."""
 TAIL_BYTES = 4096
-ENDS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
+END_MARKERS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
 VERSION = 1
 
 
@@ -37,27 +37,27 @@ class ImageHeader:
     problem: str = ""
 
 
-def survey(openers: Sequence[Opener], key: str, total_bytes: int) -> list[ImageHeader]:
+def scan_headers(openers: Sequence[Opener], key: str, total_bytes: int) -> list[ImageHeader]:
     """Inspect every image, in order.
 
     Args:
-        openers: each opens one image file for reading.
-        key: changes whenever an image does; names the file in the cache.
-        total_bytes: of all images.
+        openers: One function per image that opens its file for reading.
+        key: A cache key that changes whenever an image does.
+        total_bytes: The combined size of all images.
     """
     path = cache_folder("images") / f"{hashlib.sha256(f'{VERSION} {key}'.encode()).hexdigest()[:32]}.json"
     with contextlib.suppress(OSError, ValueError, TypeError):
-        kept = [ImageHeader(*row) for row in json.loads(path.read_text(encoding="utf-8"))]
-        if len(kept) == len(openers):
-            return kept
+        stored = [ImageHeader(*row) for row in json.loads(path.read_text(encoding="utf-8"))]
+        if len(stored) == len(openers):
+            return stored
     image_module().init()
-    whole = total_bytes <= WHOLE_UP_TO_BYTES
+    whole = total_bytes <= FULL_DECODE_MAX_BYTES
     with ThreadPoolExecutor(min(16, 4 * (os.cpu_count() or 1))) as threads:
-        found = list(threads.map(lambda opener: read_header(opener, whole=whole), openers))
+        scanned = list(threads.map(lambda opener: read_header(opener, whole=whole), openers))
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(path, json.dumps([astuple(look) for look in found]))
-    return found
+        write_atomic(path, json.dumps([astuple(entry) for entry in scanned]))
+    return scanned
 
 
 def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
@@ -69,20 +69,20 @@ def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
             if more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
             channels = channels_of(picture)
-            if whole or _ends_early(handle, picture):
+            if whole or _lacks_end_marker(handle, picture):
                 picture.load()
             return ImageHeader(channels, height, width)
     except image.UnidentifiedImageError:
-        return ImageHeader(problem="no image that pillow can read")
+        return ImageHeader(problem="not an image that pillow can read")
     except (OSError, SyntaxError, ValueError, EOFError, image.DecompressionBombError) as error:
         return ImageHeader(problem=f"damaged: {error}")
 
 
-def _ends_early(handle: IO[bytes], picture: Any) -> bool:
+def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
     """Return whether the format's end marker is missing. Formats without one always give True."""
     place = handle.tell()
     size = handle.seek(0, os.SEEK_END)
     handle.seek(max(size - TAIL_BYTES, 0))
     tail = handle.read()
     handle.seek(place)
-    return picture.format not in ENDS or ENDS[picture.format] not in tail
+    return picture.format not in END_MARKERS or END_MARKERS[picture.format] not in tail

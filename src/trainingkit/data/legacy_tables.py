@@ -16,7 +16,7 @@ from typing import Any
 
 from trainingkit.core.numerals import parse_number
 from trainingkit.core.textfile import SAMPLE, detect_encoding
-from trainingkit.data.streams import open_unpacked
+from trainingkit.data.streams import open_decompressed
 
 Row = dict[str, Any]
 SAMPLE_ROWS = 100
@@ -37,21 +37,21 @@ def texts(path: Path, column: str | None) -> Iterator[str]:
     """Return an iterator over the non-empty cells of the text column.
 
     Args:
-        column: its name; None takes `text`, or else the only column that holds text.
+        column: The column name. None selects `text`, or else the only column that holds text.
 
     Raises:
-        UnclearColumn: there is no such column, or several could be it.
-        ValueError, OSError, ImportError: the file is damaged, or pyarrow is missing.
+        UnclearColumn: If there is no such column, or several qualify.
+        ValueError, OSError, ImportError: If the file is damaged, or pyarrow is missing.
     """
     reader = _reader(path)
     assert reader is not None
     rows = reader(path)
     first = list(itertools.islice(rows, SAMPLE_ROWS))
-    name = _choose(first, column)
+    name = _choose_column(first, column)
     return (row[name] for row in itertools.chain(first, rows) if isinstance(row.get(name), str) and row[name])
 
 
-def _choose(rows: Sequence[Row], column: str | None) -> str:
+def _choose_column(rows: Sequence[Row], column: str | None) -> str:
     names = list(dict.fromkeys(name for row in rows for name in row))
     wanted = [name for name in names if name and name.lower() == (column or "text").lower()]
     if wanted:
@@ -78,19 +78,19 @@ def _reader(path: Path) -> Callable[[Path], Iterator[Row]] | None:
 
 
 def _lines(path: Path) -> io.TextIOWrapper:
-    with open_unpacked(path) as handle:
+    with open_decompressed(path) as handle:
         encoding = detect_encoding(handle.read(SAMPLE)) or "utf-8"
-    return io.TextIOWrapper(open_unpacked(path), encoding=encoding, errors="replace", newline="")
+    return io.TextIOWrapper(open_decompressed(path), encoding=encoding, errors="replace", newline="")
 
 
 def _json_rows(path: Path) -> Iterator[Row]:
     with _lines(path) as lines:
         for line in lines:
             if line.strip():
-                yield _as_row(_parsed(line))
+                yield _as_row(_parse_json(line))
 
 
-def _parsed(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except RecursionError:
@@ -104,7 +104,7 @@ def _json_list(path: Path) -> Iterator[Row]:
         by_line = first.rstrip().endswith("}") and second.startswith("{")  # JSON Lines need not be loaded whole.
         text = "" if by_line else first + second + lines.read()
     try:
-        found = _parsed(text)
+        found = _parse_json(text)
     except ValueError:
         yield from _json_rows(path)
         return
@@ -132,7 +132,7 @@ def _parquet_rows(path: Path) -> Iterator[Row]:
     from pyarrow import parquet
 
     with parquet.ParquetFile(path) as file:
-        for batch in file.iter_batches(batch_size=1024, columns=_flat(file.schema_arrow)):
+        for batch in file.iter_batches(batch_size=1024, columns=_string_columns(file.schema_arrow)):
             yield from batch.to_pylist()
 
 
@@ -145,10 +145,10 @@ def _arrow_rows(path: Path) -> Iterator[Row]:
         opened: Any = pyarrow.ipc.open_file(source) if is_file else pyarrow.ipc.open_stream(source)
         batches = (opened.get_batch(i) for i in range(opened.num_record_batches)) if is_file else opened
         for batch in batches:
-            yield from batch.select(_flat(batch.schema)).to_pylist()
+            yield from batch.select(_string_columns(batch.schema)).to_pylist()
 
 
-def _flat(schema: Any) -> list[str]:
+def _string_columns(schema: Any) -> list[str]:
     """Return the names of the string columns."""
     return [field.name for field in schema if str(field.type) in ("string", "large_string", "string_view")]
 

@@ -1,9 +1,9 @@
-"""The manifest of a token folder, manifest.json: the file that is written last.
+"""The manifest of a token folder. It is written last, so it marks a finished build.
 
 manifest.json              sizes and CRC of every file, counts, vocabulary, digest of the text
 train-00000.bin, ...       tokens, little endian, uint16 or uint32
 validation-00000.bin, ...
-tokenizer/                 the Hugging Face tokenizer that made them
+tokenizer/                 the Hugging Face tokenizer that produced the tokens
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pydantic import Field, ValidationError
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.section import Section
-from trainingkit.data.files import missing
+from trainingkit.data.files import missing_path_error
 
 MANIFEST_NAME = "manifest.json"
 DTYPES = {"uint16": "<u2", "uint32": "<u4"}
@@ -68,27 +68,27 @@ def read_manifest(folder: Path) -> TokenManifest:
     """Read and check `folder`/manifest.json.
 
     Raises:
-        DataError: no folder, no manifest (the build did not finish), or not one of ours.
+        DataError: If the folder is missing, or its manifest is invalid or absent because the build did not finish.
     """
     path = folder / MANIFEST_NAME
     if not folder.is_dir():
-        raise missing(str(folder), "data.path", "a folder made by `trainingkit data build`")
+        raise missing_path_error(str(folder), "data.path", "a folder made by `trainingkit data build`")
     if not path.is_file():
-        raise _unusable(f"{folder} without {MANIFEST_NAME}")
+        raise _invalid_folder_error(f"{folder} without {MANIFEST_NAME}")
     try:
         manifest = TokenManifest.model_validate_json(path.read_bytes())
     except ValidationError as error:
         first = error.errors()[0]
         where = ".".join(str(part) for part in first["loc"]) or "the file"
-        raise _unusable(f"{path}: {where}: {first['msg']}") from error
+        raise _invalid_folder_error(f"{path}: {where}: {first['msg']}") from error
     for name, split in (("train", manifest.train), ("validation", manifest.validation)):
         held = sum(shard.n_bytes for shard in split.shards)
         if held != split.tokens * int(manifest.numpy_dtype[-1]):
-            raise _unusable(f"{path}: {name} counts {split.tokens} tokens, its shards {held} bytes")
+            raise _invalid_folder_error(f"{path}: {name} counts {split.tokens} tokens, its shards {held} bytes")
     return manifest
 
 
-def _unusable(found: str) -> DataError:
+def _invalid_folder_error(found: str) -> DataError:
     return DataError(
         "This is not a finished token folder.",
         field="data.path",

@@ -1,10 +1,10 @@
-"""The endless shuffled order of samples, without keeping a permutation in memory.
+"""An infinite shuffled sample order that does not store its permutations.
 
-Sample number `j` of a run is item `permute(j mod n)` of epoch `j div n`. The permutation is a keyed Feistel network
-over Z_a x Z_b with a * b >= n, walked until it lands below n (J. Black, P. Rogaway, "Ciphers with arbitrary finite
-domains", CT-RSA 2002, their generalised Feistel and cycle-walking constructions). The round function is the finaliser
-of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014). Costs: no memory, and because a * b - n < a hardly ever a second walk.
-This shuffles; it is not meant to keep secrets.
+Sample `j` of a run is item `permute(j mod n)` of epoch `j div n`. The permutation is a keyed Feistel network over Z_a x
+Z_b with a * b >= n, applied repeatedly until the result is below n (the generalized Feistel and cycle-walking
+constructions of J. Black, P. Rogaway, "Ciphers with arbitrary finite domains", CT-RSA 2002). The round function is the
+SplitMix64 finalizer (Steele, Lea, Flood, OOPSLA 2014). It needs constant memory, and rarely a second iteration because
+a * b - n < a. It is not cryptographically secure.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class SampleOrder:
     """A seeded sample order with a new permutation in each epoch.
 
     Args:
-        n: samples in an epoch, 1 <= n < 2**62.
-        seed: any integer; its low 64 bits count.
+        n: The number of samples per epoch, with 1 <= n < 2**62.
+        seed: Any integer. Only its low 64 bits are used.
 
     Raises:
-        DataError: there are no samples.
+        DataError: If there are no samples.
     """
 
     n: int
@@ -39,7 +39,7 @@ class SampleOrder:
     def __post_init__(self) -> None:
         if not 1 <= self.n < 1 << 62:
             raise DataError(
-                "There is nothing to put in order.",
+                "The dataset has no samples.",
                 field="data",
                 found=f"{self.n} samples",
                 expected="at least one sample",
@@ -69,7 +69,7 @@ class SampleOrder:
         return out
 
     def _feistel(self, values: np.ndarray, keys: np.ndarray) -> np.ndarray:
-        """One keyed bijection of [0, a * b). values, keys: [count] uint64."""
+        """Apply a keyed bijection of [0, a * b). `values` and `keys` are [count] uint64."""
         a = math.isqrt(self.n - 1) + 1
         b = -(-self.n // a)
         left, right = np.divmod(values, np.uint64(b))
@@ -80,7 +80,7 @@ class SampleOrder:
 
 
 def _mix(values: np.ndarray) -> np.ndarray:
-    """SplitMix64's finaliser: a bijection of 64-bit words whose output bits all depend on all input bits."""
+    """Apply the SplitMix64 finalizer, a 64-bit bijection in which every output bit depends on every input bit."""
     values = (values ^ (values >> 30)) * 0xBF58476D1CE4E5B9
     values = (values ^ (values >> 27)) * 0x94D049BB133111EB
     return values ^ (values >> 31)

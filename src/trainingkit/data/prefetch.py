@@ -26,14 +26,14 @@ class _Shared(Generic[T]):
 
 
 class Prefetcher(Generic[T]):
-    """fetch(0), fetch(1), ... in order, each computed by one of `threads` threads at most `depth` items ahead.
+    """Delivers fetch(0), fetch(1), ... in order, computing them ahead of time in background threads.
 
     Args:
-        fetch: called from several threads at once, once per number.
-        threads: 0 computes in `take` itself, nothing ahead.
-        depth: how many items may be begun and not yet taken, at least 1.
+        fetch: Computes one item. It is called once per number, from several threads concurrently.
+        threads: The number of threads. With 0, `take` computes each item itself.
+        depth: The maximum number of items that are started but not yet taken. It must be at least 1.
 
-    The threads are daemons; they end on `close` and when this object is garbage-collected.
+    The threads are daemons. They exit on `close`, or when this object is garbage-collected.
     """
 
     def __init__(self, fetch: Callable[[int], T], *, threads: int, depth: int) -> None:
@@ -91,7 +91,7 @@ def _fetch_one(shared: _Shared[T], number: int) -> None:
     """Compute one item and store the result or the exception for `take`."""
     try:
         item = shared.fetch(number)
-    except BaseException as error:  # handed over, not swallowed: `take` raises it
+    except BaseException as error:  # `take` re-raises it
         with shared.changed:
             shared.failed[number] = error
             shared.changed.notify_all()

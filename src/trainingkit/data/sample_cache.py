@@ -88,7 +88,7 @@ class SampleCache:
         ends = self._ends[name]
         return self._values[name][ends[row - 1] if row else 0 : ends[row]]
 
-    def highest(self, name: str) -> int:
+    def max_value(self, name: str) -> int:
         """Return the largest value of the sequence `name` over all rows."""
         return int(self._values[name].max()) if name in self._values else 0
 

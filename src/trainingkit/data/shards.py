@@ -1,4 +1,4 @@
-"""Writing tokens to numbered files of bounded size."""
+"""Write tokens to numbered shard files of bounded size."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from trainingkit.data.manifest import FileSum
 
 
 class ShardWriter:
-    """Appends tokens to `{split}-00000.bin`, `{split}-00001.bin`, ...; each is durable once the next begins.
+    """Appends tokens to `{split}-00000.bin`, `{split}-00001.bin`, ..., and syncs each shard before starting the next.
 
     Args:
-        folder: where the shards go.
+        folder: The output folder.
         split: "train" or "validation".
         dtype: "<u2" or "<u4".
-        shard_bytes: size after which a new shard begins.
+        shard_bytes: The maximum size of a shard.
     """
 
     def __init__(self, folder: Path, split: str, dtype: str, shard_bytes: int) -> None:

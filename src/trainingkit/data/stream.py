@@ -29,7 +29,7 @@ class TokenStream(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class ArrayStream:
-    """Tokens in memory. tokens: [n] of any integer dtype."""
+    """A stream over an in-memory 1-D array of any integer dtype."""
 
     tokens: np.ndarray
 
@@ -62,9 +62,9 @@ class MappedFiles:
     """A stream over concatenated, memory-mapped files. At most 64 are mapped at a time.
 
     Args:
-        files: none of them empty.
-        dtype: of the tokens in the files, little endian.
-        separator: a token put after each file, or None.
+        files: The files, which must not be empty.
+        dtype: The little-endian dtype of the stored tokens.
+        separator: A token to append to each file, or None.
     """
 
     def __init__(self, files: Sequence[DataFile], dtype: str = "<u1", separator: int | None = None) -> None:
@@ -83,7 +83,7 @@ class MappedFiles:
         """See TokenStream.
 
         Raises:
-            DataError: a file is gone or has another size than when it was found.
+            DataError: If a file was removed or changed size after the dataset was opened.
         """
         out = np.empty(stop - start, dtype=np.int64)
         if self._separator is not None:
@@ -112,5 +112,5 @@ class MappedFiles:
             field="data.path",
             found=what,
             expected=f"{file.n_bytes} bytes, as when the data was opened",
-            next_step="Put the file back, then resume the run.",
+            next_step="Restore the file, then resume the run.",
         )

@@ -9,7 +9,7 @@ import zlib
 from pathlib import Path
 from typing import IO, Any
 
-PACKED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
+COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 """Magic bytes of the supported compression formats."""
 ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
 """The exceptions that reading a damaged file can raise."""
@@ -17,15 +17,15 @@ ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError
 
 def packing(head: bytes) -> str | None:
     """Return the compression format of a file that starts with `head`, or None."""
-    return next((name for mark, name in PACKED.items() if head.startswith(mark)), None)
+    return next((name for mark, name in COMPRESSION_MAGIC.items() if head.startswith(mark)), None)
 
 
-def open_unpacked(path: Path) -> IO[bytes]:
+def open_decompressed(path: Path) -> IO[bytes]:
     """Open a file for reading, decompressing it if necessary.
 
     Raises:
-        OSError: it cannot be read.
-        ImportError: it is packed with zstd, which needs pyarrow.
+        OSError: If the file cannot be read.
+        ImportError: If the file is compressed with zstd and pyarrow is not installed.
     """
     with open(path, "rb") as handle:
         kind = packing(handle.read(8))

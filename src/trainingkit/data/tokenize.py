@@ -1,7 +1,7 @@
 """Tokenize text files into a folder of packed tokens in bounded memory, for `trainingkit data build`.
 
-Pieces that end after a line are tokenised on their own, so a token never spans the end of a piece; for tokenizers
-that merge across line ends, the ids near such a border (one in about 256 KiB) can differ from those of the whole file.
+Text is tokenized in pieces that end at a line break, so no token spans two pieces. If a tokenizer merges across line
+breaks, the ids near a boundary (about one per 256 KiB) can differ from those of tokenizing the whole file.
 """
 
 from __future__ import annotations
@@ -20,20 +20,27 @@ from trainingkit.core.files import crc32_of, fsync_folder, write_atomic
 from trainingkit.core.units import format_bytes
 from trainingkit.data.bpesample import Sampler
 from trainingkit.data.corpus import text_files
-from trainingkit.data.digest import covers, digest_files
+from trainingkit.data.digest import digest_files, sampled_digest_notes
 from trainingkit.data.documents import Piece, Span, pieces, split_documents
 from trainingkit.data.files import DataFile
 from trainingkit.data.manifest import DTYPES, MANIFEST_NAME, FileSum, Split, TokenManifest
 from trainingkit.data.shards import ShardWriter
-from trainingkit.data.tokenizer import id_bound, load_tokenizer, save_tokenizer, separator_of, train_bpe, unknown_of
+from trainingkit.data.tokenizer import (
+    id_bound,
+    load_tokenizer,
+    save_tokenizer,
+    separator_of,
+    train_bpe,
+    unknown_token_id,
+)
 
-PIECES_AT_ONCE = 8
+PIECES_PER_BATCH = 8
 UINT16_IDS = 1 << 16
 NOTABLE_SHARE = 0.01
 """Fraction of invalid bytes or unknown tokens above which the likely cause is reported."""
 
 Progress = Callable[[str, int, int], None]
-"""Called with (stage, bytes of text done, bytes of text in all)."""
+"""Called with the stage name, the bytes of text processed, and the total bytes of text."""
 
 
 @dataclass(frozen=True)
@@ -41,15 +48,15 @@ class BuildOptions:
     """The options of `trainingkit data build`.
 
     Args:
-        tokenizer: folder of a Hugging Face fast tokenizer; or None.
-        train_bpe: vocabulary of a byte-level BPE to train on the training split; or None.
-        shard_bytes: size after which a new shard begins.
-        validation_share: of files (20 or more), else of bytes.
-        separator: the token after each document; None: the tokenizer's end-of-text token.
-        text_column: the column of tables that holds the text; None: `text`, or the only one.
+        tokenizer: The folder or Hub name of a Hugging Face fast tokenizer.
+        train_bpe: The vocabulary size of a byte-level BPE to train on the training split.
+        shard_bytes: The maximum size of a shard.
+        validation_share: The fraction held out. It applies to files if there are at least 20, and otherwise to bytes.
+        separator: The token that follows each document. Defaults to the tokenizer's end-of-text token.
+        text_column: The text column of tables. Defaults to `text`, or else the only column that holds text.
 
     Raises:
-        ConfigError: not exactly one of the two tokenizers is asked for, or a number is out of range.
+        ConfigError: Unless exactly one of `tokenizer` and `train_bpe` is set and all numbers are in range.
     """
 
     tokenizer: Path | None = None
@@ -75,20 +82,21 @@ class BuildOptions:
 
 
 def build_tokens(source: str, output: Path, options: BuildOptions, progress: Progress) -> TokenManifest:
-    """Tokenise all text at `source` (file, folder or glob) into the new folder `output`.
+    """Tokenize all text at `source` (a file, folder or glob) into the new folder `output`.
 
     Documents (one per file) are packed end to end with a separator after each. Training and validation have their
     own shards. The manifest is written last: a folder without it is an unfinished build.
 
     Raises:
         ConfigError: `output` is not empty, or the tokenizer has no separator.
-        DataError: no text, an unreadable file, no tokenizer, too little text for two splits, or no room for the result.
+        DataError: If the text or tokenizer is missing or unreadable, there is too little text for two splits, or the
+            output cannot be written.
     """
     files, details, warnings = text_files(source, options.text_column, field="INPUT", column_field="--text-column")
     notes = (*warnings, *details)
     train, validation = split_documents(files, options.validation_share)
     _check_splits(source, train, validation)
-    _claim(output)
+    _create_output_folder(output)
     try:
         return _build(source, files, notes, (train, validation), output, options, progress)
     except OSError as error:
@@ -119,7 +127,7 @@ def _build(
         if resolved.commit:
             notes = (*notes, f"Tokenizer: {options.tokenizer} at revision {resolved.commit}.")
     else:
-        tokenizer, sampled = _trained(train, options, progress)
+        tokenizer, sampled = _train_tokenizer(train, options, progress)
     separator, separator_id = separator_of(tokenizer, origin, options.separator)
     vocab_size = id_bound(tokenizer)
     dtype = "uint16" if vocab_size <= UINT16_IDS else "uint32"
@@ -135,8 +143,8 @@ def _build(
         vocab_size=vocab_size,
         separator_id=separator_id,
         source_sha256=digest_files(files),
-        notes=(*notes, *covers(files), *sampled, *encode.notes()),
-        tokenizer=tuple(_sum_of(path, output) for path in saved),
+        notes=(*notes, *sampled_digest_notes(files), *sampled, *encode.notes()),
+        tokenizer=tuple(_file_checksum(path, output) for path in saved),
         train=splits["train"],
         validation=splits["validation"],
     )
@@ -153,7 +161,7 @@ class _Encoder:
         self._separator_id = separator_id
         self._progress = progress
         self._total_bytes = total_bytes
-        self._unknown_id = unknown_of(tokenizer)
+        self._unknown_id = unknown_token_id(tokenizer)
         self.done_bytes = 0
         self.replaced = 0
         self.documents = 0
@@ -201,11 +209,11 @@ def _write_split(writer: ShardWriter, spans: Sequence[Span], encode: _Encoder) -
 
 
 def _groups(every: Iterator[Piece]) -> Iterator[list[Piece]]:
-    while group := list(islice(every, PIECES_AT_ONCE)):
+    while group := list(islice(every, PIECES_PER_BATCH)):
         yield group
 
 
-def _trained(spans: Sequence[Span], options: BuildOptions, progress: Progress) -> tuple[Any, tuple[str, ...]]:
+def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Progress) -> tuple[Any, tuple[str, ...]]:
     """Train a BPE tokenizer. Return it with a note if some text was skipped."""
     assert options.train_bpe is not None
     total = _bytes_of(spans)
@@ -219,9 +227,9 @@ def _trained(spans: Sequence[Span], options: BuildOptions, progress: Progress) -
             yield sampler(piece.text, done / total)
 
     tokenizer = train_bpe(texts(), options.train_bpe)
-    if not sampler.left_out:
+    if not sampler.skipped_bytes:
         return tokenizer, ()
-    left_out = format_bytes(sampler.left_out)
+    left_out = format_bytes(sampler.skipped_bytes)
     return tokenizer, (f"To limit memory, tokenizer training skipped {left_out} of text that has no spaces.",)
 
 
@@ -229,13 +237,13 @@ def _bytes_of(spans: Sequence[Span]) -> int:
     return sum(span.stop - span.start for span in spans)
 
 
-def _sum_of(path: Path, output: Path) -> FileSum:
+def _file_checksum(path: Path, output: Path) -> FileSum:
     name = path.relative_to(output).as_posix()
     return FileSum(file=name, n_bytes=path.stat().st_size, crc32=crc32_of(path))
 
 
-def _claim(output: Path) -> None:
-    """Make `output`, or accept an empty folder."""
+def _create_output_folder(output: Path) -> None:
+    """Create `output`, or check that it is an empty folder."""
     try:
         output.mkdir(parents=True, exist_ok=True)
         taken = next(output.iterdir(), None)

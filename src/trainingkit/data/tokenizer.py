@@ -1,4 +1,4 @@
-"""Getting a tokenizer: from a Hugging Face folder, or a byte-level BPE trained on the text itself.
+"""Load a tokenizer from a Hugging Face folder, or train a byte-level BPE on the corpus.
 
 BPE: R. Sennrich, B. Haddow, A. Birch, "Neural machine translation of rare words with subword units", ACL 2016; on
 bytes as in A. Radford et al., "Language models are unsupervised multitask learners", 2019.
@@ -30,19 +30,21 @@ def load_tokenizer(path: Path) -> Any:
     """Load a `tokenizers.Tokenizer`, with truncation and padding disabled.
 
     Args:
-        path: a folder with tokenizer.json, with vocab.json and merges.txt, or with BERT's vocab.txt; or such a file.
+        path: A folder with tokenizer.json, vocab.json and merges.txt, or BERT's vocab.txt, or one of these files.
 
     Raises:
-        DataError: there is no such file, or it is no tokenizer.
+        DataError: If the files are missing or are not a valid tokenizer.
     """
     folder = tokenizer_folder(path)
     try:
-        own = path if path.is_file() and path.suffix == ".json" and path.name != VOCAB else folder / "tokenizer.json"
-        readers = {own: _from_json, folder / VOCAB: _from_vocabulary, folder / WORDS: _from_words}
-        there = next((file for file in readers if file.is_file()), own)
-        if there == own and not own.is_file() and (folder / SENTENCEPIECE).is_file():
-            raise _sentencepiece(folder)
-        tokenizer = readers[there](there)
+        json_path = (
+            path if path.is_file() and path.suffix == ".json" and path.name != VOCAB else folder / "tokenizer.json"
+        )
+        readers = {json_path: _from_json, folder / VOCAB: _from_vocabulary, folder / WORDS: _from_wordpiece_vocab}
+        existing = next((file for file in readers if file.is_file()), json_path)
+        if existing == json_path and not json_path.is_file() and (folder / SENTENCEPIECE).is_file():
+            raise _sentencepiece_error(folder)
+        tokenizer = readers[existing](existing)
     except DataError:
         raise
     except Exception as error:
@@ -69,16 +71,16 @@ def _from_json(path: Path) -> Any:
     return Tokenizer.from_str(path.read_text(encoding="utf-8-sig"))
 
 
-def _from_words(path: Path) -> Any:
+def _from_wordpiece_vocab(path: Path) -> Any:
     """Load BERT's vocab.txt as WordPiece. It lowercases unless the configuration or the vocabulary is cased."""
     from tokenizers.implementations.bert_wordpiece import BertWordPieceTokenizer
 
     words = path.read_text(encoding="utf-8-sig").splitlines()
     stated = _config_of(path.parent).get("do_lower_case")
-    small = stated if isinstance(stated, bool) else all(w == w.lower() for w in words if not w.startswith("["))
+    is_uncased = stated if isinstance(stated, bool) else all(w == w.lower() for w in words if not w.startswith("["))
     vocabulary = {word: number for number, word in enumerate(words)}
-    made: Any = BertWordPieceTokenizer(vocab=vocabulary, lowercase=small)
-    return made._tokenizer  # the plain Tokenizer has no public name
+    wordpiece: Any = BertWordPieceTokenizer(vocab=vocabulary, lowercase=is_uncased)
+    return wordpiece._tokenizer  # the plain Tokenizer has no public name
 
 
 def _config_of(folder: Path) -> dict[str, Any]:
@@ -90,7 +92,7 @@ def _config_of(folder: Path) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _sentencepiece(folder: Path) -> DataError:
+def _sentencepiece_error(folder: Path) -> DataError:
     load = f"AutoTokenizer.from_pretrained({str(folder)!r})"
     code = f"from transformers import AutoTokenizer; {load}.save_pretrained('tokenizer')"
     return DataError(
@@ -122,11 +124,11 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
     """Train a byte-level BPE `tokenizers.Tokenizer`, which encodes any text losslessly.
 
     Args:
-        texts: training text in pieces; only the counts of distinct words are kept in memory.
-        vocab_size: at least 257: the bytes and the separator.
+        texts: The training text in pieces. Only the counts of distinct words are kept in memory.
+        vocab_size: At least 257, for the 256 bytes and the separator.
 
     Raises:
-        ConfigError: the vocabulary is too small.
+        ConfigError: If the vocabulary is too small.
     """
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -155,7 +157,7 @@ def separator_of(tokenizer: Any, folder: Path | None, wanted: str | None) -> tup
     """Return the text and id of the document separator: `wanted`, else the EOS token, else a common one.
 
     Raises:
-        ConfigError: the tokenizer has no such token, or none is known.
+        ConfigError: If `wanted` is not in the vocabulary, or no default separator is found.
     """
     names = [wanted] if wanted is not None else [*_eos_of(folder), *KNOWN_SEPARATORS]
     for name in names:
@@ -171,7 +173,7 @@ def separator_of(tokenizer: Any, folder: Path | None, wanted: str | None) -> tup
     )
 
 
-def unknown_of(tokenizer: Any) -> int | None:
+def unknown_token_id(tokenizer: Any) -> int | None:
     """Return the id of the unknown token, or None if the tokenizer has none."""
     model = json.loads(tokenizer.to_str())["model"]
     name = model.get("unk_token")
@@ -187,7 +189,7 @@ def save_tokenizer(tokenizer: Any, origin: Path | None, separator: str, folder: 
     """Write the tokenizer to a new `folder` that AutoTokenizer can load, and return the sorted file paths.
 
     Args:
-        origin: the folder it was loaded from, whose files are copied as they are; None for a trained one.
+        origin: The folder that it was loaded from, whose files are copied unchanged. None for a newly trained one.
     """
     folder.mkdir()
     if origin is None:
@@ -195,18 +197,18 @@ def save_tokenizer(tokenizer: Any, origin: Path | None, separator: str, folder: 
         write_atomic(folder / "tokenizer.json", tokenizer.to_str(pretty=True))
         write_atomic(folder / "tokenizer_config.json", json.dumps(config, indent=1))
     else:
-        write_atomic(folder / "tokenizer.json", _own_text(tokenizer, origin))
+        write_atomic(folder / "tokenizer.json", _tokenizer_json(tokenizer, origin))
         for name in KEPT_FILES[1:]:
             if (tokenizer_folder(origin) / name).is_file():
                 write_atomic(folder / name, (tokenizer_folder(origin) / name).read_bytes())
     return sorted(folder.iterdir())
 
 
-def _own_text(tokenizer: Any, origin: Path) -> bytes:
+def _tokenizer_json(tokenizer: Any, origin: Path) -> bytes:
     """Return the original tokenizer.json without a BOM, or serialize the tokenizer if there is no such file."""
-    own = origin if origin.is_file() else origin / "tokenizer.json"
-    if own.is_file() and own.suffix == ".json" and own.name != VOCAB:
-        return own.read_bytes().removeprefix(codecs.BOM_UTF8)
+    json_path = origin if origin.is_file() else origin / "tokenizer.json"
+    if json_path.is_file() and json_path.suffix == ".json" and json_path.name != VOCAB:
+        return json_path.read_bytes().removeprefix(codecs.BOM_UTF8)
     return tokenizer.to_str(pretty=True).encode()
 
 

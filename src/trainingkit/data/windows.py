@@ -31,7 +31,7 @@ class Windows:
         """Return `input_ids` and equal `labels`, each [seq_len] int64. The model shifts the labels.
 
         Raises:
-            IndexError: there is no such window.
+            IndexError: If there is no such window.
         """
         if not 0 <= index < len(self):
             raise IndexError(f"window {index} of {len(self)}")
@@ -43,12 +43,12 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, f
     """Cut both splits into windows, and add the sample counts and skipped tokens to `facts`.
 
     Raises:
-        DataError: a split has fewer tokens than one window.
+        DataError: If a split has fewer tokens than one window.
     """
     notes = list(facts.notes)
     for name, stream in (("train", train), ("validation", validation)):
         if len(stream) < seq_len:
-            raise _too_short(name, len(stream), seq_len)
+            raise _too_short_error(name, len(stream), seq_len)
         if rest := len(stream) % seq_len:
             notes.append(f"The last {rest} tokens of {name} do not fill a window and are skipped.")
     splits = Windows(train, seq_len), Windows(validation, seq_len)
@@ -57,18 +57,18 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, f
     return Corpus(*splits, info)
 
 
-def language_facts(name: str, sha256: str, licence: str, **more: object) -> DataInfo:
+def language_info(name: str, sha256: str, licence: str, **more: object) -> DataInfo:
     """Return the metadata of a text corpus whose sample counts are not known yet."""
     base = DataInfo(name, "language", sha256, licence, train_samples=0, validation_samples=0)
     return dataclasses.replace(base, **more)  # pyright: ignore[reportArgumentType]
 
 
-def byte_facts(name: str, sha256: str, licence: str, notes: tuple[str, ...]) -> DataInfo:
+def byte_corpus_info(name: str, sha256: str, licence: str, notes: tuple[str, ...]) -> DataInfo:
     """Return the metadata of a corpus whose tokens are bytes."""
-    return language_facts(name, sha256, licence, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
+    return language_info(name, sha256, licence, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
 
 
-def _too_short(split: str, n_tokens: int, seq_len: int) -> DataError:
+def _too_short_error(split: str, n_tokens: int, seq_len: int) -> DataError:
     other = "raise data.validation_share" if split == "validation" else "lower data.validation_share"
     return DataError(
         f"The {split} split is shorter than one window.",

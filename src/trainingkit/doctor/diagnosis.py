@@ -76,9 +76,9 @@ def diagnose_group(group: HostGroup, host: HostFacts, *, quick: bool, notify: Ca
 def _find_shared_disks(group: HostGroup, folder: Path) -> list[int]:
     """Create a probe file on each host, and return for each host the first one whose file it sees."""
     with contextlib.ExitStack() as stack:
-        own = ""
+        probe_name = ""
         with contextlib.suppress(OSError):  # an unwritable folder is reported separately
-            own = Path(stack.enter_context(tempfile.NamedTemporaryFile(dir=folder, prefix=".probe-")).name).name
-        names = parse_body(list[str], group.gather_from_all(own))
+            probe_name = Path(stack.enter_context(tempfile.NamedTemporaryFile(dir=folder, prefix=".probe-")).name).name
+        names = parse_body(list[str], group.gather_from_all(probe_name))
         seen = (index for index, name in enumerate(names) if name and os.access(folder / Path(name).name, os.F_OK))
         return parse_body(list[int], group.gather_from_all(next(seen, group.index)))

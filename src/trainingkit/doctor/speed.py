@@ -40,13 +40,13 @@ def measure_links(
     speeds = []
     for number, (sender, receiver) in enumerate(pairs, start=1):
         notify(f"Measuring link {number} of {len(pairs)}: {group.names[sender]} to {group.names[receiver]}.")
-        own, endpoint = LinkSpeed(sender, receiver), endpoints[sender]
+        speed, endpoint = LinkSpeed(sender, receiver), endpoints[sender]
         if receiver == group.index and endpoint.address is not None:
             try:
-                own = LinkSpeed(sender, receiver, *measure_download(endpoint.address, endpoint.token))
+                speed = LinkSpeed(sender, receiver, *measure_download(endpoint.address, endpoint.token))
             except OSError as error:
-                own = LinkSpeed(sender, receiver, error=error.strerror or str(error))
-        speeds.append(parse_body(LinkSpeed, group.gather_from_all(asdict(own))[receiver]))
+                speed = LinkSpeed(sender, receiver, error=error.strerror or str(error))
+        speeds.append(parse_body(LinkSpeed, group.gather_from_all(asdict(speed))[receiver]))
     return speeds
 
 

@@ -6,7 +6,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 
 
-def need_language(info: DataInfo, kind: str) -> tuple[int, int]:
+def require_token_data(info: DataInfo, kind: str) -> tuple[int, int]:
     """Return the `(vocab_size, seq_len)` of tokenized data.
 
     Raises:

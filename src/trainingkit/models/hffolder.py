@@ -46,7 +46,7 @@ def read_config(folder: Path) -> Any:
     """Load the folder's config.json as a transformers configuration.
 
     Raises:
-        ModelError: transformers cannot use it.
+        ModelError: If transformers cannot load it.
     """
     from transformers import AutoConfig
 
@@ -77,7 +77,7 @@ def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_t
     if not bytes_are_tokens:
         try:
             found = AutoTokenizer.from_pretrained(folder, local_files_only=True).mask_token_id
-        except Exception:  # a folder without a tokenizer, or with one that this version does not know
+        except Exception:  # the tokenizer is missing, or unknown to this version of transformers
             found = None
         if found is not None and found < config.vocab_size:
             return int(found)

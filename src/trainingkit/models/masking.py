@@ -39,17 +39,17 @@ class MaskInputs:
         if ids is None or labels is None or ids.shape != labels.shape:
             return args, kwargs
         mask = kwargs.get("attention_mask")
-        real = mask != 0 if mask is not None and mask.shape == ids.shape else torch.ones_like(ids, dtype=torch.bool)
-        if not torch.equal(ids * real, labels * real):
+        is_token = mask != 0 if mask is not None and mask.shape == ids.shape else torch.ones_like(ids, dtype=torch.bool)
+        if not torch.equal(ids * is_token, labels * is_token):
             return args, kwargs
-        seeds = torch.randint(2**62, (len(ids), 1), device=ids.device) if module.training else _digest(ids, real)
-        count = (SHARE * real.sum(1, keepdim=True).double()).round().clamp(min=1)
-        hidden = real & (_noise(ids, seeds).masked_fill(~real, 1.0).argsort(1).argsort(1) < count)
+        seeds = torch.randint(2**62, (len(ids), 1), device=ids.device) if module.training else _digest(ids, is_token)
+        count = (SHARE * is_token.sum(1, keepdim=True).double()).round().clamp(min=1)
+        is_target = is_token & (_noise(ids, seeds).masked_fill(~is_token, 1.0).argsort(1).argsort(1) < count)
         draw = _noise(ids, seeds + 1)
-        other = (_noise(ids, seeds + 2) * self.vocab_size).long().clamp_(max=self.vocab_size - 1)
-        masked = torch.where(hidden & (draw < 0.8), self.mask_id, ids)
-        masked = torch.where(hidden & (draw >= 0.9), other, masked)
-        return args, {**kwargs, "input_ids": masked, "labels": torch.where(hidden, labels, IGNORED)}
+        random_ids = (_noise(ids, seeds + 2) * self.vocab_size).long().clamp_(max=self.vocab_size - 1)
+        masked = torch.where(is_target & (draw < 0.8), self.mask_id, ids)
+        masked = torch.where(is_target & (draw >= 0.9), random_ids, masked)
+        return args, {**kwargs, "input_ids": masked, "labels": torch.where(is_target, labels, IGNORED)}
 
 
 def masks_inputs(model: nn.Module) -> bool:
@@ -68,16 +68,16 @@ def _masking_hook(model: nn.Module) -> MaskInputs | None:
     return next((hook for hook in hooks.values() if isinstance(hook, MaskInputs)), None)
 
 
-def _digest(ids: torch.Tensor, real: torch.Tensor) -> torch.Tensor:
+def _digest(ids: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:
     """Hash the unpadded tokens of each sample to a [batch, 1] int64 tensor."""
-    places = torch.arange(1, ids.shape[1] + 1, device=ids.device)
-    return (_mixed(ids * _MIX[0] + places) * real).sum(1, keepdim=True)
+    positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
+    return (_mixed(ids * _MIX[0] + positions) * is_token).sum(1, keepdim=True)
 
 
 def _noise(ids: torch.Tensor, seeds: torch.Tensor) -> torch.Tensor:
     """Return [batch, length] uniform float64 values in [0, 1) that depend only on the seeds, on any device."""
-    places = torch.arange(1, ids.shape[1] + 1, device=ids.device)
-    return (_mixed(_mixed(seeds) + places * _MIX[0]) & ((1 << 52) - 1)).double() / (1 << 52)
+    positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
+    return (_mixed(_mixed(seeds) + positions * _MIX[0]) & ((1 << 52) - 1)).double() / (1 << 52)
 
 
 def _mixed(values: torch.Tensor) -> torch.Tensor:

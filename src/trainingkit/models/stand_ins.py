@@ -6,13 +6,13 @@ from typing import TypeVar
 
 from torch import Tensor
 
-Stepped = TypeVar("Stepped", bound=Tensor)
+TensorT = TypeVar("TensorT", bound=Tensor)
 TIED = "tied_across_stages"
 STANDS_FOR = "stands_for"
 """The attribute of a proxy tensor that refers to the model parameter."""
 
 
-def stand_in(tensor: Stepped, parameter: Tensor) -> Stepped:
+def stand_in(tensor: TensorT, parameter: Tensor) -> TensorT:
     """Mark `tensor` as a proxy for `parameter` and return it. A proxy of a proxy refers to the original parameter."""
     setattr(tensor, STANDS_FOR, parameter_of(parameter))
     return tensor

@@ -14,15 +14,15 @@ def modules_of(model: nn.Module) -> list[nn.Module]:
     """Return the unique modules, in the order of `model.modules()`."""
     seen: set[int] = set()
     found: list[nn.Module] = []
-    left: list[nn.Module | None] = [model]
-    while left:
-        module = left.pop()
+    stack: list[nn.Module | None] = [model]
+    while stack:
+        module = stack.pop()
         if module is None or id(module) in seen:
             continue
         seen.add(id(module))
         found.append(module)
         if module._modules:
-            left.extend(reversed(module._modules.values()))
+            stack.extend(reversed(module._modules.values()))
     return found
 
 
@@ -48,16 +48,16 @@ class Walk:
         self.modules: list[nn.Module] = []
         self.parameters: list[nn.Parameter] = []
         self._views: list[Iterable[Any]] = []
-        self._held: list[Any] = []
+        self._members: list[Any] = []
 
     def changed(self) -> bool:
         """Refresh the cache, and return whether a module, parameter or buffer was added, replaced or removed."""
-        held = [*chain.from_iterable(self._views)]
-        if held and len(held) == len(self._held) and all(map(is_, held, self._held)):
+        members = [*chain.from_iterable(self._views)]
+        if members and len(members) == len(self._members) and all(map(is_, members, self._members)):
             return False
         self.modules, self.parameters = modules_of(self.model), parameters_of(self.model)
         tables = [table for each in self.modules for table in (each._modules, each._parameters, each._buffers)]
         live = all(isinstance(table, dict) for table in tables)  # TorchScript returns copies, not live views.
         self._views = [table.values() for table in tables] if live else []
-        self._held = [*chain.from_iterable(self._views)]
+        self._members = [*chain.from_iterable(self._views)]
         return True

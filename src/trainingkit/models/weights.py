@@ -14,7 +14,7 @@ INDEX = "model.safetensors.index.json"
 PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
 ADAPTER = "adapter_model.safetensors"
 OTHER_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
-CUT_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
+PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
 MAX_HEADER_BYTES = 100 * 10**6
 """The largest header, in bytes, that the safetensors format allows."""
 FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weights"
@@ -31,7 +31,7 @@ def has_weights(folder: Path) -> bool:
     elif (folder / SINGLE).is_file():
         _check_file(folder / SINGLE)
     else:
-        _refuse_others(folder)
+        _check_no_unsupported_weights(folder)
         return False
     return True
 
@@ -78,7 +78,7 @@ def _check_file(path: Path) -> None:
     raise _incomplete_error(path, f"{size} bytes, cut off or damaged")
 
 
-def _refuse_others(folder: Path) -> None:
+def _check_no_unsupported_weights(folder: Path) -> None:
     """Raise ModelError if the folder has weights only in a form that cannot be loaded."""
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
     pickled = next((name for name in PICKLED if name in names), None)
@@ -99,7 +99,7 @@ def _refuse_others(folder: Path) -> None:
             next_step=f"Merge it with peft (merge_and_unload, then save_pretrained), {FROM_SCRATCH_HINT}.",
         )
     others = [name for name in names if {suffix.lower() for suffix in Path(name).suffixes} & OTHER_SUFFIXES]
-    others += [name for name in names if Path(name).suffix.lower() in CUT_SUFFIXES and name not in others]
+    others += [name for name in names if Path(name).suffix.lower() in PARTIAL_DOWNLOAD_SUFFIXES and name not in others]
     if others:
         raise _incomplete_error(folder, f"{_abbreviate(others)}, without {SINGLE} or {INDEX}")
 

@@ -74,12 +74,12 @@ def build(spec: LabSpec) -> Network:
         mount_lab_memory()
     links = plan_links(spec)
     hosts = tuple(_make_host(host) for host in range(spec.hosts))
-    netem = any(not link.plain for link in links) and has_netem()
-    taps = {index: _open_taps(link, hosts) for index, link in enumerate(links) if not (link.plain or netem)}
+    netem = any(not link.is_unimpaired for link in links) and has_netem()
+    taps = {index: _open_taps(link, hosts) for index, link in enumerate(links) if not (link.is_unimpaired or netem)}
     for index, link in enumerate(links):
         if link.host is not None:
-            _batch("ip", _host_lines(link, made=index in taps), hosts[link.host])
-    _batch("ip", _parent_lines(spec, links, made=taps), None)
+            _run_batch("ip", _host_commands(link, made=index in taps), hosts[link.host])
+    _run_batch("ip", _parent_commands(spec, links, made=taps), None)
     network = Network(spec, links, hosts, netem, {})
     for link in links:
         shape_link(network, link, link.rate_bps, first=True)
@@ -89,9 +89,9 @@ def build(spec: LabSpec) -> Network:
 
 
 def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: bool = False) -> None:
-    """Set the rate of both directions of a link. `first`: its devices have no queueing discipline yet."""
+    """Set the rate of both directions of a link. Pass `first` if its devices have no queueing discipline yet."""
     space = None if link.host is None else network.hosts[link.host]
-    netem = network.netem and not link.plain
+    netem = network.netem and not link.is_unimpaired
     near = shaping.impair(link.near, delay_s=link.delay_s, loss=link.loss) if netem and first else []
     parent = shaping.NETEM_PARENT if netem else "root"
     if rate_bps is not None:
@@ -103,8 +103,8 @@ def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: boo
         far = []
     else:
         near, far = shaping.unshape(link.near, parent=parent), shaping.unshape(link.far)
-    _batch("tc", near, space)
-    _batch("tc", far, None)
+    _run_batch("tc", near, space)
+    _run_batch("tc", far, None)
 
 
 def has_netem() -> bool:
@@ -151,7 +151,7 @@ def _make_host(host: int) -> HostSpace:
         os.close(home_uts)
 
 
-def _host_lines(link: Link, *, made: bool) -> list[str]:
+def _host_commands(link: Link, *, made: bool) -> list[str]:
     """Return the `ip` commands for a host's end of its link. With loss, netem must see individual frames."""
     assert link.host is not None
     cable = [] if made else [f"link add {DEVICE} type veth peer name {link.far} netns {os.getpid()}"]
@@ -160,31 +160,31 @@ def _host_lines(link: Link, *, made: bool) -> list[str]:
     return [
         "link set lo up",
         *cable,
-        *_up(DEVICE),
+        *_link_up_commands(DEVICE),
         f"address add {host_address(link.host)}/{PREFIX_LENGTH} dev {DEVICE}",
     ]
 
 
-def _parent_lines(spec: LabSpec, links: Sequence[Link], *, made: dict[int, tuple[int, int]]) -> list[str]:
+def _parent_commands(spec: LabSpec, links: Sequence[Link], *, made: dict[int, tuple[int, int]]) -> list[str]:
     lines = ["link set lo up"]
     for switch in plan_switches(spec):
-        lines += [f"link add {switch} type bridge forward_delay 0 mcast_snooping 0", *_up(switch)]
+        lines += [f"link add {switch} type bridge forward_delay 0 mcast_snooping 0", *_link_up_commands(switch)]
     for index, link in enumerate(links):
         if link.host is None and index not in made:
             lines.append(f"link add {link.near} type veth peer name {link.far}")
         if link.near_switch is not None:
-            lines += [f"link set {link.near} master {link.near_switch}", *_up(link.near)]
-        lines += [f"link set {link.far} master {link.far_switch}", *_up(link.far)]
+            lines += [f"link set {link.near} master {link.near_switch}", *_link_up_commands(link.near)]
+        lines += [f"link set {link.far} master {link.far_switch}", *_link_up_commands(link.far)]
     return lines
 
 
-def _up(device: str) -> tuple[str, str]:
+def _link_up_commands(device: str) -> tuple[str, str]:
     """Return the commands that bring a device up without IPv6 autoconfiguration, whose traffic would be counted."""
     return f"link set {device} addrgenmode none", f"link set {device} up"
 
 
-def _batch(program: str, lines: Sequence[str], space: HostSpace | None) -> None:
-    """Run the lines in a host, or in the parent namespace. Raises ClusterError with what the program says."""
+def _run_batch(program: str, lines: Sequence[str], space: HostSpace | None) -> None:
+    """Run the commands in a host or in the parent namespace. Raise ClusterError with their stderr if they fail."""
     if not lines:
         return
     done = _try_batch(program, lines, space)
@@ -227,11 +227,11 @@ def _open_taps(link: Link, hosts: Sequence[HostSpace]) -> tuple[int, int]:
         return near, open_tap(link.far, segments=segments)
     except OSError as error:
         raise ClusterError(
-            "This kernel has no netem, and our own relay, which adds delay and loss instead, needs TAP devices.",
+            "This kernel lacks netem, and the relay that replaces it cannot open a TAP device.",
             field="delay_s" if link.delay_s else "loss",
             found=f"{TUN_DEVICE}: {error.strerror}",
             expected="a TAP device that may be opened",
-            next_step="Load the tun module, or make a lab without delay and loss.",
+            next_step="Load the tun module, or create a lab without delay and loss.",
         ) from error
 
 

@@ -19,7 +19,7 @@ from trainingkit.netlab.build import build
 from trainingkit.netlab.serve import Server
 from trainingkit.netlab.spec import LabSpec, spec_from_json
 
-WORLD = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
+NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
 
 
 def main() -> int:
@@ -35,11 +35,11 @@ def main() -> int:
     try:
         enter_namespaces()
     except OSError as error:
-        wire.send(end, wire.pack_error(refusal(error)))
+        wire.send(end, wire.pack_error(namespace_error(error)))
         return 1
     pid = os.fork()
     if pid == 0:
-        _first_process(spec_from_json(first[0]), end, creator)
+        _run_init_process(spec_from_json(first[0]), end, creator)
     end.close()
     os.waitpid(pid, 0)
     return 0
@@ -49,18 +49,18 @@ def enter_namespaces() -> None:
     """Enter new namespaces, through a user namespace if privileges are lacking. Raises OSError if refused."""
     if os.geteuid() == 0:
         try:
-            linux.unshare(WORLD)
+            linux.unshare(NAMESPACE_FLAGS)
             return
         except PermissionError:
             pass
     uid, gid = os.geteuid(), os.getegid()
-    linux.unshare(WORLD | linux.CLONE_NEWUSER)
+    linux.unshare(NAMESPACE_FLAGS | linux.CLONE_NEWUSER)
     linux.map_to_root(uid, gid)
 
 
-def refusal(error: OSError) -> ClusterError:
+def namespace_error(error: OSError) -> ClusterError:
     """Build the error that explains why namespaces cannot be created."""
-    ways = {
+    remedies = {
         errno.ENOSPC: "raise the limits: sysctl user.max_user_namespaces=10000 user.max_net_namespaces=10000",
         errno.EPERM: "run as root, or allow user namespaces (sysctl kernel.unprivileged_userns_clone=1)",
         errno.EACCES: "run as root, or let AppArmor allow it (sysctl kernel.apparmor_restrict_unprivileged_userns=0)",
@@ -70,11 +70,11 @@ def refusal(error: OSError) -> ClusterError:
         field="namespaces",
         found=f"user {os.geteuid()}: {error.strerror}",
         expected="root, or a user who may make user namespaces (`unshare -rnm true` works)",
-        next_step=f"Try: {ways.get(error.errno or 0, ways[errno.EPERM])}. In a container: add CAP_SYS_ADMIN.",
+        next_step=f"Try: {remedies.get(error.errno or 0, remedies[errno.EPERM])}. In a container: add CAP_SYS_ADMIN.",
     )
 
 
-def _first_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
+def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
     """Run as PID 1: build the network and serve requests. The lab is destroyed when this exits."""
     try:
         linux.die_with_parent()
@@ -94,7 +94,7 @@ def _serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
         linux.mount("proc", "/proc", "proc")
         network = build(spec)
     except OSError as error:
-        wire.send(end, wire.pack_error(refusal(error)))
+        wire.send(end, wire.pack_error(namespace_error(error)))
     except ClusterError as error:
         wire.send(end, wire.pack_error(error))
     else:

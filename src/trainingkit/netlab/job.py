@@ -18,7 +18,7 @@ from trainingkit.netlab.plan import DEVICE, host_name
 from trainingkit.netlab.process import HostProcess
 
 LineSink = Callable[[int, str, str], None]
-"""Called with (rank, "stdout" or "stderr", the line without its end)."""
+"""Called with the rank, "stdout" or "stderr", and the line without its newline."""
 
 READ_BYTES = 1 << 16
 DRAIN_S = 2.0
@@ -44,8 +44,8 @@ class RankEnd:
     """How one rank ended.
 
     Args:
-        code: its exit code, or minus the signal that ended it.
-        seconds: from the job's start to its end.
+        code: The exit code, or the negated number of the signal that killed it.
+        seconds: The time from the start of the job until this rank exited.
     """
 
     rank: int
@@ -57,14 +57,14 @@ class RankEnd:
 
 @dataclass(frozen=True)
 class JobResult:
-    """How a job ended: all ranks in order, the one that failed first, and whether the deadline ended it."""
+    """How a job ended: every rank's result, the first rank that failed, and the ranks killed at the deadline."""
 
     ends: tuple[RankEnd, ...]
     first_failed: RankEnd | None = None
     unfinished: tuple[int, ...] = ()
 
     def check(self) -> None:
-        """Raise ClusterError unless every rank ended with 0 in time."""
+        """Raise ClusterError unless every rank exited with code 0 before the deadline."""
         if self.unfinished:
             raise ClusterError(
                 "The job did not end before its deadline; all ranks were killed.",
@@ -77,7 +77,7 @@ class JobResult:
             raise ClusterError(
                 f"Rank {end.rank} on {host_name(end.rank)} failed first, after {end.seconds:.1f} s.\n{_tail(end)}",
                 field=f"rank {end.rank}",
-                found=_how(end.code),
+                found=_describe_exit(end.code),
                 expected="exit code 0 of every rank",
                 next_step="Fix the error above. The other ranks were stopped because of it.",
             )
@@ -90,7 +90,7 @@ class _Rank:
     rank: int
     process: HostProcess
     written: dict[str, bytearray] = field(default_factory=lambda: {"stdout": bytearray(), "stderr": bytearray()})
-    begun: dict[str, bytes] = field(default_factory=lambda: {"stdout": b"", "stderr": b""})
+    partial_line: dict[str, bytes] = field(default_factory=lambda: {"stdout": b"", "stderr": b""})
     ended_s: float = 0.0
 
     def take(self, stream: str, data: bytes, on_line: LineSink | None) -> None:
@@ -98,10 +98,10 @@ class _Rank:
         self.written[stream] += data
         if on_line is None:
             return
-        *lines, rest = (self.begun[stream] + data).split(b"\n")
+        *lines, rest = (self.partial_line[stream] + data).split(b"\n")
         if not data and rest:
             lines, rest = [rest], b""
-        self.begun[stream] = rest
+        self.partial_line[stream] = rest
         for line in lines:
             on_line(self.rank, stream, line.decode(errors="replace"))
 
@@ -114,14 +114,14 @@ class _Rank:
 
 def run_job(start: Callable[..., HostProcess], job: JobSpec, on_line: LineSink | None) -> JobResult:
     """Start each rank with `start`, which is `Lab.run`, and wait until all have exited."""
-    watch = _Watch(job.deadline_s, job.grace_s, on_line)
+    watch = _JobMonitor(job.deadline_s, job.grace_s, on_line)
     try:
         for rank in range(job.world_size):
             own = rank_variables(rank, job.world_size, job.address, job.port, given=os.environ)
             env = {**os.environ, **own, **job.env}
             process = start(rank, job.argv, env=env, cwd=job.cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
             watch.add(_Rank(rank, process))
-        return watch.follow()
+        return watch.wait()
     finally:
         watch.clear()
 
@@ -146,7 +146,7 @@ def rank_variables(
     }
 
 
-class _Watch:
+class _JobMonitor:
     """Monitors the ranks' output and exits with one selector."""
 
     def __init__(self, deadline_s: float | None, grace_s: float, on_line: LineSink | None) -> None:
@@ -156,27 +156,27 @@ class _Watch:
         self._on_line = on_line
         self._ranks: list[_Rank] = []
         self._running: set[int] = set()
-        self._files = selectors.DefaultSelector()
+        self._selector = selectors.DefaultSelector()
         self._failed: int | None = None
         self._kill_at: float | None = None
         self._unfinished: tuple[int, ...] = ()
 
     def add(self, rank: _Rank) -> None:
-        """Follow one more rank."""
+        """Start monitoring a rank."""
         self._ranks.append(rank)
         self._running.add(rank.rank)
         for stream in ("stdout", "stderr"):
-            self._files.register(getattr(rank.process, stream), selectors.EVENT_READ, (rank, stream))
-        self._files.register(rank.process, selectors.EVENT_READ, (rank, None))
+            self._selector.register(getattr(rank.process, stream), selectors.EVENT_READ, (rank, stream))
+        self._selector.register(rank.process, selectors.EVENT_READ, (rank, None))
 
-    def follow(self) -> JobResult:
+    def wait(self) -> JobResult:
         """Wait until all ranks have exited and their pipes are drained."""
         while self._running:
-            self._turn(self._next_limit())
-            self._enforce()
+            self._poll(self._next_limit())
+            self._enforce_deadlines()
         until = time.monotonic() + DRAIN_S
-        while self._files.get_map() and time.monotonic() < until:
-            self._turn(until)
+        while self._selector.get_map() and time.monotonic() < until:
+            self._poll(until)
         ends = tuple(rank.end() for rank in self._ranks)
         return JobResult(ends, None if self._failed is None else ends[self._failed], self._unfinished)
 
@@ -187,14 +187,14 @@ class _Watch:
                 with contextlib.suppress(ClusterError):
                     rank.process.kill()
             rank.process.close()
-        self._files.close()
+        self._selector.close()
 
-    def _turn(self, limit: float | None) -> None:
+    def _poll(self, limit: float | None) -> None:
         wait_s = None if limit is None else max(0.0, limit - time.monotonic())
-        for key, _ in self._files.select(wait_s):
+        for key, _ in self._selector.select(wait_s):
             rank, stream = key.data
             if stream is None:
-                self._end(rank)
+                self._on_exit(rank)
             else:
                 self._read(rank, stream, key.fd)
 
@@ -202,10 +202,10 @@ class _Watch:
         data = os.read(pipe, READ_BYTES)
         rank.take(stream, data, self._on_line)
         if not data:
-            self._files.unregister(pipe)
+            self._selector.unregister(pipe)
 
-    def _end(self, rank: _Rank) -> None:
-        self._files.unregister(rank.process)
+    def _on_exit(self, rank: _Rank) -> None:
+        self._selector.unregister(rank.process)
         code = rank.process.poll()
         rank.ended_s = time.monotonic() - self._start
         self._running.discard(rank.rank)
@@ -219,7 +219,7 @@ class _Watch:
         limits = [limit for limit in (self._deadline, self._kill_at) if limit is not None]
         return min(limits, default=None)
 
-    def _enforce(self) -> None:
+    def _enforce_deadlines(self) -> None:
         now = time.monotonic()
         if self._deadline is not None and now >= self._deadline and self._running:
             if self._failed is None:
@@ -236,9 +236,9 @@ class _Watch:
 
 
 def _tail(end: RankEnd) -> str:
-    text = end.stderr.strip() or end.stdout.strip() or "(it wrote nothing)"
+    text = end.stderr.strip() or end.stdout.strip() or "(no output)"
     return "\n".join(f"  rank {end.rank} | {line}" for line in text.splitlines()[-TAIL_LINES:])
 
 
-def _how(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"exit code {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"

@@ -34,11 +34,11 @@ FIRST_PORT = 29500
 class Counters:
     """The traffic counters of a host's interface since the lab started, including Ethernet headers.
 
-    TCP hands segments of up to 64 kB to the interface, which counts their headers once; the wire's shaping counts them
-    for each frame.
+    TCP passes segments of up to 64 kB to the interface, so these counters include one header per segment. The rate
+    limit instead counts one header per frame.
 
     Args:
-        at_s: when they were read, by `time.monotonic`'s clock, so that two readings give a rate.
+        at_s: The `time.monotonic` timestamp of the reading, for computing a rate from two readings.
     """
 
     at_s: float
@@ -60,7 +60,7 @@ class Lab:
             lab.launch([sys.executable, "train.py"])
 
     Raises:
-        ClusterError: this machine cannot make one; says why and what to do.
+        ClusterError: If this machine cannot create a lab.
     """
 
     def __init__(self, spec: LabSpec) -> None:
@@ -71,11 +71,11 @@ class Lab:
             self.disk(host).create()
         self._lock = threading.Lock()
         self._port = FIRST_PORT
-        self._end, theirs = wire.socket_pair()
-        with theirs:
-            self._holder = _start_holder(theirs.fileno())
+        self._socket, holder_end = wire.socket_pair()
+        with holder_end:
+            self._holder = _start_holder(holder_end.fileno())
         try:
-            started = self._ask(dataclasses.asdict(spec))
+            started = self._request(dataclasses.asdict(spec))
         except BaseException:
             self.close()
             raise
@@ -89,7 +89,7 @@ class Lab:
 
     def close(self) -> None:
         """Kill the lab's programs and remove its hosts and links. Safe to call twice."""
-        self._end.close()
+        self._socket.close()
         try:
             self._holder.wait(CLOSE_S)
         except subprocess.TimeoutExpired:
@@ -114,11 +114,11 @@ class Lab:
 
     def name(self, host: int) -> str:
         """Return a host's name, which the other hosts can resolve."""
-        return host_name(self._checked(host))
+        return host_name(self._validate_host(host))
 
     def address(self, host: int) -> str:
         """Return a host's IPv4 address."""
-        return host_address(self._checked(host))
+        return host_address(self._validate_host(host))
 
     def disk(self, host: int) -> HostDisk:
         """Return the host's disk, whose files the caller can read and write directly."""
@@ -149,25 +149,25 @@ class Lab:
         """Start a program on a host. With separate disks, `cwd` is relative to that host's working folder.
 
         Args:
-            env: its whole environment; default: ours.
-            stdin, stdout, stderr: as for `subprocess.Popen` (a file, a descriptor, PIPE, DEVNULL, for stderr STDOUT).
-                By default it reads nothing and writes to our own stdout and stderr.
+            env: The program's complete environment. Defaults to that of this process.
+            stdin, stdout, stderr: As for `subprocess.Popen`: a file, a descriptor, PIPE, DEVNULL or, for stderr,
+                STDOUT. By default, stdin is /dev/null, and stdout and stderr are inherited.
 
         Raises:
-            ClusterError: the program cannot be started, or the lab is gone.
+            ClusterError: If the program cannot be started, or the lab has shut down.
         """
         env = os.environ if env is None else env
         if self.spec.disks is not None:
             env, cwd = self.disk(host).environment(env), self.disk(host).work / (cwd or "")
         request = {
             "do": "run",
-            "host": self._checked(host),
+            "host": self._validate_host(host),
             "argv": list(argv),
             "env": dict(env),
             "cwd": str(cwd or Path.cwd()),
         }
         with open_streams(stdin, stdout, stderr) as streams:
-            answer = self._ask(request, streams.theirs)
+            answer = self._request(request, streams.theirs)
             status, pipes = streams.keep()
         return HostProcess(host, answer["pid"], status, self._signal, pipes)
 
@@ -188,21 +188,22 @@ class Lab:
         on_line: LineSink | None = None,
         check: bool = True,
     ) -> JobResult:
-        """Run one program as the ranks of one job, rank r on host r, with torchrun's environment.
+        """Run a program as a distributed job, with rank r on host r and torchrun's environment.
 
-        Sets RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, MASTER_ADDR, MASTER_PORT (a new one for each
-        launch), GLOO_SOCKET_IFNAME, NCCL_SOCKET_IFNAME, TP_SOCKET_IFNAME, and OMP_NUM_THREADS where nobody set it.
+        This sets RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, MASTER_ADDR, MASTER_PORT (different for
+        each launch), GLOO_SOCKET_IFNAME, NCCL_SOCKET_IFNAME and TP_SOCKET_IFNAME, and also OMP_NUM_THREADS if it is
+        unset.
 
         Args:
-            world_size: ranks; default: one for each host.
-            env: variables over our own environment.
-            deadline_s: seconds after which all ranks are killed.
-            grace_s: seconds between SIGTERM and SIGKILL for the others when a rank has failed.
-            on_line: called with (rank, "stdout" or "stderr", line) as lines come.
-            check: raise when a rank fails; else say so in the result.
+            world_size: The number of ranks. Defaults to one per host.
+            env: Variables that are added to this process's environment.
+            deadline_s: Seconds after which all ranks are killed.
+            grace_s: Seconds between SIGTERM and SIGKILL for the remaining ranks after one has failed.
+            on_line: Called with (rank, "stdout" or "stderr", line) for each line of output.
+            check: Whether to raise if the job fails. Otherwise, the failure is only reported in the result.
 
         Raises:
-            ClusterError: the first rank that failed, with its stderr; or the deadline passed.
+            ClusterError: If a rank fails or the deadline passes. It includes the stderr of the first rank that failed.
         """
         ranks = self.spec.hosts if world_size is None else world_size
         if not 1 <= ranks <= self.spec.hosts:
@@ -223,30 +224,30 @@ class Lab:
 
     def counters(self, host: int) -> Counters:
         """Read the traffic counters of a host's interface."""
-        return Counters(**self._ask({"do": "counters", "host": self._checked(host)}))
+        return Counters(**self._request({"do": "counters", "host": self._validate_host(host)}))
 
     def relay_counters(self) -> dict[str, RelayCounters]:
         """Return each relay's statistics by the name of its link's far end. Empty if no relay is used."""
         links = plan_links(self.spec)
-        answer = self._ask({"do": "relay"})
+        answer = self._request({"do": "relay"})
         return {links[int(index)].far: RelayCounters(**values) for index, values in answer.items()}
 
     def set_rate(self, host: int, rate: str) -> None:
-        """Change the rate of a host's link, both ways, at once. From or to more than 100 Mbit/s, queues begin empty."""
-        self._set_rate([self._checked(host)], parse_rate(rate, field="rate"))
+        """Change the rate of a host's link in both directions. Queues are emptied if the burst size changes."""
+        self._set_rate([self._validate_host(host)], parse_rate(rate, field="rate"))
 
     def set_between(self, rate: str) -> None:
-        """Change the rate of all uplinks of islands."""
+        """Change the rate of every island's uplink."""
         uplinks = [index for index, link in enumerate(plan_links(self.spec)) if link.host is None]
         self._set_rate(uplinks, parse_rate(rate, field="rate"))
 
     def _set_rate(self, links: list[int], rate_bps: int | None) -> None:
-        self._ask({"do": "rate", "links": links, "rate_bps": rate_bps})
+        self._request({"do": "rate", "links": links, "rate_bps": rate_bps})
 
     def _signal(self, pid: int, number: int, group: bool) -> None:
-        self._ask({"do": "signal", "pid": pid, "signal": int(number), "group": group})
+        self._request({"do": "signal", "pid": pid, "signal": int(number), "group": group})
 
-    def _checked(self, host: int) -> int:
+    def _validate_host(self, host: int) -> int:
         if host not in self.hosts:
             raise ConfigError(
                 "There is no such host.",
@@ -257,15 +258,15 @@ class Lab:
             )
         return host
 
-    def _ask(self, request: dict[str, Any], files: Sequence[int] = ()) -> dict[str, Any]:
+    def _request(self, request: dict[str, Any], files: Sequence[int] = ()) -> dict[str, Any]:
         with self._lock:
             try:
-                wire.send(self._end, request, files)
-                received = wire.receive(self._end)
+                wire.send(self._socket, request, files)
+                received = wire.receive(self._socket)
             except OSError as error:
-                raise _lost(error) from error
+                raise _request_error(error) from error
         if received is None:
-            raise _lost(None)
+            raise _request_error(None)
         return wire.unpack(received[0])
 
 
@@ -283,19 +284,19 @@ def _start_holder(end: int) -> subprocess.Popen[bytes]:
 
 
 def _exceeds_relay_rate(link: Any) -> bool:
-    most_bps = RELAY_LOSSY_BPS if link.loss else RELAY_BPS
-    return not link.plain and (link.rate_bps is None or link.rate_bps > most_bps)
+    max_bps = RELAY_LOSSY_BPS if link.loss else RELAY_BPS
+    return not link.is_unimpaired and (link.rate_bps is None or link.rate_bps > max_bps)
 
 
 def _relay_note(name: str, rate_bps: int | None, loss: float) -> str:
-    most_bps = RELAY_LOSSY_BPS if loss else RELAY_BPS
+    max_bps = RELAY_LOSSY_BPS if loss else RELAY_BPS
     return (
-        f"Link {name} is set to {format_rate(rate_bps)}, but this kernel has no netem, and our relay, which adds "
-        f"delay and loss, carries about {format_rate(most_bps)}."
+        f"Link {name} is set to {format_rate(rate_bps)}, but this kernel has no netem, and the relay that adds "
+        f"delay and loss carries about {format_rate(max_bps)}."
     )
 
 
-def _lost(error: OSError | None) -> ClusterError:
+def _request_error(error: OSError | None) -> ClusterError:
     if error is not None and error.errno == errno.EMSGSIZE:
         return ClusterError(
             "The command and its environment are too long.",
@@ -304,8 +305,8 @@ def _lost(error: OSError | None) -> ClusterError:
             next_step="Pass long texts in a file, or a smaller env.",
         )
     return ClusterError(
-        "The network lab is gone: it was closed, or its holder was killed.",
+        "The network lab has shut down: it was closed, or its holder process was killed.",
         field="lab",
         found=None if error is None else error.strerror,
-        next_step="Make a new one.",
+        next_step="Create a new lab.",
     )

@@ -1,4 +1,4 @@
-"""The system calls that Python 3.11 does not offer: unshare, setns, mount, sethostname. Each raises OSError."""
+"""Wrappers for system calls that Python 3.11 lacks: unshare, setns, mount and sethostname. Each raises OSError."""
 
 from __future__ import annotations
 
@@ -30,41 +30,41 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _checked(result: int, call: str) -> None:
+def _check_errno(result: int, call: str) -> None:
     if result != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{call}: {os.strerror(number)}")
 
 
 def unshare(flags: int) -> None:
-    """Give this process new namespaces; a new PID namespace begins with its next child."""
-    _checked(_libc().unshare(flags), "unshare")
+    """Move this process into new namespaces. A new PID namespace applies only to its future children."""
+    _check_errno(_libc().unshare(flags), "unshare")
 
 
 def setns(handle: int) -> None:
     """Enter the namespace of an open /proc/PID/ns/* file."""
-    _checked(_libc().setns(handle, 0), "setns")
+    _check_errno(_libc().setns(handle, 0), "setns")
 
 
 def mount(source: str, target: str, kind: str = "", flags: int = 0) -> None:
     """Call mount(2) without file system options."""
     arguments = (source.encode(), target.encode(), kind.encode() or None, ctypes.c_ulong(flags), None)
-    _checked(_libc().mount(*arguments), f"mount {target}")
+    _check_errno(_libc().mount(*arguments), f"mount {target}")
 
 
 def unmount(target: str, flags: int = 0) -> None:
     """Call umount2(2)."""
-    _checked(_libc().umount2(target.encode(), flags), f"umount {target}")
+    _check_errno(_libc().umount2(target.encode(), flags), f"umount {target}")
 
 
 def set_host_name(name: str) -> None:
     """Set the host name in this process's UTS namespace."""
-    _checked(_libc().sethostname(name.encode(), len(name)), "sethostname")
+    _check_errno(_libc().sethostname(name.encode(), len(name)), "sethostname")
 
 
 def die_with_parent() -> None:
     """Have the kernel kill this process when the thread that forked it ends."""
-    _checked(_libc().prctl(PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
+    _check_errno(_libc().prctl(PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
 
 
 def open_namespace(kind: str) -> int:

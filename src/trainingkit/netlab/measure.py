@@ -1,4 +1,4 @@
-"""Measure what the lab's links really carry: TCP payload rate and round trip between all hosts, one pair at a time."""
+"""Measure the TCP throughput and round-trip time between a lab's hosts, one pair at a time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SETTLE_S = 30.0
 
 @dataclass(frozen=True)
 class PairRate:
-    """One direction of one pair: payload bits per second, and the median round trip."""
+    """The payload throughput from one host to another in bits per second, and their median round-trip time."""
 
     payload_bps: float
     round_trip_s: float
@@ -40,14 +40,14 @@ def measure_pair(lab: Lab, source: int, target: int, *, seconds: float = 0.5, pi
     """Measure one TCP stream from `source` to `target` at the receiver, after a few round trips of warm-up.
 
     Raises:
-        ClusterError: a side failed, with what it wrote.
+        ClusterError: If the sender or the receiver fails. It includes that process's stderr.
     """
     round_trip_s = 2 * (lab.spec.delay_s + lab.spec.between_delay_s)
     warm_s = WARM_S + WARM_ROUND_TRIPS * round_trip_s
     receiver = _start(lab, target, "receive", PORT, warm_s, seconds, pings)
     assert receiver.stdout is not None
     if receiver.stdout.readline() != b"ready\n":
-        raise _failed(receiver)
+        raise _measurement_error(receiver)
     sender = _start(lab, source, "send", lab.address(target), PORT, pings)
     lab.wait([receiver, sender], SETTLE_S + warm_s + seconds + pings * round_trip_s)
     counted, timed = _result_of(receiver), _result_of(sender)
@@ -72,13 +72,13 @@ def _start(lab: Lab, host: int, *arguments: object) -> HostProcess:
 
 def _result_of(process: HostProcess) -> dict[str, float]:
     if process.returncode != 0:
-        raise _failed(process)
+        raise _measurement_error(process)
     text = _text(process.stdout)
     process.close()
     return json.loads(text)
 
 
-def _failed(process: HostProcess) -> ClusterError:
+def _measurement_error(process: HostProcess) -> ClusterError:
     process.kill()
     process.wait()
     text = _text(process.stderr)

@@ -39,7 +39,7 @@ class Link:
     loss: float
 
     @property
-    def plain(self) -> bool:
+    def is_unimpaired(self) -> bool:
         """Whether the link has neither delay nor loss."""
         return self.delay_s == 0 and self.loss == 0
 

@@ -20,10 +20,12 @@ class HostProcess:
     """One program on one host.
 
     Attributes:
-        host: the host's number.
-        pid: its number inside the lab; it means nothing outside.
-        returncode: None while it runs; its exit code, or minus the signal that ended it. -9 when the lab ended first.
-        stdin, stdout, stderr: binary files for what was asked to be a pipe, else None. Yours to close.
+        host: The index of the host.
+        pid: The process ID in the lab's PID namespace, which is not valid outside it.
+        returncode: The exit code, the negated number of the signal that killed it, or None while it runs. It is -9 if
+            the lab shut down first.
+        stdin, stdout, stderr: A binary file for each stream opened as PIPE, and otherwise None. The caller must close
+            them.
     """
 
     def __init__(self, host: int, pid: int, status: int, signaller: Signaller, pipes: dict[str, IO[bytes]]) -> None:
@@ -43,16 +45,16 @@ class HostProcess:
 
     def poll(self) -> int | None:
         """Return the exit code, or None if the program is still running."""
-        return self._look(0.0)
+        return self._read_status(0.0)
 
     def wait(self, timeout_s: float | None = None) -> int:
         """Wait for the program and return its exit code. Raise `ClusterError` after `timeout_s`."""
-        code = self._look(timeout_s)
+        code = self._read_status(timeout_s)
         if code is None:
             raise ClusterError(
-                f"A program on {host_name(self.host)} still runs.",
+                f"A program on {host_name(self.host)} did not exit in time.",
                 field="timeout_s",
-                found=f"not ended after {timeout_s} s",
+                found=f"still running after {timeout_s} s",
                 next_step="Wait longer, or end it with kill().",
             )
         return code
@@ -72,13 +74,13 @@ class HostProcess:
                 with contextlib.suppress(BrokenPipeError):
                     pipe.close()
 
-    def _look(self, timeout_s: float | None) -> int | None:
+    def _read_status(self, timeout_s: float | None) -> int | None:
         if self._status is None:
             return self.returncode
         ready, _, _ = select.select((self._status,), (), (), timeout_s)
         if ready:
-            said = os.read(self._status, 64)
-            self.returncode = json.loads(said) if said else -signal.SIGKILL
+            message = os.read(self._status, 64)
+            self.returncode = json.loads(message) if message else -signal.SIGKILL
             os.close(self._status)
             self._status = None
         return self.returncode

@@ -1,6 +1,6 @@
 """Parse and format link rates such as "100mbit", "10Gbps", "1.25 GB/s" and "unshaped".
 
-Decimal units, bits per second on the wire: 1 Mbit/s = 1e6 bit/s. `None` stands for a link that is not shaped.
+Rates are wire rates in decimal units: 1 Mbit/s = 1e6 bit/s. `None` stands for a link without a rate limit.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def parse_rate(text: str, *, field: str) -> int | None:
     """Return the rate in bits per second, or None for "unshaped".
 
     Raises:
-        ConfigError: no rate, an unknown unit, or less than `LOWEST_BPS`.
+        ConfigError: If the text is not a rate, has an unknown unit, or is below `LOWEST_BPS`.
     """
     if text.strip().lower() == UNSHAPED:
         return None

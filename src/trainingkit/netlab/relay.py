@@ -80,18 +80,18 @@ class Relay:
     counters: RelayCounters = field(default_factory=RelayCounters)
     held: deque[tuple[float, bytes]] = field(default_factory=deque)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Wait until a frame arrives or becomes due, then forward all due frames."""
         wait_s = max(0.0, self.held[0][0] - time.monotonic()) if self.held else None
         ready, _, _ = select.select((self.near, self.far), (), (), wait_s)
         if self.far in ready:
             for frame in drain(self.far, self.frame_bytes):
-                self._pass(self.near, frame)
+                self._forward(self.near, frame)
         if self.near in ready:
-            self._hold(drain(self.near, self.frame_bytes))
-        self._release()
+            self._enqueue(drain(self.near, self.frame_bytes))
+        self._forward_due()
 
-    def _hold(self, frames: list[bytes]) -> None:
+    def _enqueue(self, frames: list[bytes]) -> None:
         due = time.monotonic() + self.delay_s
         for frame in frames:
             if self.loss and self.draw.random() < self.loss:
@@ -99,7 +99,7 @@ class Relay:
             else:
                 self.held.append((due, frame))
 
-    def _release(self) -> None:
+    def _forward_due(self) -> None:
         now = time.monotonic()
         while self.held and self.held[0][0] <= now:
             due, frame = self.held.popleft()
@@ -107,9 +107,9 @@ class Relay:
             if late_s > max(LATE_FLOOR_S, LATE_SHARE * self.delay_s):
                 self.counters.late += 1
             self.counters.worst_late_s = max(self.counters.worst_late_s, late_s)
-            self._pass(self.far, frame)
+            self._forward(self.far, frame)
 
-    def _pass(self, device: int, frame: bytes) -> None:
+    def _forward(self, device: int, frame: bytes) -> None:
         try:
             os.write(device, frame)
             self.counters.frames += 1
@@ -129,7 +129,7 @@ def drain(device: int, frame_bytes: int) -> list[bytes]:
 
 
 def run_relay(relay: Relay, memory: mmap.mmap) -> None:
-    """Relay until the process is killed. Raises OSError when a device is gone."""
+    """Forward frames until the process is killed. Raise OSError if a device is removed."""
     while True:
-        relay.turn()
+        relay.run_once()
         relay.counters.store(memory)

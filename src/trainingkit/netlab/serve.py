@@ -27,17 +27,17 @@ class Server:
     """The request loop of the lab's PID 1.
 
     Args:
-        end: the socket to the creator.
-        creator: a pidfd of the creator.
+        end: The socket connected to the process that created the lab.
+        creator: A pidfd of that process.
     """
 
     def __init__(self, network: Network, end: socket.socket, creator: int) -> None:
         self._network = network
-        self._end = end
+        self._socket = end
         self._creator = creator
         self._running: dict[int, tuple[subprocess.Popen[bytes], int]] = {}
         self._dead_relay: int | None = None
-        self._answers: dict[str, Callable[[dict[str, Any], list[int]], dict[str, Any]]] = {
+        self._handlers: dict[str, Callable[[dict[str, Any], list[int]], dict[str, Any]]] = {
             "run": self._run,
             "signal": self._signal,
             "rate": self._rate,
@@ -46,7 +46,7 @@ class Server:
         }
 
     def run(self) -> None:
-        """Serve until the creator closes the socket or ends."""
+        """Serve requests until the creating process closes the socket or exits."""
         wake, woken = socket.socketpair()
         for side in (wake, woken):
             side.setblocking(False)
@@ -54,31 +54,31 @@ class Server:
         signal.set_wakeup_fd(woken.fileno(), warn_on_full_buffer=False)
         self._reap()
         while True:
-            ready, _, _ = select.select((self._end, self._creator, wake), (), ())
+            ready, _, _ = select.select((self._socket, self._creator, wake), (), ())
             if self._creator in ready:
                 return
             if wake in ready:
                 with contextlib.suppress(BlockingIOError):
                     wake.recv(4096)
                 self._reap()
-            if self._end in ready and not self._answer():
+            if self._socket in ready and not self._handle_request():
                 return
 
-    def _answer(self) -> bool:
-        received = wire.receive(self._end)
+    def _handle_request(self) -> bool:
+        received = wire.receive(self._socket)
         if received is None:
             return False
         request, files = received
         try:
             self._check_relays()
-            answer = self._answers[request["do"]](request, files)
+            answer = self._handlers[request["do"]](request, files)
         except ClusterError as error:
             answer = wire.pack_error(error)
         finally:
             for file in files:
                 os.close(file)
         with contextlib.suppress(BrokenPipeError):
-            wire.send(self._end, answer)
+            wire.send(self._socket, answer)
         return True
 
     def _run(self, request: dict[str, Any], files: list[int]) -> dict[str, Any]:

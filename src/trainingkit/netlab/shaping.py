@@ -15,7 +15,7 @@ from __future__ import annotations
 
 FRAME_BYTES = 1514
 BURST_S = 0.002
-LEAST_BURST_BYTES = 70_000
+MIN_BURST_BYTES = 70_000
 QUEUE_S = 0.050
 SWITCH_FRAMES = 100
 HOST_FRAMES = 1000
@@ -27,7 +27,7 @@ NETEM_PARENT = "parent 1:1"
 
 def burst_bytes(rate_bps: int) -> int:
     """Return the bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
-    return max(LEAST_BURST_BYTES, 1000 * round(rate_bps * BURST_S / 8000))
+    return max(MIN_BURST_BYTES, 1000 * round(rate_bps * BURST_S / 8000))
 
 
 def limit_bytes(rate_bps: int, round_trip_s: float, frames: int) -> int:

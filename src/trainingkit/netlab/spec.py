@@ -1,4 +1,4 @@
-"""Settings of a lab: how many hosts, how fast each link, which islands, how much delay and loss."""
+"""The settings of a lab: its hosts, link rates, islands, delay and packet loss."""
 
 from __future__ import annotations
 
@@ -11,29 +11,30 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_seconds, parse_share
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 
-MOST_HOSTS = 64
-LONGEST_DELAY_S = 10.0
+MAX_HOSTS = 64
+MAX_DELAY_S = 10.0
 
 
 @dataclass(frozen=True)
 class LabSpec:
-    """One lab. Rates are texts as `parse_rate` reads them; they hold for both directions of a link.
+    """The settings of one lab. Rates are strings in the format of `parse_rate`, and apply in both directions.
 
     Args:
-        hosts: number of hosts.
-        link: rate of every host's link.
-        links: instead of `link`, one rate per host.
-        islands: sizes of groups of hosts behind a shared uplink each, for example (2, 2); empty: one flat switch.
-        between: rate of each island's uplink.
-        delay_s: one-way seconds from any host to any other on the same switch; the round trip takes twice that.
-        between_delay_s: one-way seconds that are added between hosts of different islands.
-        loss: share of the frames of each host that are lost on their way out, 0 to 1; half the round trip's loss.
-        seed: which frames are lost, where our own relay loses them.
+        hosts: The number of hosts.
+        link: The rate of every host's link.
+        links: One rate per host, as an alternative to `link`.
+        islands: The sizes of groups of hosts that each share an uplink, for example (2, 2). By default, all hosts are
+            on one switch.
+        between: The rate of each island's uplink.
+        delay_s: The one-way delay between two hosts on the same switch. A round trip takes twice as long.
+        between_delay_s: The additional one-way delay between hosts on different islands.
+        loss: The fraction of each host's outgoing frames that are dropped. A round trip loses about twice as many.
+        seed: The seed that selects the dropped frames when the relay is used instead of netem.
         disks: Folder in which each host gets its own disk and home folder; it also gets its own /dev/shm.
             By default the hosts share all storage.
 
     Raises:
-        ConfigError: a value cannot be used, with the field's name.
+        ConfigError: If a value is invalid.
     """
 
     hosts: int = 2
@@ -48,10 +49,10 @@ class LabSpec:
     disks: str | Path | None = None
 
     def __post_init__(self) -> None:
-        _in_range("hosts", self.hosts, 1, MOST_HOSTS)
-        _in_range("delay_s", self.delay_s, 0, LONGEST_DELAY_S)
-        _in_range("between_delay_s", self.between_delay_s, 0, LONGEST_DELAY_S)
-        _in_range("loss", self.loss, 0, 0.99)
+        _check_range("hosts", self.hosts, 1, MAX_HOSTS)
+        _check_range("delay_s", self.delay_s, 0, MAX_DELAY_S)
+        _check_range("between_delay_s", self.between_delay_s, 0, MAX_DELAY_S)
+        _check_range("loss", self.loss, 0, 0.99)
         parse_rate(self.link, field="link")
         parse_rate(self.between, field="between")
         self._check_links()
@@ -85,11 +86,11 @@ class LabSpec:
             )
         if self.links and self.link != UNSHAPED:
             raise ConfigError(
-                "`link` and `links` exclude each other.",
+                "`link` and `links` are mutually exclusive.",
                 field="link",
                 found=repr(self.link),
                 expected="one of the two",
-                next_step="Leave one out.",
+                next_step="Remove one of them.",
             )
         _ = self.link_bps
 
@@ -127,7 +128,7 @@ def spec_from_texts(
     """Build a spec from command-line values. `hosts` defaults to what `links` or `islands` imply.
 
     Raises:
-        ConfigError: one of the texts cannot be read, or they contradict each other.
+        ConfigError: If a value cannot be parsed, or the values contradict each other.
     """
     rates = tuple(part.strip() for part in links.split(",")) if links else ()
     sizes = parse_sizes(islands, hosts=hosts) if islands else ()
@@ -171,7 +172,7 @@ def parse_sizes(text: str, *, hosts: int | None = None) -> tuple[int, ...]:
     return sizes
 
 
-def _in_range(field: str, value: float, low: float, high: float) -> None:
+def _check_range(field: str, value: float, low: float, high: float) -> None:
     if not low <= value <= high:
         raise ConfigError(
             "A network lab setting is out of range.",

@@ -18,8 +18,8 @@ class Streams:
     """The file descriptors needed to start one program.
 
     Args:
-        theirs: stdin, stdout, stderr and the status pipe of the program; they are closed here after the start.
-        ours: our ends of pipes by name; "status" among them. Closed unless `keep` was called.
+        theirs: The program's stdin, stdout, stderr and status pipe. Those opened here are closed once it has started.
+        ours: The caller's pipe ends by name, including "status". They are closed unless `keep` was called.
     """
 
     theirs: list[int] = field(default_factory=list)
@@ -33,7 +33,7 @@ class Streams:
         return status, {name: os.fdopen(end, "wb" if name == "stdin" else "rb") for name, end in ends.items()}
 
     def add(self, name: str, stream: Stream) -> None:
-        """Open what `stream` asks for as `name`."""
+        """Set up the stream `name`, interpreting `stream` as `subprocess.Popen` does."""
         if stream == subprocess.PIPE:
             self._add_pipe(name)
         elif stream == subprocess.STDOUT:

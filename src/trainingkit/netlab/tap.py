@@ -1,7 +1,7 @@
-"""TAP devices: a network device whose other end is a file, where frames are read and written.
+"""Create TAP devices, which are virtual network interfaces whose frames are read and written through a file.
 
-Frames carry a 10-byte virtio header, so that the kernel may leave checksums open and, with `segments`, hand over up to
-64 kB of one TCP stream as a single frame. That is what makes a relay in Python quick enough.
+Frames carry a 10-byte virtio header, which lets the kernel skip checksums and, with `segments`, pass up to 64 kB of a
+TCP stream as a single frame. This makes a relay written in Python fast enough.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ _TUN_F_TSO6 = 0x04
 
 
 def open_tap(name: str, *, segments: bool) -> int:
-    """Make the TAP device `name` in the current network namespace; it lives as long as the file is open.
+    """Create the TAP device `name` in the current network namespace. It exists until its descriptor is closed.
 
     Args:
-        segments: accept TCP segments that are longer than a frame (up to 64 kB).
+        segments: Whether to accept TCP segments larger than one frame, up to 64 kB.
 
     Returns:
         A non-blocking file descriptor.
 
     Raises:
-        OSError: no TAP support, or no right to use it.
+        OSError: If TAP devices are unsupported, or permission is denied.
     """
     handle = os.open(TUN_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     try:

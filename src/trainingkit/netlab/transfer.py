@@ -1,8 +1,8 @@
-"""A raw TCP transfer and a ping-pong between two hosts; a script of its own that needs only the standard library.
+"""Measure TCP latency and throughput between two hosts. This standalone script needs only the standard library.
 
-`transfer.py receive PORT WARM_S SECONDS PINGS` prints "ready", takes one connection, answers pings, then counts what
-arrives, after a warm-up, for some seconds, and prints one JSON object. `transfer.py send ADDRESS PORT PINGS` is its
-peer.
+`transfer.py receive PORT WARM_S SECONDS PINGS` prints "ready", accepts one connection and answers its pings. After a
+warm-up, it counts the bytes received for SECONDS and prints one JSON object. `transfer.py send ADDRESS PORT PINGS` is
+the other side.
 """
 
 import json
@@ -16,7 +16,7 @@ CONNECT_S = 30.0
 
 
 def receive(port: int, warm_s: float, seconds: float, pings: int) -> dict[str, float]:
-    """Serve one peer. Returns payload bytes and seconds of the measured window."""
+    """Serve one peer, and return the payload bytes and the duration of the measured window."""
     with socket.create_server(("", port)) as server:
         sys.stdout.write("ready\n")
         sys.stdout.flush()
@@ -31,7 +31,7 @@ def receive(port: int, warm_s: float, seconds: float, pings: int) -> dict[str, f
 
 
 def send(address: str, port: int, pings: int) -> dict[str, float]:
-    """Ping, then send until the peer hangs up. Returns the median round trip in seconds."""
+    """Ping, then send until the peer disconnects. Return the median round-trip time in seconds."""
     with socket.create_connection((address, port), timeout=CONNECT_S) as connection:
         connection.settimeout(None)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -51,7 +51,7 @@ def _ping(connection: socket.socket) -> float:
 
 
 def _count(connection: socket.socket, seconds: float) -> tuple[int, float]:
-    """Receive for some seconds, from the first byte on."""
+    """Receive for `seconds` after the first byte arrives, and return the byte count and the elapsed time."""
     buffer = bytearray(1 << 18)
     connection.recv_into(buffer, 1)
     start = last = time.perf_counter()

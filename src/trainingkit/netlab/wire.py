@@ -10,7 +10,7 @@ from typing import Any
 from trainingkit.core.errors import ClusterError, TrainingKitError
 
 PACKET_BYTES = 1 << 22
-MOST_FILES = 8
+MAX_FDS = 8
 SEND_BUFFER_BYTES = 1 << 21
 
 
@@ -23,14 +23,14 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def send(end: socket.socket, message: dict[str, Any], files: Sequence[int] = ()) -> None:
-    """Send one message. Raises OSError; EMSGSIZE when the message is larger than the system's socket buffer."""
+    """Send one message. Raise OSError on failure, with EMSGSIZE if the message exceeds the socket buffer."""
     socket.send_fds(end, [json.dumps(message).encode()], files)
 
 
 def receive(end: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
     """Return the next message and its file descriptors, or None if the peer has disconnected."""
     try:
-        data, files, _flags, _address = socket.recv_fds(end, PACKET_BYTES, MOST_FILES)
+        data, files, _flags, _address = socket.recv_fds(end, PACKET_BYTES, MAX_FDS)
     except ConnectionResetError:
         return None
     return (json.loads(data), files) if data else None

@@ -43,7 +43,7 @@ def outline_model(model: nn.Module) -> ModelOutline | None:
     lists = [(name, module) for name, module in model.named_modules() if isinstance(module, LISTS) and len(module) > 1]
     if not lists:
         return None
-    path = max(lists, key=lambda found: (count_parameters(found[1]), -found[0].count(".")))[0]
+    path = max(lists, key=lambda item: (count_parameters(item[1]), -item[0].count(".")))[0]
     before, after = [], []
     inner, parent = model, ""
     for part in path.split(".") if path else ():
@@ -55,9 +55,9 @@ def outline_model(model: nn.Module) -> ModelOutline | None:
     return ModelOutline(path, tuple(before), tuple(after))
 
 
-def model_blocks(model: nn.Module, found: ModelOutline | None) -> list[nn.Module]:
+def model_blocks(model: nn.Module, outline: ModelOutline | None) -> list[nn.Module]:
     """Return the model's blocks in order."""
-    return list(model.get_submodule(found.blocks).children()) if found is not None else []
+    return list(model.get_submodule(outline.blocks).children()) if outline is not None else []
 
 
 def count_parameters(module: nn.Module) -> int:
@@ -65,13 +65,15 @@ def count_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters())
 
 
-def has_tied_ends(model: nn.Module, found: ModelOutline) -> bool:
+def has_tied_ends(model: nn.Module, outline: ModelOutline) -> bool:
     """Return whether a parameter is used both before and after the blocks, as a tied embedding is."""
-    first = {id(p) for name in found.before for p in model.get_submodule(name).parameters()}
-    return any(id(p) in first for name in found.after for p in model.get_submodule(name).parameters())
+    first = {id(p) for name in outline.before for p in model.get_submodule(name).parameters()}
+    return any(id(p) in first for name in outline.after for p in model.get_submodule(name).parameters())
 
 
-def check_chain(model: nn.Module, found: ModelOutline, starts: Iterable[int], run: Callable[[], torch.Tensor]) -> None:
+def check_chain(
+    model: nn.Module, outline: ModelOutline, starts: Iterable[int], run: Callable[[], torch.Tensor]
+) -> None:
     """Check that each block passes one tensor to the next, and that later stages need nothing else.
 
     Args:
@@ -81,36 +83,40 @@ def check_chain(model: nn.Module, found: ModelOutline, starts: Iterable[int], ru
     Raises:
         ConfigError: If the model cannot be cut at these blocks.
     """
-    blocks, early = model_blocks(model, found), [model.get_submodule(name) for name in found.before]
+    blocks, early = model_blocks(model, outline), [model.get_submodule(name) for name in outline.before]
     calls: list[_Call] = []
 
-    def note(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
+    def record_call(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         calls.append(_Call(module, args[0] if args else None, output))
 
     with without_side_effects(model):
-        with hooked(blocks, note):
+        with forward_hooks(blocks, record_call):
             loss = run()
         if [call.module for call in calls] != blocks:
-            raise cannot_cut(model, f"{found.blocks} does not run its blocks once each, in order")
+            raise cannot_partition_error(model, f"{outline.blocks} does not run its blocks once each, in order")
         for place, (call, following) in enumerate(itertools.pairwise(calls)):
             if not isinstance(call.output, torch.Tensor) or following.input is not call.output:
-                raise cannot_cut(model, f"{found.blocks}[{place + 1}] does not take one tensor from the previous block")
+                raise cannot_partition_error(
+                    model, f"{outline.blocks}[{place + 1}] does not take one tensor from the previous block"
+                )
         for start in starts:
             sent = calls[start].input
-            with hooked([*early, *blocks[:start]], lambda _module, _args, _output, sent=sent: sent):
+            with forward_hooks([*early, *blocks[:start]], lambda _module, _args, _output, sent=sent: sent):
                 again = run()
             if not torch.allclose(loss, again, rtol=1e-4, atol=1e-6, equal_nan=True):
-                raise cannot_cut(model, f"more than one tensor is needed after {found.blocks}[{start - 1}]")
+                raise cannot_partition_error(
+                    model, f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
+                )
 
 
-def trace_loss(model: nn.Module, found: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
+def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
     """Return the loss with the end of its autograd graph, which shows its denominator, without saving activations."""
     with (
         without_side_effects(model, grad=True),
         ModuleState(model),
         torch.autograd.graph.saved_tensors_hooks(lambda x: None if x.dim() else x.detach(), lambda x: x),
-        hooked(
-            model_blocks(model, found)[-2:-1], lambda _module, _args, output: output.detach().requires_grad_().clone()
+        forward_hooks(
+            model_blocks(model, outline)[-2:-1], lambda _module, _args, output: output.detach().requires_grad_().clone()
         ),
     ):
         return run()
@@ -123,7 +129,7 @@ class _Call(NamedTuple):
 
 
 @contextlib.contextmanager
-def hooked(modules: Iterable[nn.Module], hook: Callable[..., Any]) -> Iterator[None]:
+def forward_hooks(modules: Iterable[nn.Module], hook: Callable[..., Any]) -> Iterator[None]:
     """Register a forward hook on each module for the duration of the context."""
     handles = [module.register_forward_hook(hook) for module in modules]
     try:
@@ -167,7 +173,7 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
             module._buffers.update(buffers)
 
 
-def cannot_cut(model: nn.Module, why: str) -> ConfigError:
+def cannot_partition_error(model: nn.Module, why: str) -> ConfigError:
     """Return the error for a model that a pipeline would compute incorrectly."""
     return ConfigError(
         "This model cannot be cut into pipeline stages.",

@@ -43,19 +43,19 @@ class CompressedStage(PipelineStage):
 
     def get_fwd_send_ops(self, fwd_chunk_id: int) -> list[dist.P2POp]:
         """Return the operations that send a micro-batch's activations."""
-        return self._encoded(super().get_fwd_send_ops(fwd_chunk_id))
+        return self._encode_sends(super().get_fwd_send_ops(fwd_chunk_id))
 
     def get_bwd_send_ops(self, bwd_chunk_id: int) -> list[dist.P2POp]:
         """Return the operations that send the gradients of the stage's inputs."""
-        return self._encoded(super().get_bwd_send_ops(bwd_chunk_id))
+        return self._encode_sends(super().get_bwd_send_ops(bwd_chunk_id))
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[dist.P2POp]:
         """Return the operations that receive activations from the previous stage."""
-        return self._into_bytes(super().get_fwd_recv_ops(fwd_chunk_id), ("forward", fwd_chunk_id))
+        return self._receive_encoded(super().get_fwd_recv_ops(fwd_chunk_id), ("forward", fwd_chunk_id))
 
     def get_bwd_recv_ops(self, bwd_chunk_id: int) -> list[dist.P2POp]:
         """Return the operations that receive gradients from the next stage."""
-        return self._into_bytes(super().get_bwd_recv_ops(bwd_chunk_id), ("backward", bwd_chunk_id))
+        return self._receive_encoded(super().get_bwd_recv_ops(bwd_chunk_id), ("backward", bwd_chunk_id))
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **named: Any) -> Any:
         """Decode the received activations, then run the forward pass."""
@@ -71,13 +71,13 @@ class CompressedStage(PipelineStage):
         """Drop the warm-up messages that PyTorch 2.11 sends between two stages of one rank, which Gloo rejects."""
         return [each for each in super()._get_init_p2p_neighbors_ops() if each.group_peer != self.group_rank]
 
-    def _encoded(self, operations: list[dist.P2POp]) -> list[dist.P2POp]:
+    def _encode_sends(self, operations: list[dist.P2POp]) -> list[dist.P2POp]:
         if self._codec is not None:
             for operation in operations:
                 operation.tensor = encode(self._codec, operation.tensor)
         return operations
 
-    def _into_bytes(self, operations: list[dist.P2POp], of: tuple[str, int]) -> list[dist.P2POp]:
+    def _receive_encoded(self, operations: list[dist.P2POp], of: tuple[str, int]) -> list[dist.P2POp]:
         if self._codec is not None:
             wanted = [operation.tensor for operation in operations]
             for operation in operations:
@@ -85,8 +85,8 @@ class CompressedStage(PipelineStage):
             self._incoming[of] = [(each.tensor, out) for each, out in zip(operations, wanted, strict=True)]
         return operations
 
-    def _decode(self, way: str, number: int) -> None:
-        for message, out in self._incoming.pop((way, number), ()):
+    def _decode(self, direction: str, number: int) -> None:
+        for message, out in self._incoming.pop((direction, number), ()):
             assert self._codec is not None
             decode(self._codec, message, out)
 

@@ -18,7 +18,7 @@ from trainingkit.planner.models import Transformer, find_model
 
 def cut(
     model: nn.Module,
-    found: ModelOutline | None,
+    outline: ModelOutline | None,
     schedule: str,
     ranks: int,
     *,
@@ -39,8 +39,8 @@ def cut(
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
     """
     kind = SCHEDULES[schedule]
-    stages, blocks = ranks * kind.chunks, model_blocks(model, found)
-    if found is None or len(blocks) < stages:
+    stages, blocks = ranks * kind.chunks, model_blocks(model, outline)
+    if outline is None or len(blocks) < stages:
         raise ConfigError(
             "The model has fewer blocks than the pipeline has stages.",
             field="parallel.pipeline",
@@ -48,10 +48,10 @@ def cut(
             expected=f"at least {stages}, one for each stage",
             next_step="Lower parallel.pipeline, or use parallel.shard instead.",
         )
-    _check_ends(model, found, kind)
+    _check_ends(model, outline, kind)
     costs, known = _planned_costs(model, len(blocks), tokens), True
     if costs is None:
-        after = sum(count_parameters(model.get_submodule(name)) for name in found.after)
+        after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
         sizes = [float(count_parameters(block)) for block in blocks]
         costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
     one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known)
@@ -81,9 +81,9 @@ def _is_dense(shape: Transformer, layer: int) -> bool:
     return after > before
 
 
-def _check_ends(model: nn.Module, found: ModelOutline, kind: ScheduleSpec) -> None:
+def _check_ends(model: nn.Module, outline: ModelOutline, kind: ScheduleSpec) -> None:
     """Raise ConfigError if two stages on the same rank would share a parameter."""
-    if kind.folded and has_tied_ends(model, found):
+    if kind.folded and has_tied_ends(model, outline):
         raise ConfigError(
             "The first and the last stage would be on one rank, and they share a parameter.",
             field="parallel.schedule",

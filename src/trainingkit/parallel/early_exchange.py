@@ -40,8 +40,8 @@ class EarlyExchange:
         self._get_factor = factor
         self._open = False
         self._factor: float | None = None
-        self._held: dict[nn.Parameter, Event] = {}
-        self._held_storage = 0
+        self._pending: dict[nn.Parameter, Event] = {}
+        self._pending_storage = 0
         self._handles = [
             parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, part))
             for part, parameter in parts.pairs()
@@ -50,7 +50,7 @@ class EarlyExchange:
 
     def open(self) -> None:
         """Enable the exchange for the next backward pass."""
-        self._open, self._factor, self._held = True, None, {}
+        self._open, self._factor, self._pending = True, None, {}
 
     def close(self) -> None:
         """Send the remaining buckets, including unused parameters, and wait for all results."""
@@ -59,7 +59,7 @@ class EarlyExchange:
             if part.grad is not None:
                 part.grad.mul_(factor)
         self._open = False
-        self._pass_on()
+        self._flush_pending()
         with torch.enable_grad():
             self._ddp.complete()
 
@@ -84,15 +84,15 @@ class EarlyExchange:
         if part.grad is not None and factor != 1.0:
             part.grad.mul_(factor)
         # The gradients of one block are views of the output of its reduce-scatter.
-        storage = part.grad.untyped_storage().data_ptr() if part.grad is not None else self._held_storage
-        if storage != self._held_storage:
-            self._pass_on()
-        self._held[part], self._held_storage = Event(part.device), storage
+        storage = part.grad.untyped_storage().data_ptr() if part.grad is not None else self._pending_storage
+        if storage != self._pending_storage:
+            self._flush_pending()
+        self._pending[part], self._pending_storage = Event(part.device), storage
         if not is_gpu(part.device):
-            self._pass_on()
+            self._flush_pending()
 
-    def _pass_on(self) -> None:
-        held, self._held = self._held, {}
-        if held:
+    def _flush_pending(self) -> None:
+        ready_events, self._pending = self._pending, {}
+        if ready_events:
             with torch.enable_grad():
-                self._ddp.ready(held)
+                self._ddp.ready(ready_events)

@@ -27,8 +27,8 @@ class LocalShards(nn.Module):
         buffers: Persistent buffers by name.
         ends: Names of the embedding and head parameters, which codecs treat differently.
         buffer_owners: Modules whose buffers are mirrored by name, even after a module replaces one of them.
-        replicated: Unsharded parameters that get a separate shard all the same, because DDP must not see their
-            gradients before these are averaged within the replica.
+        replicated: Unsharded parameters that still get a separate proxy tensor, because DDP must not see their
+            gradients before they are averaged within the replica.
     """
 
     def __init__(
@@ -41,19 +41,19 @@ class LocalShards(nn.Module):
         replicated: Collection[nn.Parameter] = frozenset(),
     ) -> None:
         super().__init__()
-        self._spread: dict[nn.Parameter, nn.Parameter] = {}
+        self._parameter_of_shard: dict[nn.Parameter, nn.Parameter] = {}
         for name, parameter in parameters.items():
             part = parameter
             if isinstance(parameter, DTensor) or parameter in replicated:
                 part = stand_in(nn.Parameter(own_part(parameter), requires_grad=parameter.requires_grad), parameter)
-                self._spread[part] = parameter
+                self._parameter_of_shard[part] = parameter
             owner, _, leaf = name.rpartition(".")
-            _at(self, owner, EndParts if name in ends else nn.Module).register_parameter(leaf, part)
+            _ensure_submodule(self, owner, EndParts if name in ends else nn.Module).register_parameter(leaf, part)
         for name, buffer in buffers.items():
             owner, _, leaf = name.rpartition(".")
-            _at(self, owner).register_buffer(leaf, buffer)
+            _ensure_submodule(self, owner).register_buffer(leaf, buffer)
         for path, module in (buffer_owners or {}).items():
-            mirror = _at(self, path)
+            mirror = _ensure_submodule(self, path)
             mirror._buffers = module._buffers
             mirror._non_persistent_buffers_set = module._non_persistent_buffers_set
 
@@ -63,26 +63,26 @@ class LocalShards(nn.Module):
     def pairs(self) -> Iterator[tuple[nn.Parameter, nn.Parameter]]:
         """Yield each shard with its parameter in the model."""
         for part in self.parameters():
-            yield part, self._spread.get(part, part)
+            yield part, self._parameter_of_shard.get(part, part)
 
-    def forget_gradients(self) -> None:
+    def clear_model_gradients(self) -> None:
         """Clear the DTensor gradients. The optimizer clears those of the shards."""
-        for parameter in self._spread.values():
+        for parameter in self._parameter_of_shard.values():
             parameter.grad = None
 
-    def follow(self) -> None:
+    def refresh_views(self) -> None:
         """Point each shard at its parameter's current memory, which FSDP may move in the first forward pass."""
-        for part, parameter in self._spread.items():
+        for part, parameter in self._parameter_of_shard.items():
             part.data = own_part(parameter)
 
     def take_gradients(self) -> None:
         """Set each shard's gradient from its parameter's gradient."""
-        for part in self._spread:
+        for part in self._parameter_of_shard:
             self.take_gradient(part)
 
     def take_gradient(self, part: nn.Parameter) -> None:
         """Set one shard's gradient from its parameter's gradient."""
-        spread: Any = self._spread.get(part)
+        spread: Any = self._parameter_of_shard.get(part)
         if spread is None:
             return
         gradient: Any = spread.grad
@@ -90,9 +90,9 @@ class LocalShards(nn.Module):
             gradient = own_part(gradient.redistribute(spread.device_mesh, spread.placements))
         part.grad = gradient
 
-    def give_gradients(self) -> None:
+    def write_back_gradients(self) -> None:
         """Write each shard's gradient back to its parameter, creating the gradient if needed."""
-        for part, parameter in self._spread.items():
+        for part, parameter in self._parameter_of_shard.items():
             if part.grad is None or not isinstance(parameter, DTensor):
                 continue
             if parameter.grad is None:
@@ -102,20 +102,20 @@ class LocalShards(nn.Module):
 
     def share_gradients(self) -> None:
         """Make each parameter's gradient a view of its shard's gradient, which DDP has moved into a bucket."""
-        for part, parameter in self._spread.items():
+        for part, parameter in self._parameter_of_shard.items():
             if part.grad is not None:
                 parameter.grad = part_like(part.grad, parameter) if isinstance(parameter, DTensor) else part.grad
 
-    def hand_to(self, optimizer: Optimizer) -> None:
+    def replace_optimizer_params(self, optimizer: Optimizer) -> None:
         """Replace the parameters of a new optimizer with their local shards."""
-        parts = {parameter: part for part, parameter in self._spread.items()}
+        parts = {parameter: part for part, parameter in self._parameter_of_shard.items()}
         for group in optimizer.param_groups:
             group["params"] = [parts.get(parameter, parameter) for parameter in group["params"]]
 
-    def spread(self) -> Iterator[tuple[str, torch.Tensor, DTensor | None]]:
+    def named_shards(self) -> Iterator[tuple[str, torch.Tensor, DTensor | None]]:
         """Yield the name, the local shard and the DTensor of each parameter. The last is None if unsharded."""
         for name, part in self.named_parameters():
-            parameter = self._spread.get(part)
+            parameter = self._parameter_of_shard.get(part)
             yield name, part, parameter if isinstance(parameter, DTensor) else None
 
 
@@ -125,7 +125,7 @@ def embedding_and_head_names(model: nn.Module) -> set[str]:
     return {name for name, parameter in model.named_parameters() if id(parameter) in ends}
 
 
-def _at(root: nn.Module, path: str, kind: type[nn.Module] = nn.Module) -> nn.Module:
+def _ensure_submodule(root: nn.Module, path: str, kind: type[nn.Module] = nn.Module) -> nn.Module:
     """Return the submodule at `path`, creating missing modules. A new leaf has the type `kind`."""
     module, names = root, path.split(".") if path else []
     for depth, name in enumerate(names, 1):

@@ -41,7 +41,7 @@ class Mesh:
         for group in (*self.devices.get_all_groups(), *self._experts.get_all_groups()):
             set_deadline(group, timeout_s)
         on_gpu = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
-        self._host_groups = {axis: new_group(self._along(axis), timeout_s) for axis in on_gpu}
+        self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in on_gpu}
 
     def axis(self, name: str) -> DeviceMesh:
         """Return the one-dimensional submesh along an axis that contains this rank."""
@@ -78,14 +78,14 @@ class Mesh:
 
         All of these ranks must call this.
         """
-        ranks = self._along("replicate", "shard")
+        ranks = self._ranks_along("replicate", "shard")
         return new_group(ranks, self._timeout_s, backend=self._backend) if len(ranks) > 1 else None
 
     def new_stage_group(self, places: tuple[int, ...]) -> dist.ProcessGroup | None:
         """Create a group of the ranks at these pipeline positions, which must all call this. Others get None."""
         if self.place("pipeline") not in places:
             return None
-        ranks = self._along("pipeline")
+        ranks = self._ranks_along("pipeline")
         return new_group([ranks[place] for place in places], self._timeout_s, backend=self._backend)
 
     def sum_over(self, value: torch.Tensor, *axes: str) -> torch.Tensor:
@@ -99,7 +99,7 @@ class Mesh:
         """Sum a Python number over the ranks along these axes."""
         return float(self.sum_over(torch.tensor(value, dtype=torch.float64, device="cpu"), *axes))
 
-    def _along(self, *axes: str) -> list[int]:
+    def _ranks_along(self, *axes: str) -> list[int]:
         """Return the ranks whose position differs from this rank's only along these axes."""
         ranks: Any = self.devices.mesh
         own = [slice(None) if axis in axes else self.place(axis) for axis in AXES]

@@ -31,13 +31,13 @@ class MeshSync(ReplicaSync):
 
     def __init__(self, placed: ParallelModel, copies: Sync) -> None:
         super().__init__(placed.module, copies, ranks=placed.mesh.degrees.ranks)
-        self._placed = placed
+        self._parallel_model = placed
         self._reference_weight = 0.0
         self._latest_weight = self._weight_correction = 0.0
         self._early: EarlyExchange | None = None
         degrees = placed.mesh.degrees
         if isinstance(copies.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
-            self._early = EarlyExchange(placed.parts, copies.module, self._weigh, late=placed.replicated)
+            self._early = EarlyExchange(placed.parts, copies.module, self._gradient_factor, late=placed.replicated)
 
     @property
     def weighs(self) -> bool:
@@ -57,7 +57,7 @@ class MeshSync(ReplicaSync):
         """Return `weight` divided by the replica's mean weight in its first micro-batch."""
         if not self._reference_weight:
             self._reference_weight = (
-                self._placed.mesh.sum_number(weight, "shard") / self._placed.mesh.degrees.shard or 1.0
+                self._parallel_model.mesh.sum_number(weight, "shard") / self._parallel_model.mesh.degrees.shard or 1.0
             )
         self._latest_weight = weight
         return weight / self._reference_weight
@@ -66,62 +66,64 @@ class MeshSync(ReplicaSync):
     def micro_batch(self, *, last: bool) -> Iterator[None]:
         """Wrap one micro-batch. The last one of a step also exchanges gradients between replicas."""
         if last and self._early is not None:
-            with self._copies.micro_batch(last=True):
+            with self._replica_sync.micro_batch(last=True):
                 self._early.open()
                 yield
-                for part in self._placed.replicated:
-                    self._placed.parts.take_gradient(part)
-                self._placed.average_replicated_gradients()
+                for part in self._parallel_model.replicated:
+                    self._parallel_model.parts.take_gradient(part)
+                self._parallel_model.average_replicated_gradients()
                 self._early.close()
-                self._placed.parts.share_gradients()
+                self._parallel_model.parts.share_gradients()
             return
         yield
-        if isinstance(self._placed.module, Pipeline):
-            self._weight_correction += self._latest_weight * (self._placed.module.weight_ratio - 1.0)
+        if isinstance(self._parallel_model.module, Pipeline):
+            self._weight_correction += self._latest_weight * (self._parallel_model.module.weight_ratio - 1.0)
         if not last:
             return
-        self._placed.parts.take_gradients()
-        self._placed.average_replicated_gradients()
-        self._placed.all_reduce_tied_gradients()
-        factor = self._weigh()
-        for part in self._placed.parts.parameters() if factor != 1.0 else ():
+        self._parallel_model.parts.take_gradients()
+        self._parallel_model.average_replicated_gradients()
+        self._parallel_model.all_reduce_tied_gradients()
+        factor = self._gradient_factor()
+        for part in self._parallel_model.parts.parameters() if factor != 1.0 else ():
             if part.grad is not None:
                 part.grad.mul_(factor)
-        with self._copies.micro_batch(last=True):
-            if isinstance(self._copies.module, StepDDP):
-                backward(self._copies.module, torch.zeros(()))
-                self._placed.parts.share_gradients()
-        if self._placed.mesh.degrees.replicate > 1 and not self.local_steps:
-            self._placed.equalize_tied_gradients(compressed=self.compresses)
+        with self._replica_sync.micro_batch(last=True):
+            if isinstance(self._replica_sync.module, StepDDP):
+                backward(self._replica_sync.module, torch.zeros(()))
+                self._parallel_model.parts.share_gradients()
+        if self._parallel_model.mesh.degrees.replicate > 1 and not self.local_steps:
+            self._parallel_model.equalize_tied_gradients(compressed=self.compresses)
 
     def begin(self) -> None:
         """Start a step by clearing the gradients."""
         self._weight_correction = 0.0
-        self._placed.parts.follow()
-        self._placed.parts.forget_gradients()
-        self._copies.begin()
-        if isinstance(self._copies.module, StepDDP):
-            self._copies.module()
+        self._parallel_model.parts.refresh_views()
+        self._parallel_model.parts.clear_model_gradients()
+        self._replica_sync.begin()
+        if isinstance(self._replica_sync.module, StepDDP):
+            self._replica_sync.module()
 
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip by the gradient norm of the full model, and return that norm."""
-        return clip_to_norm(list(self._placed.parts.parameters()), norm, self._placed.norm(), scale)
+        return clip_to_norm(list(self._parallel_model.parts.parameters()), norm, self._parallel_model.norm(), scale)
 
     def named_gradients(self) -> dict[str, torch.Tensor]:
         """Return the gradients of the local shards by name."""
-        return {name: part.grad for name, part in self._placed.parts.named_parameters() if part.grad is not None}
+        return {
+            name: part.grad for name, part in self._parallel_model.parts.named_parameters() if part.grad is not None
+        }
 
     def norms(self) -> tuple[dict[str, float], float]:
         """Return the gradient norm of each full parameter, and the total norm."""
-        return self._placed.norms()
+        return self._parallel_model.norms()
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas and the mesh."""
-        return {**super().describe(), "mesh": str(self._placed.mesh.degrees)}
+        return {**super().describe(), "mesh": str(self._parallel_model.mesh.degrees)}
 
     def stats(self) -> dict[str, Any]:
         """Return the description of the exchange and its running totals."""
-        return {**super().stats(), "mesh": str(self._placed.mesh.degrees)}
+        return {**super().stats(), "mesh": str(self._parallel_model.mesh.degrees)}
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the exchange threads."""
@@ -135,17 +137,19 @@ class MeshSync(ReplicaSync):
         if not self.local_steps:
             yield
             return
-        with self._copies.global_weights():
-            self._placed.forget_gathered()
+        with self._replica_sync.global_weights():
+            self._parallel_model.reshard()
             yield
-        self._placed.forget_gathered()
+        self._parallel_model.reshard()
 
-    def _weigh(self) -> float:
+    def _gradient_factor(self) -> float:
         """Return the factor that turns the accumulated gradients into the mean over the step's samples."""
-        degrees = self._placed.mesh.degrees
-        total = self._copies.weight = self._placed.mesh.sum_number(self.weight + self._weight_correction, "shard")
+        degrees = self._parallel_model.mesh.degrees
+        total = self._replica_sync.weight = self._parallel_model.mesh.sum_number(
+            self.weight + self._weight_correction, "shard"
+        )
         if not self._reference_weight or not total:
             return 1.0
-        if degrees.replicate > 1 and not self._copies.weighs:
-            total = self._placed.mesh.sum_number(total, "replicate") / degrees.replicate
+        if degrees.replicate > 1 and not self._replica_sync.weighs:
+            total = self._parallel_model.mesh.sum_number(total, "replicate") / degrees.replicate
         return self._reference_weight * degrees.shard / total

@@ -57,7 +57,7 @@ class Pipeline(nn.Module):
         super().__init__()
         self.stages = nn.ModuleDict({str(number): part for number, part in parts.items()})
         self._parts = dict(parts)
-        self._count = stages
+        self._stage_count = stages
         self._kind = kind
         self._mesh = mesh
         self._group = mesh.group("pipeline")
@@ -101,7 +101,7 @@ class Pipeline(nn.Module):
             part.begin(int(seed), device.type, dtype)
         self._schedule(batch, dtype).step(target=torch.arange(self._micro_batches), return_outputs=False, **batch)
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
-        dist.broadcast(totals, group_src=self._rank_of(self._count - 1), group=self._host_group)
+        dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
         loss, self.weight_ratio = totals.tolist()
         return loss / self.weight_ratio if self.weight_ratio else 0.0
 
@@ -112,19 +112,21 @@ class Pipeline(nn.Module):
         if self._mesh.sum_number((shapes, dtype) not in self._schedules, "shard"):
             device = next(self.parameters()).device
             stages = [
-                TimedStage(part, number, self._count, device, group=self._group, codec=self._codec, timer=self._timed)
+                TimedStage(
+                    part, number, self._stage_count, device, group=self._group, codec=self._codec, timer=self._timed
+                )
                 for number, part in self._parts.items()
             ]
             of: Any = stages if self._kind.chunks > 1 else stages[0]
             self._schedules[shapes, dtype] = self._kind.schedule(
-                of, self._micro_batches, loss_fn=self._weighted, scale_grads=False
+                of, self._micro_batches, loss_fn=self._weight_loss, scale_grads=False
             )
         return self._schedules[shapes, dtype]
 
     def _timed(self, phase: str, name: str) -> contextlib.AbstractContextManager[None]:
         return self.timer(phase, name)  # looked up on each call, because the timer is set later
 
-    def _weighted(self, loss: torch.Tensor, index: torch.Tensor) -> torch.Tensor:
+    def _weight_loss(self, loss: torch.Tensor, index: torch.Tensor) -> torch.Tensor:
         """Weight a micro-batch's loss. The schedule passes the micro-batch's index as its target."""
         assert self._losses is not None
         return self._losses.add(int(index), loss)
@@ -132,15 +134,15 @@ class Pipeline(nn.Module):
     def _evaluate(self, batch: Mapping[str, Any]) -> Any:
         received: Any = ()
         output: Any = None
-        for number in range(self._count):
-            rank, following = self._rank_of(number), self._rank_of(min(number + 1, self._count - 1))
+        for number in range(self._stage_count):
+            rank, following = self._rank_of(number), self._rank_of(min(number + 1, self._stage_count - 1))
             if number in self._parts:
                 output = self._parts[number](*received, **batch)
-            if number + 1 < self._count and rank != following:
+            if number + 1 < self._stage_count and rank != following:
                 received = self._send_outputs(output, rank, following)
             elif number in self._parts:
                 received = output
-        return output if self._count - 1 in self._parts else None
+        return output if self._stage_count - 1 in self._parts else None
 
     def _send_outputs(self, outputs: Any, rank: int, following: int) -> tuple[torch.Tensor, ...]:
         """Send a stage's outputs from `rank` to `following`. All ranks of the pipeline must call this."""

@@ -60,7 +60,7 @@ class ParallelModel:
         """Return whether `yes` is true on all ranks of this replica. All of them must call this."""
         return not self.mesh.sum_number(0.0 if yes else 1.0, "pipeline", "shard", "tensor")
 
-    def forget_gathered(self) -> None:
+    def reshard(self) -> None:
         """Drop FSDP's gathered parameters, which are stale after the shards were modified."""
         for module in self.module.modules():
             if isinstance(module, FSDPModule):
@@ -147,8 +147,8 @@ def shard_model(
         for path, module in model.named_modules()
         if any(name in persistent for name, _ in module.named_buffers(prefix=path, recurse=False))
     }
-    ties, holders = _ties(parameters, mesh)
-    copies = {name: holders[name] * _copies(parameter, mesh) for name, parameter in parameters.items()}
+    ties, holders = _find_tied_parameters(parameters, mesh)
+    copies = {name: holders[name] * _count_shard_holders(parameter, mesh) for name, parameter in parameters.items()}
     parts = LocalShards(parameters, {}, split.ends, buffer_owners=owners, replicated=ignored)
     for name in ties:
         mark_tied(parts.get_parameter(name))
@@ -167,13 +167,15 @@ def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:
     return gradient.to(torch.float64, copy=True).square_().sum()
 
 
-def _ties(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, dist.ProcessGroup], dict[str, int]]:
+def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, dist.ProcessGroup], dict[str, int]]:
     """Return the process group of each shared parameter, and the number of stages that hold each parameter."""
     names = list(parameters)
     if mesh.degrees.pipeline == 1:
         return {}, dict.fromkeys(names, 1)
-    everybody = [set(theirs) for theirs in all_gather_json(names, mesh.group("pipeline"))]
-    places = {name: tuple(place for place, theirs in enumerate(everybody) if name in theirs) for name in names}
+    names_by_stage = [set(stage_names) for stage_names in all_gather_json(names, mesh.group("pipeline"))]
+    places = {
+        name: tuple(place for place, stage_names in enumerate(names_by_stage) if name in stage_names) for name in names
+    }
     groups: dict[tuple[int, ...], Any] = {
         shared: mesh.new_stage_group(shared) for shared in sorted(set(places.values())) if len(shared) > 1
     }
@@ -181,7 +183,7 @@ def _ties(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, dist.Process
     return ties, {name: len(shared) for name, shared in places.items()}
 
 
-def _copies(parameter: torch.Tensor, mesh: Mesh) -> int:
+def _count_shard_holders(parameter: torch.Tensor, mesh: Mesh) -> int:
     """Count the ranks within one stage of one replica that hold the same shard."""
     ranks = mesh.degrees.shard * mesh.degrees.tensor
     if not isinstance(parameter, DTensor):

@@ -42,24 +42,31 @@ def preview_stages(
     Raises:
         ConfigError: If the model has fewer blocks than stages.
     """
-    over = degrees.shard * degrees.tensor
-    found = outline_model(model)
+    shard_ranks = degrees.shard * degrees.tensor
+    outline = outline_model(model)
     if degrees.pipeline == 1:
         return [
-            StageShare("the whole model" if over == 1 else f"1/{over} of each matrix", count_parameters(model) // over)
+            StageShare(
+                "the whole model" if shard_ranks == 1 else f"1/{shard_ranks} of each matrix",
+                count_parameters(model) // shard_ranks,
+            )
         ]
-    stages = cut(model, found, schedule, degrees.pipeline, tokens=tokens, speeds=speeds)
-    assert found is not None
-    blocks = model_blocks(model, found)
+    stages = cut(model, outline, schedule, degrees.pipeline, tokens=tokens, speeds=speeds)
+    assert outline is not None
+    blocks = model_blocks(model, outline)
     shares = []
     for numbers in stages.by_rank:
         own = [stages.ranges[stage] for stage in numbers]
         parameters = sum(count_parameters(block) for part in own for block in blocks[part.start : part.stop])
         parameters += sum(
-            count_parameters(model.get_submodule(name)) for name in found.before if any(not p.start for p in own)
+            count_parameters(model.get_submodule(name)) for name in outline.before if any(not p.start for p in own)
         )
         last = any(part.stop == len(blocks) for part in own)
-        parameters += sum(count_parameters(model.get_submodule(name)) for name in found.after if last)
+        parameters += sum(count_parameters(model.get_submodule(name)) for name in outline.after if last)
         holds = " and ".join(f"blocks {part.start + 1} to {part.stop}" for part in own)
-        shares.append(StageShare(holds + (f", 1/{over} of each matrix" if over > 1 else ""), parameters // over))
+        shares.append(
+            StageShare(
+                holds + (f", 1/{shard_ranks} of each matrix" if shard_ranks > 1 else ""), parameters // shard_ranks
+            )
+        )
     return shares

@@ -19,102 +19,102 @@ class ReplicaSync(Sync):
 
     Args:
         module: The module to call in the forward pass.
-        copies: The inner synchronizer, built over the local shards.
+        inner: The inner synchronizer, built over the local shards.
         ranks: The total number of ranks in all replicas.
     """
 
-    def __init__(self, module: nn.Module, copies: Sync, *, ranks: int) -> None:
+    def __init__(self, module: nn.Module, inner: Sync, *, ranks: int) -> None:
         super().__init__(module, ranks=ranks)
-        self._copies = copies
+        self._replica_sync = inner
 
     @property
     def scaler(self) -> Any:
         """The loss scaler that applies to the exchanged gradients."""
-        return self._copies.scaler
+        return self._replica_sync.scaler
 
     @scaler.setter
     def scaler(self, scaler: Any) -> None:
-        self._copies.scaler = scaler
+        self._replica_sync.scaler = scaler
 
     def commit(self) -> SyncStats:
         """Finish a step whose update was applied."""
-        return self._copies.commit()
+        return self._replica_sync.commit()
 
     def abort(self) -> SyncStats:
         """Finish a step whose update was skipped."""
-        return self._copies.abort()
+        return self._replica_sync.abort()
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas."""
-        return self._copies.describe()
+        return self._replica_sync.describe()
 
     def stats(self) -> dict[str, Any]:
         """Return the description of the exchange and its running totals."""
-        return self._copies.stats()
+        return self._replica_sync.stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exchange state for this rank's shards."""
-        return self._copies.state_dict()
+        return self._replica_sync.state_dict()
 
     def state_views(self) -> dict[str, Any]:
         """Return the exchange state without copying its tensors."""
-        return self._copies.state_views()
+        return self._replica_sync.state_views()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state that `state_dict` returned."""
-        self._copies.load_state_dict(state_dict)
+        self._replica_sync.load_state_dict(state_dict)
 
     def detach(self) -> None:
         """Switch to uncompressed gradient exchange."""
-        self._copies.detach()
+        self._replica_sync.detach()
 
     def close(self) -> None:
         """Stop the exchange threads."""
-        self._copies.close()
+        self._replica_sync.close()
 
     @property
     def local_steps(self) -> bool:
         """Whether replicas take local steps. The ranks within a replica always step together."""
-        return self._copies.local_steps
+        return self._replica_sync.local_steps
 
     def sync_period(self) -> tuple[int, int]:
         """Return the inner synchronizer's sync period."""
-        return self._copies.sync_period()
+        return self._replica_sync.sync_period()
 
     def rest(self) -> None:
         """Wait for pending exchanges between replicas."""
-        self._copies.rest()
+        self._replica_sync.rest()
 
     def settle(self) -> bool:
         """Give all replicas the same weights, and return whether that changed the model."""
-        return self._copies.settle()
+        return self._replica_sync.settle()
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:
         """Return whether the inner synchronizer can resume from this state."""
-        return self._copies.continues(state_dict)
+        return self._replica_sync.continues(state_dict)
 
     @property
     def compresses(self) -> bool:
         """Whether matrices are compressed between replicas."""
-        return self._copies.compresses
+        return self._replica_sync.compresses
 
     @property
     def policy(self) -> Policy | None:
         """The policy that chooses the compression level, if any."""
-        return self._copies.policy
+        return self._replica_sync.policy
 
     @property
     def exchanges(self) -> int:
         """The number of exchanges between replicas so far."""
-        return self._copies.exchanges
+        return self._replica_sync.exchanges
 
     def report_loss(self, loss: float) -> None:
         """Pass the step's loss to the compression policy."""
-        self._copies.report_loss(loss)
+        self._replica_sync.report_loss(loss)
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Register callbacks for changes of the compression level and format."""
-        self._copies.listen(on_change, on_format)
+        self._replica_sync.listen(on_change, on_format)
 
     @property
     def no_messages(self) -> str:

@@ -13,7 +13,7 @@ from trainingkit.core.section import Section
 from trainingkit.parallel.degrees import Degrees, distance, possible_meshes
 from trainingkit.planner.schedule import trained_schedules
 
-NEAREST = 3
+MAX_SUGGESTIONS = 3
 """The number of valid meshes that an error message suggests."""
 
 
@@ -72,7 +72,7 @@ class ParallelSection(Section):
         replicate = self.replicate or max(1, ranks // model)
         wanted = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert)
         if wanted.ranks != ranks:
-            raise _illegal(
+            raise _invalid_mesh_error(
                 f"{wanted}: {wanted.ranks} rank{'s' if wanted.ranks > 1 else ''}",
                 f"degrees whose product is {ranks}, the number of ranks",
                 wanted,
@@ -80,7 +80,7 @@ class ParallelSection(Section):
                 lambda other: other.expert == 1 or _experts_fit(other),
             )
         if not _experts_fit(wanted):
-            raise _illegal(
+            raise _invalid_mesh_error(
                 f"expert = {self.expert} with shard = {self.shard} and tensor = {self.tensor}",
                 "a multiple of tensor that divides shard x tensor",
                 wanted,
@@ -107,7 +107,7 @@ class ParallelSection(Section):
         trained = trained_schedules()[self.schedule].trained
         lacking = trained.lacking(self.pipeline, self.micro_batches) if trained else None
         if lacking:
-            raise _unfit(self, lacking)
+            raise _micro_batches_error(self, lacking)
 
 
 def _experts_fit(degrees: Degrees) -> bool:
@@ -115,9 +115,11 @@ def _experts_fit(degrees: Degrees) -> bool:
     return degrees.expert == 1 or (degrees.expert % degrees.tensor == 0 and over % degrees.expert == 0)
 
 
-def _illegal(found: str, expected: str, wanted: Degrees, ranks: int, fits: Callable[[Degrees], bool]) -> ConfigError:
+def _invalid_mesh_error(
+    found: str, expected: str, wanted: Degrees, ranks: int, fits: Callable[[Degrees], bool]
+) -> ConfigError:
     meshes = [other for other in possible_meshes(ranks, expert=wanted.expert) if fits(other)]
-    nearest = sorted(meshes, key=lambda other: distance(wanted, other))[:NEAREST]
+    nearest = sorted(meshes, key=lambda other: distance(wanted, other))[:MAX_SUGGESTIONS]
     return ConfigError(
         "The parallel degrees do not form a valid mesh.",
         field="parallel",
@@ -127,7 +129,7 @@ def _illegal(found: str, expected: str, wanted: Degrees, ranks: int, fits: Calla
     )
 
 
-def _unfit(section: ParallelSection, expected: str) -> ConfigError:
+def _micro_batches_error(section: ParallelSection, expected: str) -> ConfigError:
     return ConfigError(
         f"The schedule {section.schedule!r} does not support this number of micro-batches.",
         field="parallel.micro_batches",

@@ -120,7 +120,7 @@ class ShardedScriptModel(ScriptModel):
 
     def before_read(self) -> None:
         """Point the local shards at the parameters' current storage, which FSDP may have reallocated."""
-        self._shards.follow()
+        self._shards.refresh_views()
 
     def after_write(self) -> None:
         """Free the unsharded parameters that FSDP has cached, which are now stale."""
@@ -260,7 +260,7 @@ class ShardedSync(ReplicaSync):
         assert self._exchange is not None
         self._exchanging = False
         self._exchange.close()
-        self._shards.give_gradients()
+        self._shards.write_back_gradients()
 
     def _gradient_factor(self) -> float:
         mean = self._replica_weight()
@@ -347,5 +347,5 @@ def _check_sharding(model: nn.Module, sharded: Mapping[str, Any]) -> None:
                 field="model",
                 found=f"{name} on the meta device",
                 expected="parameters on a real device",
-                next_step="Call compress after the weights were initialised or loaded.",
+                next_step="Call compress after initializing or loading the weights.",
             )

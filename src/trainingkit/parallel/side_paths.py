@@ -15,11 +15,17 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.models.deferred import materialize_parameter
-from trainingkit.parallel.blocks import ModelOutline, cannot_cut, hooked, model_blocks, without_side_effects
+from trainingkit.parallel.blocks import (
+    ModelOutline,
+    cannot_partition_error,
+    forward_hooks,
+    model_blocks,
+    without_side_effects,
+)
 from trainingkit.parallel.module_state import ModuleState
 
 
-def check_side_paths(model: nn.Module, found: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]) -> bool:
+def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]) -> bool:
     """Return whether the model has side paths, all of which have a zero gradient on this sample.
 
     A model without side paths costs one forward pass that saves no activations.
@@ -32,24 +38,26 @@ def check_side_paths(model: nn.Module, found: ModelOutline, starts: Sequence[int
         ConfigError: If a side path has a gradient.
     """
     with _training_pass(model), torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda x: x):
-        if not _side_paths(model, found, starts, run):
+        if not _side_paths(model, outline, starts, run):
             return False
     with _without_zero_parameters(model), _training_pass(model):
-        for output, sources in _side_paths(model, found, starts, run):
+        for output, sources in _side_paths(model, outline, starts, run):
             seed = torch.randn_like(output)
             gradients = torch.autograd.grad(output, list(sources), seed, retain_graph=True, allow_unused=True)
             for name, gradient in zip(sources.values(), gradients, strict=True):
                 if gradient is not None and gradient.nan_to_num().any():
-                    raise cannot_cut(model, f"an auxiliary loss or a skip connection sends a gradient to {name}")
+                    raise cannot_partition_error(
+                        model, f"an auxiliary loss or a skip connection sends a gradient to {name}"
+                    )
     return True
 
 
 def _side_paths(
-    model: nn.Module, found: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]
+    model: nn.Module, outline: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]
 ) -> list[tuple[Tensor, dict[Tensor, str]]]:
     """Return each stage output that depends on tensors of earlier stages, with those tensors and their names."""
-    blocks, names = model_blocks(model, found), {module: name for name, module in model.named_modules()}
-    early, late = ([model.get_submodule(name) for name in each] for each in (found.before, found.after))
+    blocks, names = model_blocks(model, outline), {module: name for name, module in model.named_modules()}
+    early, late = ([model.get_submodule(name) for name in each] for each in (outline.before, outline.after))
     outputs: dict[nn.Module, Tensor] = {}
     leaves: dict[Tensor, nn.Module] = {}
 
@@ -60,7 +68,7 @@ def _side_paths(
         outputs[module], leaves[leaf] = output, module
         return leaf.clone()  # the model may modify it in place
 
-    with hooked([*early, *(blocks[start - 1] for start in starts)], cut):
+    with forward_hooks([*early, *(blocks[start - 1] for start in starts)], cut):
         outputs[blocks[-1]] = run()
     paths = []
     for start, stop in zip(starts, [*starts[1:], len(blocks)], strict=True):

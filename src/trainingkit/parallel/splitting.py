@@ -94,7 +94,7 @@ def split_model(
     Raises:
         ConfigError: If the model cannot be split in this way.
     """
-    names, ends, facts, found = (
+    names, ends, facts, outline = (
         _canonical_names(model),
         embedding_and_head_names(model),
         describe_model(model),
@@ -102,7 +102,7 @@ def split_model(
     )
 
     def chunk(root: nn.Module, inner: nn.Module) -> Chunk:
-        return Chunk(root, inner, [block for block in model_blocks(inner, found) if count_parameters(block)])
+        return Chunk(root, inner, [block for block in model_blocks(inner, outline) if count_parameters(block)])
 
     if mesh.degrees.pipeline == 1:
         experts = apply_parallel_plans(model, mesh)
@@ -111,7 +111,7 @@ def split_model(
     assert sample is not None
     stages = cut(
         model,
-        found,
+        outline,
         schedule,
         mesh.degrees.pipeline,
         micro_batches=micro_batches,
@@ -119,13 +119,13 @@ def split_model(
         speeds=speeds,
         most=most_blocks,
     )
-    assert found is not None
+    assert outline is not None
     starts = [part.start for part in stages.ranges[1:]]
     # Stages pass router logits on, so the checks leave the load-balancing loss out.
-    inputs = {**sample, "output_router_logits": False} if has_router_loss(model, found) else sample
-    check_chain(model, found, starts, lambda: loss(model(**inputs)))
-    bypassed = check_side_paths(model, found, starts, lambda: loss(model(**inputs)))
-    traced = trace_loss(model, found, lambda: loss(model(**inputs)))
+    inputs = {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
+    check_chain(model, outline, starts, lambda: loss(model(**inputs)))
+    bypassed = check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
+    traced = trace_loss(model, outline, lambda: loss(model(**inputs)))
     counts = [weigh(sample), denominator(traced, sample) if denominator else 0.0]
     labels, terms = broadcast_json(counts, torch.distributed.group.WORLD)
     hidden = {id(parameter) for parameter in hidden_matrices(model)}
@@ -136,7 +136,7 @@ def split_model(
     parts, experts = {}, []
     for number, each in zip(own, [*(copy.deepcopy(model) for _ in own[1:]), model], strict=True):
         experts = apply_parallel_plans(each, mesh)
-        parts[number] = Stage(each, found, stages.ranges[number], loss)
+        parts[number] = Stage(each, outline, stages.ranges[number], loss)
     pipeline = Pipeline(
         parts,
         len(stages.blocks),

@@ -29,16 +29,16 @@ class Stage(nn.Module):
 
     Args:
         model: The full model. The modules of other stages are removed from it in place.
-        found: The model's outline.
+        outline: The model's outline.
         blocks: The indices of this stage's blocks.
         loss: Extracts the loss from the model's output.
     """
 
     def __init__(
-        self, model: nn.Module, found: ModelOutline, blocks: range, loss: Callable[[Any], torch.Tensor]
+        self, model: nn.Module, outline: ModelOutline, blocks: range, loss: Callable[[Any], torch.Tensor]
     ) -> None:
         super().__init__()
-        every = model_blocks(model, found)
+        every = model_blocks(model, outline)
         self.is_last = blocks.stop == len(every)
         self._loss = loss
         self._received: list[torch.Tensor] = []
@@ -47,18 +47,20 @@ class Stage(nn.Module):
         self._autocast: tuple[str, torch.dtype] | None = None
         self._sent_dtypes: dict[Any, list[torch.dtype]] = {}
         self._hidden: list[torch.Tensor] = []
-        end = _end
-        if has_router_loss(model, found):
-            end = self._hold
-            model.get_submodule(found.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
+        end = _finish_stage
+        if has_router_loss(model, outline):
+            end = self._save_output
+            model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
         for place, block in enumerate(every):
             if place not in blocks:
-                handler = self._enter if place == blocks.start - 1 else end if place == blocks.stop else _pass
-                _replace(model, f"{found.blocks}.{_name_of(model, found, place)}", RemoteModule(block, handler))
-        for name in found.before if blocks.start else ():
-            _replace(model, name, RemoteModule(model.get_submodule(name), self._enter))
-        for name in () if self.is_last else found.after:
-            _replace(model, name, RemoteModule(model.get_submodule(name), _pass))
+                handler = (
+                    self._return_received if place == blocks.start - 1 else end if place == blocks.stop else _identity
+                )
+                _replace(model, f"{outline.blocks}.{_name_of(model, outline, place)}", RemoteModule(block, handler))
+        for name in outline.before if blocks.start else ():
+            _replace(model, name, RemoteModule(model.get_submodule(name), self._return_received))
+        for name in () if self.is_last else outline.after:
+            _replace(model, name, RemoteModule(model.get_submodule(name), _identity))
         self.model = model
         model.register_forward_pre_hook(self._seed_blocks)
 
@@ -89,10 +91,10 @@ class Stage(nn.Module):
 
     def forward(self, *received: torch.Tensor, **batch: Any) -> Any:
         """Return the tensors for the next stage. The last stage returns the loss, or in eval mode the full output."""
-        # PyTorch runs a stage once to learn the shapes.
-        trial = self.training and not torch.is_grad_enabled()
+        # A training pass without gradients is PyTorch's shape inference.
+        infers_shapes = self.training and not torch.is_grad_enabled()
         precision = torch.autocast(*self._autocast) if self._autocast and self.training else contextlib.nullcontext()
-        with preserve_buffers(self.model) if trial else self._micro_batch_rng(), precision:
+        with preserve_buffers(self.model) if infers_shapes else self._micro_batch_rng(), precision:
             output = self._run(*received, **batch)
         if not self.training:
             return output
@@ -126,10 +128,10 @@ class Stage(nn.Module):
         if self._seed is not None and self.training:
             torch.manual_seed(self._seed + (self._first + 1) * SEED_STRIDE)
 
-    def _enter(self, *_args: Any, **_named: Any) -> torch.Tensor:
+    def _return_received(self, *_args: Any, **_named: Any) -> torch.Tensor:
         return self._received[0]
 
-    def _hold(self, hidden: torch.Tensor, *_args: Any, **_named: Any) -> torch.Tensor:
+    def _save_output(self, hidden: torch.Tensor, *_args: Any, **_named: Any) -> torch.Tensor:
         """Save the stage's output and let the forward pass continue until the model has collected its router logits."""
         self._hidden = [hidden]
         return hidden
@@ -142,9 +144,9 @@ class Stage(nn.Module):
         output["router_logits"] = logits
 
 
-def has_router_loss(model: nn.Module, found: ModelOutline) -> bool:
+def has_router_loss(model: nn.Module, outline: ModelOutline) -> bool:
     """Return whether this is a transformers mixture of experts that computes a load-balancing loss."""
-    backbone = model.get_submodule(found.blocks.rpartition(".")[0])
+    backbone = model.get_submodule(outline.blocks.rpartition(".")[0])
     configs = [getattr(module, "config", None) for module in (model, backbone)]
     return all(getattr(config, "output_router_logits", False) for config in configs)
 
@@ -187,16 +189,16 @@ class _StageFinished(Exception):
         self.outputs = outputs
 
 
-def _end(hidden: torch.Tensor, *_args: Any, **_named: Any) -> None:
+def _finish_stage(hidden: torch.Tensor, *_args: Any, **_named: Any) -> None:
     raise _StageFinished(hidden)
 
 
-def _pass(hidden: Any = None, *_args: Any, **_named: Any) -> Any:
+def _identity(hidden: Any = None, *_args: Any, **_named: Any) -> Any:
     return hidden
 
 
-def _name_of(model: nn.Module, found: ModelOutline, place: int) -> str:
-    return list(model.get_submodule(found.blocks)._modules)[place]
+def _name_of(model: nn.Module, outline: ModelOutline, place: int) -> str:
+    return list(model.get_submodule(outline.blocks)._modules)[place]
 
 
 def _replace(model: nn.Module, name: str, other: nn.Module) -> None:

@@ -34,11 +34,11 @@ class StagePartition:
 
     @staticmethod
     def from_table(table: Mapping[str, Any]) -> StagePartition:
-        """Rebuild a cut from the result of `to_table`."""
+        """Rebuild a partition from the result of `to_table`."""
         return StagePartition(**{**table, "costs": tuple(table["costs"]), "blocks": tuple(table["blocks"])})
 
     def to_table(self) -> dict[str, Any]:
-        """Convert the cut to plain values."""
+        """Convert the partition to plain values."""
         return asdict(self)
 
     def __str__(self) -> str:
@@ -65,7 +65,7 @@ class StagePartition:
         return [sum(map(self._cost, stages)) for stages in self.by_rank]
 
     def with_speeds(self, speeds: Sequence[float], most: Sequence[int] | None = None) -> StagePartition:
-        """Return the best cut for ranks with these speeds.
+        """Return the best partition for ranks with these speeds.
 
         Args:
             most: The number of blocks that fit in each stage's memory.

@@ -34,31 +34,31 @@ class ShardedState:
 
     def __init__(self, parts: LocalShards) -> None:
         self._parts = parts
-        self._spread = {name: parameter for name, _, parameter in parts.spread() if parameter is not None}
+        self._dtensors = {name: parameter for name, _, parameter in parts.named_shards() if parameter is not None}
 
-    def whole(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def to_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Wrap sharded parameters and their optimizer states as DTensors. Every rank must call this."""
-        return {self._stored_name(name, tensor): self._as_part(name, tensor) for name, tensor in tensors.items()}
+        return {self._stored_name(name, tensor): self._to_dtensor(name, tensor) for name, tensor in tensors.items()}
 
-    def place_for(self, name: str, spec: TensorSpec) -> Tensor | None:
+    def load_target(self, name: str, spec: TensorSpec) -> Tensor | None:
         """Return a meta tensor with the layout of this rank's shard, or None if this rank does not hold the tensor."""
         owner = _parameter_of(_without_rank(name))
-        if owner is not None and not self._has(owner):
+        if owner is not None and not self._holds_tensor(owner):
             return None
         region = self._stored_region(name, spec)
         if region is not None and not region.overlaps(Region.of(self._parameter(name))):
             return None
-        parameter = self._spread.get(owner or "")
+        parameter = self._dtensors.get(owner or "")
         if parameter is None or spec.shape != tuple(parameter.shape):
             return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
         shard = torch.empty(own_part(parameter).shape, dtype=spec.dtype, device="meta")
         return part_like(shard, stored_layout(parameter))
 
-    def local(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def from_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Convert loaded tensors to this rank's shards. Every rank must call this."""
         shards = {name: own_part(tensor) for name, tensor in tensors.items()}
         for name in sorted(tensors):
-            parameter = self._spread.get(_parameter_of(_without_rank(name)) or "")
+            parameter = self._dtensors.get(_parameter_of(_without_rank(name)) or "")
             if (
                 parameter is not None
                 and isinstance(tensors[name], DTensor)
@@ -73,13 +73,13 @@ class ShardedState:
             shards[name] = reshard_state(name, stored, Region.of(self._parameter(name)))
         return shards
 
-    def settings(self, optimizer: Optimizer, everybody: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    def settings(self, optimizer: Optimizer, rank_states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Select the optimizer settings for this rank's parameters from the saved states of all ranks.
 
         Raises:
             CheckpointError: If the snapshot has no settings for a parameter.
         """
-        known = [(group, set(group["params"])) for rest in everybody for group in rest["optimizer"]["groups"]]
+        known = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
         groups = []
         for own in names.group_names(self._parts, optimizer):
             found = next((group for group, members in known if members & set(own) or not own), None)
@@ -95,20 +95,20 @@ class ShardedState:
         members = {name for group in groups for name in group["params"]}
         state = {
             name: entries
-            for rest in everybody
+            for rest in rank_states
             for name, entries in rest["optimizer"]["state"].items()
             if name in members
         }
-        return {"extra_state": {}, "optimizer": {**everybody[0]["optimizer"], "groups": groups, "state": state}}
+        return {"extra_state": {}, "optimizer": {**rank_states[0]["optimizer"], "groups": groups, "state": state}}
 
     def _parameter(self, name: str) -> Tensor:
         """Return the model parameter that a snapshot key belongs to."""
         owner = _parameter_of(_without_rank(name)) or ""
-        return self._spread[owner] if owner in self._spread else self._parts.get_parameter(owner)
+        return self._dtensors[owner] if owner in self._dtensors else self._parts.get_parameter(owner)
 
     def _stored_name(self, name: str, tensor: Tensor) -> str:
         """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
-        if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._spread:
+        if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._dtensors:
             return name
         return f"{name}{SEPARATOR}{Region.of(self._parameter(name))}"
 
@@ -121,7 +121,7 @@ class ShardedState:
         parameter = self._parameter(name)
         return Region.whole(parameter.shape) if spec.shape == (room(parameter.numel()),) else None
 
-    def _has(self, name: str) -> bool:
+    def _holds_tensor(self, name: str) -> bool:
         owner, _, leaf = name.rpartition(".")
         try:
             module = self._parts.get_submodule(owner)
@@ -129,8 +129,8 @@ class ShardedState:
             return False
         return leaf in module._parameters or leaf in module._buffers
 
-    def _as_part(self, name: str, tensor: Tensor) -> Tensor:
-        parameter = self._spread.get(_parameter_of(name) or "")
+    def _to_dtensor(self, name: str, tensor: Tensor) -> Tensor:
+        parameter = self._dtensors.get(_parameter_of(name) or "")
         if parameter is None or tensor.shape != own_part(parameter).shape:
             return tensor
         return part_like(to_stored(tensor, parameter), stored_layout(parameter))

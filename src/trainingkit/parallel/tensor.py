@@ -64,7 +64,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
         if degrees.expert > 1:
             apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), expert_plan)
     except (AttributeError, ValueError) as error:
-        raise _no_plan(model, degrees, str(error)) from error
+        raise _unsupported_layout_error(model, degrees, str(error)) from error
     return [name for name, style in expert_plan.items() if style == "ep_dispatch_experts"]
 
 
@@ -95,7 +95,7 @@ def sum_gradients(module: nn.Module, group: dist.ProcessGroup) -> None:
 
     transformers all-reduces the accumulated gradient instead, which counts earlier micro-batches repeatedly.
     """
-    followed: dict[str, nn.Parameter] = {}
+    hooked_parameters: dict[str, nn.Parameter] = {}
 
     def add_up(gradient: torch.Tensor) -> torch.Tensor:
         total = gradient.clone()
@@ -104,9 +104,9 @@ def sum_gradients(module: nn.Module, group: dist.ProcessGroup) -> None:
 
     def follow(_module: nn.Module, _args: Any) -> None:
         for name, parameter in module.named_parameters(recurse=False) if torch.is_grad_enabled() else ():
-            if parameter.requires_grad and followed.get(name) is not parameter:
+            if parameter.requires_grad and hooked_parameters.get(name) is not parameter:
                 parameter.register_hook(add_up)
-                followed[name] = parameter
+                hooked_parameters[name] = parameter
 
     module.register_forward_pre_hook(follow)
 
@@ -141,12 +141,12 @@ def shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: Mi
         if name in modules:
             materialize(modules[name])
             sharded = fully_shard(modules[name], mesh=mesh.axis("expert_shard"), mp_policy=policy)
-            sharded.set_gradient_divide_factor(float(degrees.shard))  # they saw the samples of all ranks of `shard`
+            sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks
             if degrees.shard * degrees.tensor > degrees.expert:
                 sharded.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale by a custom factor
 
 
-def _no_plan(model: nn.Module, degrees: Degrees, why: str) -> ConfigError:
+def _unsupported_layout_error(model: nn.Module, degrees: Degrees, why: str) -> ConfigError:
     return ConfigError(
         "The model does not support this tensor-parallel or expert-parallel layout.",
         field="parallel.tensor" if degrees.tensor > 1 else "parallel.expert",

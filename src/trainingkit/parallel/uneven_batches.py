@@ -20,21 +20,21 @@ def repeat_last_batch(batches: Iterable[Any], group: dist.ProcessGroup) -> Itera
 
     All ranks of the group must exhaust the iterator.
     """
-    walk, last = iter(batches), _END
+    iterator, last = iter(batches), _END
     while True:
-        batch = next(walk, _END)
-        here = torch.tensor([batch is not _END, batch is not _END or last is not _END], dtype=torch.int64)
-        dist.all_reduce(here, group=group)
-        if not here[0]:
+        batch = next(iterator, _END)
+        rank_counts = torch.tensor([batch is not _END, batch is not _END or last is not _END], dtype=torch.int64)
+        dist.all_reduce(rank_counts, group=group)
+        if not rank_counts[0]:
             return
-        if here[1] < dist.get_world_size(group):
-            borrowed = _borrow(batch, group)
+        if rank_counts[1] < dist.get_world_size(group):
+            borrowed = _broadcast_first_batch(batch, group)
             last = last if last is not _END else borrowed
         last = last if batch is _END else batch
         yield last, batch is not _END
 
 
-def _borrow(batch: Any, group: dist.ProcessGroup) -> Any:
+def _broadcast_first_batch(batch: Any, group: dist.ProcessGroup) -> Any:
     """Return the batch of the first rank that has one, for ranks that have had none."""
     source = all_gather_json(batch is not _END, group).index(True)
     tensors, structure = detach_tensors(batch if dist.get_rank(group) == source else {}, "batch")

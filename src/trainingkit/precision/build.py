@@ -52,7 +52,7 @@ def build_compute(
         own = {
             name: FormatOverride(layer, device)
             for name, layer in hidden_linear_layers(model).items()
-            if option.gains(layer)
+            if option.is_faster(layer)
         }
         for each in own.values():
             each.product = option.product
@@ -66,14 +66,14 @@ def build_compute(
     )
     formats = [option.format for option in known]
     offers = gather([formats, list(layers)])
-    if any(theirs == WITHOUT_BF16 for theirs, _ in offers):
+    if any(rank_formats == WITHOUT_BF16 for rank_formats, _ in offers):
         # Newer GPUs keep their default format. They run the policy without layers, to share the loss scale.
         offers = [offer for offer in offers if offer[0] == WITHOUT_BF16]
         if formats != WITHOUT_BF16:
             known, layers, usual = [FormatOption(name) for name in WITHOUT_BF16], {}, "fp32"
-    if len(known) == 1 or any(theirs != offers[0][0] for theirs, _ in offers):
-        return compute(others_low=any(theirs != ["fp32"] for theirs, _ in offers))
-    names = dict.fromkeys(name for _, held in offers for name in held)
+    if len(known) == 1 or any(rank_formats != offers[0][0] for rank_formats, _ in offers):
+        return compute(peers_use_low_precision=any(rank_formats != ["fp32"] for rank_formats, _ in offers))
+    names = dict.fromkeys(name for _, rank_layers in offers for name in rank_layers)
     own = {name: FormatOverride(layer, device) for name, layer in layers.items()}
     policy = MeasuredPolicy(own, known, usual, worst=worst, least_db=section.least_db, names=list(names), begin=begin)
     return compute(own=own, policy=policy)

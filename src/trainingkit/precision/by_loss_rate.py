@@ -26,11 +26,11 @@ class LossRatePolicy:
     """
 
     kind: ClassVar[str] = "loss-rate"
-    may_take_fp16 = True
+    may_use_fp16 = True
 
     def __init__(self, threshold: float, *, worst: MaxReduce) -> None:
         self._threshold = threshold
-        self._worst = worst
+        self._max_reduce = worst
         self._steps = 0
         self._smoothed = math.nan
         self._before = math.nan
@@ -51,7 +51,7 @@ class LossRatePolicy:
             self._smoothed = loss if math.isnan(old) else SMOOTHING * old + (1 - SMOOTHING) * loss
         if self._steps % WINDOW:
             return []
-        now = self._worst([self._smoothed if math.isfinite(self._smoothed) else math.inf])[0]
+        now = self._max_reduce([self._smoothed if math.isfinite(self._smoothed) else math.inf])[0]
         before, self._before = self._before, now
         if not (math.isfinite(before) and math.isfinite(now) and before):
             return []
@@ -66,8 +66,8 @@ class LossRatePolicy:
     def state_dict(self) -> dict[str, Any]:
         """Return the state as JSON-serializable values."""
         known = {"smoothed": self._smoothed, "before": self._before}
-        held = {name: value for name, value in known.items() if math.isfinite(value)}
-        return {"kind": self.kind, "steps": self._steps, "format": self.format, **held}
+        finite = {name: value for name, value in known.items() if math.isfinite(value)}
+        return {"kind": self.kind, "steps": self._steps, "format": self.format, **finite}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the saved state."""

@@ -41,9 +41,9 @@ def hidden_linear_layers(model: nn.Module) -> dict[str, nn.Linear]:
     if of_full_model is not None:  # the first and last layers of a pipeline stage are not those of the model
         hidden = set(of_full_model())
         return {name: module for name, module in found.items() if module in hidden}
-    pixels = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+    convolutions = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
     outer = {id(module) for module in head(model)}
-    if not (embeddings(model) or any(isinstance(module, pixels) for module in model.modules())):
+    if not (embeddings(model) or any(isinstance(module, convolutions) for module in model.modules())):
         outer |= {id(module) for module in list(found.values())[:1]}
     return {
         name: module
@@ -87,10 +87,10 @@ class MeasuredPolicy:
     ) -> None:
         self._layers = layers
         self._options = {option.format: option for option in options}
-        self._usual = usual
+        self._default_format = usual
         self._due = due
         self._sampling = sampling
-        self._worst = worst
+        self._max_reduce = worst
         self._least_db = least_db
         self._names = list(names) or list(layers)
         self._states = {name: LayerFormatState(usual) for name in self._names}
@@ -102,7 +102,7 @@ class MeasuredPolicy:
         self._apply_formats()
 
     @property
-    def may_take_fp16(self) -> bool:
+    def may_use_fp16(self) -> bool:
         """Whether fp16 can be chosen, as on GPUs that support fp16 but not bf16."""
         return "fp16" in self._options
 
@@ -112,18 +112,18 @@ class MeasuredPolicy:
 
     def micro_batch(self) -> None:
         """Stop sampling once the step's first micro-batch is done."""
-        for layer in self._layers.values() if self._samples is not None and self._begun else ():
+        for layer in self._layers.values() if self._samples is not None and self._step_started else ():
             layer.watcher = None
-        self._begun = True
+        self._step_started = True
 
     def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
         """Evaluate the step's samples, if any, and return the resulting format changes."""
         self._steps += 1
-        samples, self._begun = self._samples, False
+        samples, self._step_started = self._samples, False
         self._watch(None)
-        moves = self._choose_formats(samples, committed=committed) if samples is not None else []
+        format_changes = self._choose_formats(samples, committed=committed) if samples is not None else []
         self._apply_formats()
-        return moves
+        return format_changes
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as JSON-serializable values."""
@@ -140,38 +140,40 @@ class MeasuredPolicy:
 
     def _choose_formats(self, samples: OperandSamples, *, committed: bool) -> list[FormatChange]:
         measured = [name for name in self._options if name != "fp32"]
-        own = samples.judge([each.module for each in self._layers.values()], [FORMATS[name] for name in measured])
+        own = samples.rounding_stats(
+            [each.module for each in self._layers.values()], [FORMATS[name] for name in measured]
+        )
         by_name = dict(zip(self._layers, own, strict=True))
-        offered = [
+        local_stats = [
             (by_name[name][place] if self._is_faster(name, kind) else NO_SPEEDUP) if name in by_name else UNKNOWN
             for name in self._names
             for place, kind in enumerate(measured)
         ]
-        skipped, *numbers = self._worst([0.0 if committed else 1.0, *itertools.chain.from_iterable(offered)])
+        skipped, *numbers = self._max_reduce([0.0 if committed else 1.0, *itertools.chain.from_iterable(local_stats)])
         if skipped:
             return []  # a step that any rank skipped is not representative
         width = len(UNKNOWN)
-        agreed = (RoundingStats(*numbers[begin : begin + width]) for begin in range(0, len(numbers), width))
-        moves = []
+        reduced_stats = (RoundingStats(*numbers[begin : begin + width]) for begin in range(0, len(numbers), width))
+        format_changes = []
         for name, state in self._states.items():
-            old, figures = state.format, {kind: next(agreed) for kind in measured}
-            reason = state.judge(figures, list(self._options), self._least_db)
+            old, stats = state.format, {kind: next(reduced_stats) for kind in measured}
+            reason = state.record_measurement(stats, list(self._options), self._least_db)
             if reason is not None:
-                moves.append(FormatChange(name, old, state.format, reason))
-        return moves
+                format_changes.append(FormatChange(name, old, state.format, reason))
+        return format_changes
 
     def _is_faster(self, name: str, kind: str) -> bool:
         """Return whether a format speeds up a layer. Layers of other ranks are left to those ranks."""
         layer = self._layers.get(name)
-        return layer is None or kind not in self._options or self._options[kind].gains(layer.module)
+        return layer is None or kind not in self._options or self._options[kind].is_faster(layer.module)
 
     def _apply_formats(self) -> None:
         """Apply the chosen formats to the layers, and enable sampling if the next step is measured."""
         for name, layer in self._layers.items():
             chosen = self._states[name].format
             layer.product = self._options[chosen].product
-            layer.high = chosen == "fp32" != self._usual
-        self._begun = False
+            layer.high = chosen == "fp32" != self._default_format
+        self._step_started = False
         self._watch(self._sampling() if self._names and self._due(self._steps + 1) else None)
 
     def _watch(self, samples: OperandSamples | None) -> None:

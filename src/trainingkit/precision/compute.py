@@ -59,7 +59,7 @@ class ComputePrecision:
         model: The model whose modules can be pinned to fp32. May be None if only `forward` is used.
         own: Per-module overrides, by module name.
         policy: Changes formats during the run.
-        others_low: Whether another rank uses reduced precision.
+        peers_use_low_precision: Whether another rank uses reduced precision.
         weights: The value of `precision.weights`.
 
     Attributes:
@@ -74,25 +74,25 @@ class ComputePrecision:
         *,
         own: Mapping[str, FormatOverride] | None = None,
         policy: Policy | None = None,
-        others_low: bool = False,
+        peers_use_low_precision: bool = False,
         weights: str | None = None,
     ) -> None:
         self.policy = policy
-        self.runs_low = others_low or kind != "fp32" or bool(own) or policy is not None
+        self.runs_low = peers_use_low_precision or kind != "fp32" or bool(own) or policy is not None
         self._kind = kind
         self._device = device
         self._model = model
         sharded = model is not None and any(isinstance(module, FSDPModule) for module in model.modules())
         self._upcast = weights == "bf16" and kind == "fp32" and not sharded  # FSDP upcasts what it gathers
-        self._own = dict(own or {})
-        self._high: set[str] = set()
+        self._overrides = dict(own or {})
+        self._pinned_names: set[str] = set()
         mixes_formats = weights == "bf16" and kind != "fp32" and self.needs_scaling
         self._token_owners = upcast_learned_tokens(model) if mixes_formats and model is not None else []
 
     @property
     def needs_scaling(self) -> bool:
         """Whether fp16 may be used at any point in the run, which requires loss scaling."""
-        return self._kind == "fp16" or (self.policy is not None and self.policy.may_take_fp16)
+        return self._kind == "fp16" or (self.policy is not None and self.policy.may_use_fp16)
 
     @property
     def largest(self) -> float:
@@ -116,24 +116,24 @@ class ComputePrecision:
         return weights_in_fp32(self._model) if self._upcast else contextlib.nullcontext()
 
     @contextlib.contextmanager
-    def highest(self) -> Iterator[None]:
+    def force_fp32(self) -> Iterator[None]:
         """Run the enclosed code in fp32, to retry a batch.
 
         Enclose the backward pass too, because activation checkpointing must recompute in the same format.
         """
-        kind, kept = self._kind, [(each, each.kept) for each in self._own.values()]
+        kind, kept = self._kind, [(each, each.pinned) for each in self._overrides.values()]
         self._kind = "fp32"
-        for each in self._own.values():
-            each.kept = True
+        for each in self._overrides.values():
+            each.pinned = True
         try:
             with weights_in_fp32(self._model):
                 yield
         finally:
             self._kind = kind
             for each, before in kept:
-                each.kept = before
+                each.pinned = before
 
-    def keep_high(self, modules: Iterable[str]) -> None:
+    def pin_to_fp32(self, modules: Iterable[str]) -> None:
         """Pin modules to fp32 for the rest of the run. All ranks must make the same call between steps.
 
         Args:
@@ -141,39 +141,39 @@ class ComputePrecision:
         """
         known = dict(self._model.named_modules()) if self._model is not None else {}
         for name in modules:
-            self._high.add(name)
-            if name in known and name not in self._own:
-                self._own[name] = FormatOverride(known[name], self._device)
+            self._pinned_names.add(name)
+            if name in known and name not in self._overrides:
+                self._overrides[name] = FormatOverride(known[name], self._device)
             if name in known:
-                self._own[name].kept = True
+                self._overrides[name].pinned = True
 
     def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
         """Apply and return the policy's format changes. Called on all ranks after every step."""
-        moves = self.policy.after_step(loss, committed=committed) if self.policy is not None else []
-        self._kind = next((move.new for move in moves if not move.module), self._kind)
-        return moves
+        format_changes = self.policy.after_step(loss, committed=committed) if self.policy is not None else []
+        self._kind = next((move.new for move in format_changes if not move.module), self._kind)
+        return format_changes
 
     def formats(self) -> dict[str, str]:
         """Return the per-module formats that the policy chose or that are pinned to fp32."""
         chosen = self.policy.formats() if self.policy is not None else {}
-        return chosen | dict.fromkeys(sorted(self._high), "fp32")
+        return chosen | dict.fromkeys(sorted(self._pinned_names), "fp32")
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state, which is empty without a policy or pinned modules."""
-        state: dict[str, Any] = {"high": sorted(self._high)} if self._high else {}
+        state: dict[str, Any] = {"high": sorted(self._pinned_names)} if self._pinned_names else {}
         return state | ({"policy": self.policy.state_dict()} if self.policy is not None else {})
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the state, ignoring that of a different kind of policy."""
-        self.keep_high(state_dict.get("high", ()))
+        self.pin_to_fp32(state_dict.get("high", ()))
         if self.policy is not None and self.policy.kind == state_dict.get("policy", {}).get("kind"):
             self.policy.load_state_dict(state_dict["policy"])
             self._kind = self.policy.formats().get("", self._kind)
 
     def close(self) -> None:
         """Remove all per-module overrides."""
-        for each in self._own.values():
+        for each in self._overrides.values():
             each.remove()
         for module in self._token_owners:
             unwrap_forward(module, Slot.PRECISION)
-        self._own, self._token_owners = {}, []
+        self._overrides, self._token_owners = {}, []

@@ -27,12 +27,12 @@ class FormatOption:
 
     Args:
         product: The implementation of a linear layer, or None to follow the surrounding autocast context.
-        gains: Returns whether the format speeds up a given layer.
+        is_faster: Returns whether the format speeds up a given layer.
     """
 
     format: str
     product: LinearFn | None = None
-    gains: Callable[[nn.Linear], bool] = lambda _: True
+    is_faster: Callable[[nn.Linear], bool] = lambda _: True
 
 
 def available_formats(device: torch.device, usual: str, *, emulate: bool, fp8: bool = False) -> list[FormatOption]:

@@ -53,7 +53,7 @@ class FakeQuantized:
 
 
 class _FakeQuantizedLinear(torch.autograd.Function):
-    """x [..., K], w [M, K] -> [..., M], without bias."""
+    """Maps x [..., K] and w [M, K] to an output [..., M], without a bias."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, w: torch.Tensor, kind: Format) -> torch.Tensor:
@@ -150,17 +150,18 @@ class TorchaoFloat8:
         )
         self._convert = convert_to_float8_training
         self._compiled = not emulate
-        self._twins: dict[nn.Module, nn.Module] = {}
+        self._float8_layers: dict[nn.Module, nn.Module] = {}
 
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
-        twin: Any = self._twins.get(layer)
-        if twin is None:
+        float8_layer: Any = self._float8_layers.get(layer)
+        if float8_layer is None:
             assert isinstance(layer, nn.Linear)
             plain = nn.Linear(layer.in_features, layer.out_features, bias=False, device="meta")
-            twin = self._twins[layer] = self._convert(plain, config=self._config)
+            float8_layer = self._float8_layers[layer] = self._convert(plain, config=self._config)
             if self._compiled:
-                twin.compile()
-        twin.weight, twin.bias = layer.weight, layer.bias  # FSDP swaps the parameters in each forward pass
+                float8_layer.compile()
+        # FSDP swaps the parameters in each forward pass.
+        float8_layer.weight, float8_layer.bias = layer.weight, layer.bias
         with shared_graph_limit():
-            return twin(x)
+            return float8_layer(x)

@@ -93,7 +93,7 @@ class OperandSamples:
         call.largest[name] = torch.maximum(-least, most).float()
 
     @torch.no_grad()
-    def judge(self, layers: Sequence[nn.Module], formats: Iterable[Format]) -> list[list[RoundingStats]]:
+    def rounding_stats(self, layers: Sequence[nn.Module], formats: Iterable[Format]) -> list[list[RoundingStats]]:
         """Return the rounding statistics of each layer in each format."""
         calls = [(number, call) for number, layer in enumerate(layers) for call in self._calls.get(layer, ())]
         calls = [(number, call) for number, call in calls if len(call.samples) == 3]
@@ -126,7 +126,7 @@ def _rounding_stats(operands: dict[str, torch.Tensor], largest: dict[str, torch.
         finite = largest[name].isfinite()
         scales = [kind.scale(each) if math.isfinite(each) else 1.0 for each in largest[name].tolist()]
         scale = torch.tensor(scales, device=values.device)[:, None, None]
-        if not kind.scaled and name == "g":  # the loss is scaled, so that gradients fit
+        if not kind.scaled and name == "g":  # simulate loss scaling
             scale = (1.0 / largest[name].nan_to_num(1.0).clamp(min=1e-30))[:, None, None]
         quantized[name] = fake_quantize(values, scale, kind.dtype) / scale
         beyond = ~quantized[name].isfinite()

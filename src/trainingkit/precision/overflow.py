@@ -35,7 +35,7 @@ class OverflowSearch:
         self.gradients: dict[str, float] = {}
         self.largest = 0.0
         self._model = model
-        self._most = most
+        self._limit = most
         self._handles: list[Any] = []
 
     def __enter__(self) -> OverflowSearch:
@@ -52,24 +52,24 @@ class OverflowSearch:
 
     def innermost(self, found: Mapping[str, float]) -> list[ModulePeak]:
         """Return the leaf modules in `found`, or its first module if there is no leaf."""
-        whole = [(name, peak) for name, peak in found.items() if not any(self._model.get_submodule(name).children())]
-        return whole or list(found.items())[:1]
+        leaves = [(name, peak) for name, peak in found.items() if not any(self._model.get_submodule(name).children())]
+        return leaves or list(found.items())[:1]
 
     def _after_forward(self, name: str, _module: nn.Module, args: Any, output: Any) -> None:
-        for value in _floating(args):
-            _record_overflow(self.values, name, _largest_value(value), self._most)
-        for value in _floating(output):
-            _record_overflow(self.values, name, _largest_value(value), self._most)
+        for value in _float_tensors(args):
+            _record_overflow(self.values, name, _abs_max_ignoring_masks(value), self._limit)
+        for value in _float_tensors(output):
+            _record_overflow(self.values, name, _abs_max_ignoring_masks(value), self._limit)
             if value.requires_grad:
                 value.register_hook(partial(self._after_backward, name))
 
     def _after_backward(self, name: str, gradient: torch.Tensor) -> None:
-        peak = _largest(gradient)
+        peak = _abs_max(gradient)
         self.largest = max(self.largest, peak)
-        _record_overflow(self.gradients, name, peak, self._most)
+        _record_overflow(self.gradients, name, peak, self._limit)
 
 
-def _floating(values: Any) -> Iterator[torch.Tensor]:
+def _float_tensors(values: Any) -> Iterator[torch.Tensor]:
     return (value for value in tree_leaves(values) if isinstance(value, torch.Tensor) and value.is_floating_point())
 
 
@@ -78,7 +78,7 @@ def _record_overflow(found: dict[str, float], name: str, peak: float, most: floa
         found[name] = max(peak, found.get(name, 0.0))
 
 
-def _largest_value(values: torch.Tensor) -> float:
+def _abs_max_ignoring_masks(values: torch.Tensor) -> float:
     """Return the absolute maximum, ignoring mask fill values such as -Inf and the fp32 minimum."""
     values = _local(values)
     if not values.numel() or bool(values.isnan().any()) or float(values.amax()) == math.inf:
@@ -92,7 +92,7 @@ def _local(values: torch.Tensor) -> torch.Tensor:
     return values.to_local() if isinstance(values, DTensor) else values
 
 
-def _largest(values: torch.Tensor) -> float:
+def _abs_max(values: torch.Tensor) -> float:
     values = _local(values)
     found = float(values.abs().amax()) if values.numel() else 0.0
     return math.inf if math.isnan(found) else found

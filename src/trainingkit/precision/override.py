@@ -30,7 +30,7 @@ class FormatOverride:
 
     Attributes:
         module: The wrapped module.
-        kept: Whether the module is pinned to fp32, which overrides everything else.
+        pinned: Whether the module is pinned to fp32, which overrides everything else.
         high: Whether the policy chose fp32.
         product: The implementation of a linear layer, or None to follow the surrounding autocast context.
         watcher: Observes calls made with gradients enabled.
@@ -39,7 +39,7 @@ class FormatOverride:
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self._attached = False
         self.module: Any = module
-        self.kept = self.high = False
+        self.pinned = self.high = False
         self.product: LinearFn | None = None
         self.watcher: Watcher | None = None
         self._device = device
@@ -49,14 +49,14 @@ class FormatOverride:
         super().__setattr__(name, value)
         if not self._attached:
             return
-        if self.kept or self.high or self.product is not None or self.watcher is not None:
+        if self.pinned or self.high or self.product is not None or self.watcher is not None:
             wrap_forward(self.module, Slot.PRECISION, self)
         else:
             unwrap_forward(self.module, Slot.PRECISION)
 
     def __call__(self, forward: Forward, /, *args: Any, **named: Any) -> Any:
         """Run `forward` in the module's format."""
-        if self.kept:
+        if self.pinned:
             return self._in_fp32(forward, args, named)
         if named or isinstance(self.module.weight, DTensor):
             return forward(*args, **named)

@@ -21,7 +21,7 @@ class Policy(Protocol):
     kind: ClassVar[str]
 
     @property
-    def may_take_fp16(self) -> bool:
+    def may_use_fp16(self) -> bool:
         """Whether fp16 is among the formats that it can choose."""
         ...
 

@@ -29,22 +29,22 @@ def read_formats(path: Path) -> dict[str, str]:
         found = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else f"invalid JSON: {error}"
-        raise _unusable(f"{path} ({reason})", expected) from error
+        raise _policy_file_error(f"{path} ({reason})", expected) from error
     if not isinstance(found, dict) or not isinstance(found.get("formats"), dict):
-        raise _unusable(f"{path}, without formats", expected)
+        raise _policy_file_error(f"{path}, without formats", expected)
     if found.get("version") != VERSION:
-        raise _unusable(f"{path} of version {found.get('version')!r}", f"version {VERSION}")
+        raise _policy_file_error(f"{path} of version {found.get('version')!r}", f"version {VERSION}")
     wrong = next((f"{name} = {each!r}" for name, each in found["formats"].items() if each not in FORMATS), None)
     if wrong is not None:
-        raise _unusable(f"{path}, with {wrong}", "one of " + ", ".join(FORMATS))
+        raise _policy_file_error(f"{path}, with {wrong}", "one of " + ", ".join(FORMATS))
     return found["formats"]
 
 
-def _unusable(found: str, expected: str) -> ConfigError:
+def _policy_file_error(found: str, expected: str) -> ConfigError:
     return ConfigError(
         "The precision policy file cannot be read.",
         field="precision.policy",
         found=found,
         expected=expected,
-        next_step="Give such a file, or remove the setting to measure the formats from scratch.",
+        next_step="Name a valid policy file, or remove the setting to measure the formats from scratch.",
     )

@@ -43,7 +43,9 @@ class LayerFormatState:
     wait: int = FIRST_WAIT
     clean: dict[str, int] = field(default_factory=dict)
 
-    def judge(self, figures: Mapping[str, RoundingStats], formats: Sequence[str], least_db: float) -> str | None:
+    def record_measurement(
+        self, figures: Mapping[str, RoundingStats], formats: Sequence[str], least_db: float
+    ) -> str | None:
         """Record one measurement, and return the reason if it changed the layer's format.
 
         Args:
@@ -67,7 +69,7 @@ class LayerFormatState:
         if ready is None:
             return None
         self.format, self.clean = ready, {}
-        return f"signal to noise of {figures[ready].snr_db:.1f} dB, and {self.wait} measurements in a row were good"
+        return f"signal to noise of {figures[ready].snr_db:.1f} dB, and {self.wait} consecutive measurements passed"
 
     def state(self) -> list[Any]:
         """Return the state as JSON-serializable values."""

@@ -37,7 +37,7 @@ class LossScaler:
     def __init__(self, scale: float = INITIAL_SCALE) -> None:
         self._scale = scale
         self._stable_scale = 0.0
-        self._clean = 0
+        self._finite_steps = 0
         self._overflows = 0
         self._backoff = 2.0
 
@@ -46,32 +46,32 @@ class LossScaler:
         return self._scale
 
     @property
-    def at_end(self) -> bool:
+    def at_minimum(self) -> bool:
         """Whether the scale cannot fall any further."""
         return self._scale <= MIN_SCALE
 
-    def clean(self) -> None:
+    def record_finite_step(self) -> None:
         """Record a step with finite gradients."""
-        self._clean += 1
-        if self._clean >= RECOVERY_STEPS:
+        self._finite_steps += 1
+        if self._finite_steps >= RECOVERY_STEPS:
             self._stable_scale = max(self._stable_scale, self._scale)
             self._overflows, self._backoff = 0, 2.0
         if (
-            self._clean >= (RECOVERY_STEPS if self._scale < self._stable_scale else GROWTH_STEPS)
+            self._finite_steps >= (RECOVERY_STEPS if self._scale < self._stable_scale else GROWTH_STEPS)
             and self._scale < MAX_SCALE
         ):
             self._scale *= 2.0
-            self._clean = 0
+            self._finite_steps = 0
 
-    def overflowed(self, largest: float | None = None) -> bool:
+    def record_overflow(self, largest: float | None = None) -> bool:
         """Record a step whose gradients overflowed, and return whether the scale was lowered.
 
         Args:
             largest: The largest scaled gradient, if it was measured in higher precision.
         """
-        self._clean = 0
+        self._finite_steps = 0
         self._overflows += 1
-        if self.at_end or (self._scale <= self._stable_scale and self._overflows < PATIENCE):
+        if self.at_minimum or (self._scale <= self._stable_scale and self._overflows < PATIENCE):
             return False
         if largest is not None and 0.0 < largest < math.inf:
             lower = self._scale * 2.0 ** math.floor(math.log2(FP16_MAX / HEADROOM / largest))
@@ -87,7 +87,7 @@ class LossScaler:
         return {
             "scale": self._scale,
             "held": self._stable_scale,
-            "clean": self._clean,
+            "clean": self._finite_steps,
             "overflows": self._overflows,
             "fall": self._backoff,
         }
@@ -95,5 +95,5 @@ class LossScaler:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the saved state."""
         self._scale, self._stable_scale = float(state_dict["scale"]), float(state_dict["held"])
-        self._clean, self._overflows = int(state_dict["clean"]), int(state_dict["overflows"])
+        self._finite_steps, self._overflows = int(state_dict["clean"]), int(state_dict["overflows"])
         self._backoff = float(state_dict["fall"])

@@ -92,23 +92,23 @@ class MonitoredUpdates(OptimizerStepper):
         super().__init__(optimizer)
         self._notify = notify
         self._steps = 0
-        self._shares: list[float] = []
+        self._lost_fractions: list[float] = []
 
     def step(self) -> None:
         """Run one optimizer step. Early in the run, periodically sample which elements changed."""
         self._steps += 1
-        if len(self._shares) == SAMPLES or self._steps % SAMPLED_EVERY:
+        if len(self._lost_fractions) == SAMPLES or self._steps % SAMPLED_EVERY:
             super().step()
             return
         places = list(_sample_indices(_bf16_parameters(self._optimizer)))
-        before = [_take_elements(parameter, places_of) for parameter, places_of in places]
-        counted = [_take_elements(parameter.grad, places_of) != 0 for parameter, places_of in places]
+        before = [_take_elements(parameter, element_indices) for parameter, element_indices in places]
+        counted = [_take_elements(parameter.grad, element_indices) != 0 for parameter, element_indices in places]
         super().step()
-        after = [_take_elements(parameter, places_of) for parameter, places_of in places]
+        after = [_take_elements(parameter, element_indices) for parameter, element_indices in places]
         moved = sum(int(((old != new) & on).sum()) for old, new, on in zip(before, after, counted, strict=True))
-        self._shares.append(1.0 - moved / max(1, sum(int(on.sum()) for on in counted)))
-        lost = plain_sum(self._shares) / SAMPLES
-        if len(self._shares) == SAMPLES and lost > LOST_WARNING_FRACTION:
+        self._lost_fractions.append(1.0 - moved / max(1, sum(int(on.sum()) for on in counted)))
+        lost = plain_sum(self._lost_fractions) / SAMPLES
+        if len(self._lost_fractions) == SAMPLES and lost > LOST_WARNING_FRACTION:
             self._notify(
                 f"{lost:.0%} of the elements of bf16 parameters do not change in an update, because the update is too "
                 "small for bf16. Set precision.weights = 'bf16' for stochastic rounding, or 'fp32'."
@@ -154,22 +154,22 @@ class StochasticRoundingUpdates(OptimizerStepper):
 
     @torch.no_grad()
     def _step_in_fp32(self, chunk: list[nn.Parameter]) -> None:
-        optimizer, stands_for = self._optimizer, {parameter: _fp32_copy(parameter) for parameter in chunk}
+        optimizer, fp32_copies = self._optimizer, {parameter: _fp32_copy(parameter) for parameter in chunk}
         groups = [group["params"] for group in optimizer.param_groups]
-        for parameter, copy in stands_for.items():
+        for parameter, copy in fp32_copies.items():
             if parameter in optimizer.state:
                 optimizer.state[copy] = optimizer.state.pop(parameter)
         try:
             for group, parameters in zip(optimizer.param_groups, groups, strict=True):
-                group["params"] = [stands_for[each] for each in parameters if each in stands_for]
+                group["params"] = [fp32_copies[each] for each in parameters if each in fp32_copies]
             _without_hooks(optimizer)()
         finally:
             for group, parameters in zip(optimizer.param_groups, groups, strict=True):
                 group["params"] = parameters
-            for parameter, copy in stands_for.items():
+            for parameter, copy in fp32_copies.items():
                 if copy in optimizer.state:
                     optimizer.state[parameter] = optimizer.state.pop(copy)
-        for parameter, copy in stands_for.items():
+        for parameter, copy in fp32_copies.items():
             key = zlib.crc32(f"{self._seed}/{self._count}/{self._names.get(parameter, '')}".encode())
             parameter.copy_(round_stochastically(copy, key))
 

@@ -1,6 +1,7 @@
 """Generate a self-contained HTML report for a run.
 
-`write(run)` makes the page; `read_run`, `steptable.build`, `summary`, `sentences` and `figures` work alone.
+`write(run)` writes the report. `read_run`, `steptable.build`, `summary`, `sentences` and `figures` can also be used on
+their own.
 
     >>> import tempfile
     >>> from pathlib import Path

@@ -36,17 +36,22 @@ class Card:
 def cards(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Card]:
     """Return the summary cards in display order."""
     shares = summary.time_shares(run, table)
-    return [_loss(run, table), _time(shares, summary.snapshot_cost(run)), _ranks(run, comparison), _what(run, table)]
+    return [
+        _loss_card(run, table),
+        _time_card(shares, summary.snapshot_cost(run)),
+        _rank_card(run, comparison),
+        _run_card(run, table),
+    ]
 
 
-def _loss(run: RunData, table: StepTable) -> Card:
+def _loss_card(run: RunData, table: StepTable) -> Card:
     change = summary.loss_change(run, table)
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
     text = sentences.loss_sentence(change, len(table), total_s)
     return Card("Did the loss fall?", sentences.loss_figure(change), (text,), unit=change.unit if change else "")
 
 
-def _time(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:
+def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:
     question, figure, first = "Where did the time go?", sentences.time_figure(shares), sentences.time_sentence(shares)
     if shares is None:
         return Card(question, figure, (first,))
@@ -55,13 +60,13 @@ def _time(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) ->
     return Card(question, figure, (first, *(text for text in more if text)), strip)
 
 
-def _ranks(run: RunData, comparison: summary.Comparison) -> Card:
+def _rank_card(run: RunData, comparison: summary.Comparison) -> Card:
     longest = max((rank.own_s for rank in comparison.ranks), default=0.0)
     several = len(comparison.ranks) > 1 and longest > 0
     own = [f"rank {r.rank} {format_seconds(r.own_s)}" for r in comparison.ranks] if several else []
     text = (f"Step time excluding stall: {', '.join(own)}.",) if 0 < len(own) <= 4 else ()
-    there = {means.rank for means in comparison.ranks}
-    ranks = [rank for rank in run.ranks if rank.rank in there]
+    compared_ranks = {means.rank for means in comparison.ranks}
+    ranks = [rank for rank in run.ranks if rank.rank in compared_ranks]
     slow = slow_machine(ranks) or slow_stage(run.starts, ranks)
     more = (*text, *([] if slow is None else [slow.text]))
     world_size = run.last_start.world_size if run.last_start else 1
@@ -72,7 +77,7 @@ def _ranks(run: RunData, comparison: summary.Comparison) -> Card:
     )
 
 
-def _what(run: RunData, table: StepTable) -> Card:
+def _run_card(run: RunData, table: StepTable) -> Card:
     start = run.last_start
     model = start.model if start else {}
     name, count = str(model.get("name") or model.get("kind") or "not recorded"), model.get("parameters")

@@ -18,7 +18,7 @@ RECENT_CHANGES = 3
 
 
 def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) -> Card:
-    """Return the cost per million tokens or samples, as `unit` says. Skipped steps take time but add none."""
+    """Return the cost per million tokens or samples. Skipped steps add to the time but not to the tokens."""
     complete = _recorded_by_all_ranks(run, table)
     question, trained = "What did it cost?", float(table.tokens[table.committed & complete].sum())
     if not trained:

@@ -72,7 +72,7 @@ def plots_of(run: RunData, table: StepTable, comparison: summary.Comparison) -> 
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),
         figures.tokens_per_second(table, word=_throughput_unit(run)),
-        figures.bytes_per_step(table, _plain_bytes(run)),
+        figures.bytes_per_step(table, _ddp_bytes(run)),
         figures.phases_over_steps(table),
         figures.phases_per_rank(comparison),
         *([figures.step_timeline(run.timelines)] if run.timelines else []),
@@ -83,7 +83,7 @@ def _throughput_unit(run: RunData) -> str:
     return "samples" if run.last_start and run.last_start.data.get("task") == "images" else "tokens"
 
 
-def _plain_bytes(run: RunData) -> dict[str, float]:
+def _ddp_bytes(run: RunData) -> dict[str, float]:
     """Return the bytes per step that plain DDP would send, by dtype, if the run recorded them."""
     sync = run.last_start.sync if run.last_start else {}
     found = {wire: sync.get(f"{wire}_bytes") for wire in ("fp32", "bf16")}
@@ -127,7 +127,9 @@ def warnings_of(run: RunData, table: StepTable) -> list[str]:
     found = list(run.warnings)
     aborted = int((~table.committed).sum())
     if not run.evals:
-        found.append("Nothing was evaluated on held-out data: the training loss alone does not show that it learned.")
+        found.append(
+            "Nothing was evaluated on held-out data: the training loss alone does not show that the model generalizes."
+        )
     if aborted:
         found.append(f"{aborted} of {sentences.plural(len(table), 'step')} aborted without updating the model.")
     if run.repeated_steps:

@@ -35,12 +35,12 @@ class RunData:
     """The contents of a run folder that the report uses.
 
     Args:
-        recipe: text of recipe.toml; None when there is none.
-        starts: one per attempt and rank, ordered by both.
-        repeated_steps: steps that were taken, then taken again by a later attempt (their first results are not shown).
-        timelines: one step of the ranks that have written one, by rank: the newest that any of them has.
-        running: True when one of its processes lives on this machine, False when none does, None when we cannot know.
-        warnings: sentences about what is missing or could not be read.
+        recipe: The text of recipe.toml, or None if it is missing.
+        starts: One record per attempt and rank, sorted by attempt and then by rank.
+        repeated_steps: The number of steps that a later attempt ran again. Their earlier results are not shown.
+        timelines: The traces of the latest traced step, sorted by rank.
+        running: Whether one of the run's processes is alive, or None if this machine cannot tell.
+        warnings: Messages about missing or unreadable files.
     """
 
     name: str
@@ -64,7 +64,7 @@ class RunData:
 
     @property
     def attempts(self) -> int:
-        """How many attempts left a record, at least 1."""
+        """The number of attempts that wrote a record, and at least 1."""
         records = [*self.starts, *self.events, *(r.steps[-1] for r in self.ranks if r.steps)]
         return max(1, len({record.attempt for record in records}))
 
@@ -73,25 +73,25 @@ def read_run(run: RunFolder) -> RunData:
     """Read a run folder in which any file may be missing."""
     by_rank, warnings = _read_metrics(run)
     records = [record for rows in by_rank.values() for record in rows]
-    starts = sorted(_only(StartRecord, records), key=lambda s: (s.attempt, s.rank))
-    firsts = _first_steps(records)
+    starts = sorted(_of_type(StartRecord, records), key=lambda s: (s.attempt, s.rank))
+    first_steps = _first_steps(records)
     outcomes = outcome.read(run)
-    ranks = tuple(_rank_data(rank, rows, firsts, outcomes) for rank, rows in sorted(by_rank.items()))
+    ranks = tuple(_rank_data(rank, rows, first_steps, outcomes) for rank, rows in sorted(by_rank.items()))
     recipe = _read_recipe(run, warnings)
     choices = _read_decisions(run, warnings)
-    warnings += _missing_ranks(starts, by_rank)
+    warnings += _missing_rank_warnings(starts, by_rank)
     return RunData(
         name=run.root.name,
         recipe=recipe,
         starts=tuple(starts),
         ranks=ranks,
-        evals=_latest_evals(_only(EvalRecord, records), firsts),
-        events=_distinct_events(_only(EventRecord, records)),
+        evals=_latest_evals(_of_type(EvalRecord, records), first_steps),
+        events=_distinct_events(_of_type(EventRecord, records)),
         decisions=choices,
         outcomes=outcomes,
-        repeated_steps=_repeated(by_rank, ranks),
+        repeated_steps=_count_repeated_steps(by_rank, ranks),
         timelines=_read_timelines(run, warnings),
-        running=_running(starts),
+        running=_is_running(starts),
         warnings=tuple(warnings),
     )
 
@@ -104,20 +104,20 @@ def _read_metrics(run: RunFolder) -> tuple[dict[int, list[Record]], list[str]]:
         if match is None:
             continue
         records, bad = read_records(path)
-        sound = [record for record in records if _is_sound(record)]
-        bad += len(records) - len(sound)
+        valid_records = [record for record in records if _has_valid_types(record)]
+        bad += len(records) - len(valid_records)
         if bad:
             lines = "1 line" if bad == 1 else f"{bad} lines"
             warnings.append(
                 f"metrics/{path.name}: {lines} could not be read and {'is' if bad == 1 else 'are'} left out."
             )
-        by_rank[int(match[1])] = sound
+        by_rank[int(match[1])] = valid_records
     if not by_rank:
         warnings.append("There are no metrics: no rank wrote a record.")
     return by_rank, warnings
 
 
-def _is_sound(record: Record) -> bool:
+def _has_valid_types(record: Record) -> bool:
     """Check a record's value types. A damaged line can still be valid JSON."""
     numbers: list[Any] = [record.attempt, record.time_s]
     if isinstance(record, StepRecord):
@@ -141,34 +141,34 @@ def _is_sound(record: Record) -> bool:
     )
 
 
-def _only(kind: type[Any], records: Iterable[Record]) -> list[Any]:
+def _of_type(kind: type[Any], records: Iterable[Record]) -> list[Any]:
     return [record for record in records if isinstance(record, kind)]
 
 
 def _first_steps(records: Iterable[Record]) -> dict[int, int]:
     """Return the first step of each attempt."""
-    firsts: dict[int, int] = {}
+    first_steps: dict[int, int] = {}
     for record in records:
         if isinstance(record, StepRecord):
-            firsts[record.attempt] = min(record.step, firsts.get(record.attempt, record.step))
-    return firsts
+            first_steps[record.attempt] = min(record.step, first_steps.get(record.attempt, record.step))
+    return first_steps
 
 
-def _stands(record: StepRecord | EvalRecord, firsts: dict[int, int]) -> bool:
+def _is_current(record: StepRecord | EvalRecord, first_steps: dict[int, int]) -> bool:
     """Return False if a later attempt resumed from before this record's step."""
-    return all(record.step < first for attempt, first in firsts.items() if attempt > record.attempt)
+    return all(record.step < first for attempt, first in first_steps.items() if attempt > record.attempt)
 
 
-def _rank_data(rank: int, records: list[Record], firsts: dict[int, int], outcomes: dict[int, Outcome]) -> RankData:
-    starts = _only(StartRecord, records)
+def _rank_data(rank: int, records: list[Record], first_steps: dict[int, int], outcomes: dict[int, Outcome]) -> RankData:
+    starts = _of_type(StartRecord, records)
     host = starts[-1].host if starts else outcomes[rank].host if rank in outcomes else ""
-    steps = {record.step: record for record in _only(StepRecord, records) if _stands(record, firsts)}
+    steps = {record.step: record for record in _of_type(StepRecord, records) if _is_current(record, first_steps)}
     return RankData(rank, str(host), tuple(steps[step] for step in sorted(steps)))
 
 
-def _latest_evals(evals: list[EvalRecord], firsts: dict[int, int]) -> tuple[EvalRecord, ...]:
-    standing = {e.step: e for e in sorted(evals, key=lambda e: e.attempt) if _stands(e, firsts)}
-    return tuple(standing[step] for step in sorted(standing))
+def _latest_evals(evals: list[EvalRecord], first_steps: dict[int, int]) -> tuple[EvalRecord, ...]:
+    current = {e.step: e for e in sorted(evals, key=lambda e: e.attempt) if _is_current(e, first_steps)}
+    return tuple(current[step] for step in sorted(current))
 
 
 def _distinct_events(events: list[EventRecord]) -> tuple[EventRecord, ...]:
@@ -179,8 +179,8 @@ def _distinct_events(events: list[EventRecord]) -> tuple[EventRecord, ...]:
     return tuple(distinct.values())
 
 
-def _repeated(by_rank: dict[int, list[Record]], ranks: Sequence[RankData]) -> int:
-    return max((len(_only(StepRecord, by_rank[r.rank])) - len(r.steps) for r in ranks), default=0)
+def _count_repeated_steps(by_rank: dict[int, list[Record]], ranks: Sequence[RankData]) -> int:
+    return max((len(_of_type(StepRecord, by_rank[r.rank])) - len(r.steps) for r in ranks), default=0)
 
 
 def _read_recipe(run: RunFolder, warnings: list[str]) -> str | None:
@@ -214,7 +214,7 @@ def _read_timelines(run: RunFolder, warnings: list[str]) -> tuple[Timeline, ...]
     return tuple(sorted((each for each in found if each.step == newest), key=lambda each: each.rank))
 
 
-def _missing_ranks(starts: Sequence[StartRecord], by_rank: dict[int, list[Record]]) -> list[str]:
+def _missing_rank_warnings(starts: Sequence[StartRecord], by_rank: dict[int, list[Record]]) -> list[str]:
     if not starts:
         return ["There is no start record: model, data and machine are not known."] if by_rank else []
     missing = [str(rank) for rank in range(int(starts[-1].world_size)) if not by_rank.get(rank)]
@@ -223,7 +223,7 @@ def _missing_ranks(starts: Sequence[StartRecord], by_rank: dict[int, list[Record
     return [f"No records of rank {', '.join(missing)}: the figures cover only the other ranks."]
 
 
-def _running(starts: Sequence[StartRecord]) -> bool | None:
+def _is_running(starts: Sequence[StartRecord]) -> bool | None:
     """Return whether a process of the latest attempt is alive, or None if this machine cannot tell."""
     if not starts:
         return None

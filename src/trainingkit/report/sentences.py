@@ -12,7 +12,7 @@ from trainingkit.report.summary import Comparison, Ending, LossChange, RankMeans
 GLOSSARY: dict[str, str] = {
     "input": "Waiting for the next batch. When this is large, reading or preparing the data is the bottleneck.",
     "forward": "The model computes its predictions and the loss.",
-    "backward": "The gradients are computed. Exchange that runs meanwhile costs nothing and is not counted here.",
+    "backward": "The gradients are computed. Communication that overlaps with this phase is not counted separately.",
     "encode": "Gradients are packed into messages (compressed), excluding time that overlaps with backward.",
     "wire": "Messages are sent between ranks, excluding time that overlaps with backward.",
     "decode": "Received messages are unpacked and summed, excluding time that overlaps with backward.",
@@ -71,16 +71,16 @@ def loss_sentence(change: LossChange | None, steps: int, total_s: float) -> str:
     name = f"{change.source.capitalize()} {change.unit}"
     span = f"in {plural(steps, 'step')} ({format_seconds(total_s)})"
     if change.last is None:
-        return f"{name} is NaN or Inf at the end: training diverged {span}.{_best(change)}"
+        return f"{name} is NaN or Inf at the end: training diverged {span}.{_best_loss_sentence(change)}"
     if change.first is None:
         return f"{name} was NaN or Inf at first and is {number(change.last)} {span}."
     ends = f"from {number(change.first)} to {number(change.last)}"
     verbs = {"fell": f"fell {ends}", "rose": f"rose {ends}", "flat": f"stayed flat, {ends},"}
     verb = verbs.get(change.direction, f"went {ends}")
-    return f"{name} {verb} {span}.{_best(change)}{_evaluated(change)}"
+    return f"{name} {verb} {span}.{_best_loss_sentence(change)}{_evaluation_sentence(change)}"
 
 
-def _best(change: LossChange) -> str:
+def _best_loss_sentence(change: LossChange) -> str:
     if change.source != "validation" or change.best is None:
         return ""
     if change.last is not None and change.last - change.best <= 0.01 * abs(change.best):
@@ -88,7 +88,7 @@ def _best(change: LossChange) -> str:
     return f" Its best was {number(change.best)}, at step {change.best_step}."
 
 
-def _evaluated(change: LossChange) -> str:
+def _evaluation_sentence(change: LossChange) -> str:
     if change.source == "validation":
         return ""
     if change.evaluations == 0:
@@ -118,9 +118,9 @@ def between_sentence(shares: TimeShares) -> str:
     if between < 0.02 * shares.total_s:
         return ""
     evaluation = min(shares.evaluation_s, between)
-    told = f", {format_seconds(evaluation)} of it evaluation" if evaluation > 0 else ""
+    evaluation_text = f", {format_seconds(evaluation)} of it evaluation" if evaluation > 0 else ""
     share = percent(between / shares.total_s)
-    return f"Between steps: {format_seconds(between)} ({share} of {format_seconds(shares.total_s)}){told}."
+    return f"Between steps: {format_seconds(between)} ({share} of {format_seconds(shares.total_s)}){evaluation_text}."
 
 
 def snapshots_sentence(cost: SnapshotCost) -> str:
@@ -155,7 +155,7 @@ def rank_sentence(comparison: Comparison, world_size: int = 1) -> str:
     if comparison.slowest is None:
         return f"The {count} ranks were balanced: their own work differed by {percent(comparison.spread)}."
     slowest, name = comparison.slowest, rank_name(comparison.slowest)
-    other = f"rank {_other(comparison)}'s" if count == 2 else "the median of the others"
+    other = f"rank {_other_rank(comparison)}'s" if count == 2 else "the median of the others"
     text = f"{name[0].upper()}{name[1:]} was slowest: its own work took {comparison.ratio:.2f}x {other}"
     waited = comparison.others_stall_s
     if waited <= slowest.stall_s or waited < 0.005 * slowest.step_s:
@@ -164,7 +164,7 @@ def rank_sentence(comparison: Comparison, world_size: int = 1) -> str:
     return f"{text}, {verb} {format_seconds(waited)} per step for it and the network."
 
 
-def _other(comparison: Comparison) -> int:
+def _other_rank(comparison: Comparison) -> int:
     return next(r.rank for r in comparison.ranks if r is not comparison.slowest)
 
 

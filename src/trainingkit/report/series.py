@@ -32,7 +32,7 @@ def bin_mean(values: Floats, borders: NDArray[np.int64]) -> Floats:
 def keep_extremes(values: Floats, most: int = MAX_POINTS) -> NDArray[np.int64]:
     """Return up to `most` ascending row indices: all if they fit, otherwise each bin's minimum and maximum.
 
-    A bin that holds no finite value keeps its first row, so that the gap stays visible.
+    A bin without finite values keeps its first row, so that the gap stays visible.
     """
     if len(values) <= most:
         return np.arange(len(values))

@@ -12,24 +12,24 @@ from trainingkit.report.rundata import RankData
 from trainingkit.trainer.balance.dealing import Speed, ideal_step_seconds
 from trainingkit.trainer.balance.speed import KINDS
 
-LAST_STEPS = 50
-"""Speeds and shares may have changed before."""
-FEWEST_STEPS = 5
-CLEARLY = 1.1
-"""Ranks whose speed differs by less are alike."""
+RECENT_STEPS = 50
+"""Only this many recent steps are used, because speeds and batch sizes may have changed earlier."""
+MIN_STEPS = 5
+MIN_SPEED_RATIO = 1.1
+"""The minimum speed ratio that counts as a real difference."""
 
 
 @dataclass(frozen=True)
 class SlowMachine:
-    """The slowest rank, and the step that others would make possible.
+    """The slowest rank, and the estimated step times after rebalancing the work or replacing its machine.
 
     Args:
-        times: its seconds for the same samples, by the median of the others.
-        step_s: a step as it is.
-        balanced_s: with batch sizes proportional to speed.
-        better_s: with batch sizes proportional to speed, and a machine like the median of the others in its place.
-        same: what it takes longer for.
-        shares: what would follow speed.
+        times: Its time for the same work, divided by the median of the other ranks.
+        step_s: The current step time.
+        balanced_s: The step time if work were assigned in proportion to speed.
+        better_s: Like `balanced_s`, but with this machine replaced by one of the other ranks' median speed.
+        same: The unit of work to name in the message, such as "samples".
+        shares: The rebalancing to suggest in the message.
     """
 
     rank: int
@@ -48,7 +48,7 @@ class SlowMachine:
         who = f"rank {self.rank} on {self.host}" if self.host else f"rank {self.rank}"
         now_s, found = self.step_s, f"{self.times:.1f}x the time of the others, most of it in {self.phase}"
         lines = [f"The machine of {who} holds the others back: for the same {self.same} it needs {found}."]
-        if now_s > CLEARLY * self.balanced_s:
+        if now_s > MIN_SPEED_RATIO * self.balanced_s:
             gain = f"{format_seconds(self.balanced_s)} instead of {format_seconds(now_s)}"
             lines.append(f'With {self.shares} (balance = "auto") a step would take about {gain}.')
             now_s = self.balanced_s
@@ -63,40 +63,43 @@ class SlowMachine:
 def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     """Find the slow machine from the latest steps. Return None if speeds are similar or the data is insufficient."""
     common = set.intersection(*({step.step for step in rank.steps} for rank in ranks)) if len(ranks) > 1 else set()
-    last = sorted(common)[-LAST_STEPS:]
-    if len(last) < FEWEST_STEPS:
+    last = sorted(common)[-RECENT_STEPS:]
+    if len(last) < MIN_STEPS:
         return None
     steps = [[step for step in rank.steps if step.step in set(last)] for rank in ranks]
     tokens = [statistics.median(step.tokens for step in each) for each in steps]
     if not all(tokens):
-        return None  # ranks that share a copy of the model
-    growing = [[statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in KINDS] for each in steps]
-    if not all(sum(seconds) > 0 for seconds in growing):
+        return None  # ranks within one model-parallel replica do not all count tokens
+    phase_seconds = [
+        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in KINDS] for each in steps
+    ]
+    if not all(sum(seconds) > 0 for seconds in phase_seconds):
         return None
     speeds = [
         Speed(sum(seconds) / count, statistics.median(map(_fixed_s, each)))
-        for seconds, count, each in zip(growing, tokens, steps, strict=True)
+        for seconds, count, each in zip(phase_seconds, tokens, steps, strict=True)
     ]
     slowest = max(range(len(ranks)), key=lambda index: speeds[index].sample_s)
     others = [index for index in range(len(ranks)) if index != slowest]
-    usual = Speed(
+    typical = Speed(
         statistics.median(speeds[index].sample_s for index in others),
         statistics.median(speeds[index].fixed_s for index in others),
     )
-    times = speeds[slowest].sample_s / usual.sample_s
-    if times < CLEARLY:
+    times = speeds[slowest].sample_s / typical.sample_s
+    if times < MIN_SPEED_RATIO:
         return None
-    more = [
-        growing[slowest][kind] / tokens[slowest] - statistics.median(growing[o][kind] / tokens[o] for o in others)
+    excess_s = [
+        phase_seconds[slowest][kind] / tokens[slowest]
+        - statistics.median(phase_seconds[o][kind] / tokens[o] for o in others)
         for kind in range(len(KINDS))
     ]
     step_s = statistics.median(step.step_s for step in steps[slowest])
     own_s = max(speed.seconds(round(count)) for speed, count in zip(speeds, tokens, strict=True))
-    whole = round(sum(tokens))
-    better = [usual if index == slowest else speed for index, speed in enumerate(speeds)]
+    total_tokens = round(sum(tokens))
+    better = [typical if index == slowest else speed for index, speed in enumerate(speeds)]
     exchange_s = max(0.0, step_s - own_s)
-    balanced_s, better_s = (exchange_s + ideal_step_seconds(whole, each) for each in (speeds, better))
-    phase = KINDS[more.index(max(more))]
+    balanced_s, better_s = (exchange_s + ideal_step_seconds(total_tokens, each) for each in (speeds, better))
+    phase = KINDS[excess_s.index(max(excess_s))]
     return SlowMachine(ranks[slowest].rank, ranks[slowest].host, phase, times, step_s, balanced_s, better_s)
 
 

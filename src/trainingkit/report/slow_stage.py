@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from trainingkit.core.records import StartRecord
 from trainingkit.parallel.stage_cut import StagePartition, slowest_speed_per_stage
 from trainingkit.report.rundata import RankData
-from trainingkit.report.slow_machine import CLEARLY, FEWEST_STEPS, LAST_STEPS, SlowMachine
+from trainingkit.report.slow_machine import MIN_SPEED_RATIO, MIN_STEPS, RECENT_STEPS, SlowMachine
 
 KINDS = ("forward", "backward")
 
@@ -17,20 +17,22 @@ def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> Slow
     """Find the slow stage from the latest attempt's last steps, given the `starts` of all attempts, or return None."""
     newest = max((start.attempt for start in starts), default=0)
     stages = {start.rank: dict(start.stages) for start in starts if start.attempt == newest and start.stages}
-    steps = [[step for step in rank.steps if step.attempt == newest][-LAST_STEPS:] for rank in ranks]
-    if len(ranks) < 2 or len(stages) != len(ranks) or min(map(len, steps)) < FEWEST_STEPS:
+    steps = [[step for step in rank.steps if step.attempt == newest][-RECENT_STEPS:] for rank in ranks]
+    if len(ranks) < 2 or len(stages) != len(ranks) or min(map(len, steps)) < MIN_STEPS:
         return None
     places = [stages[rank.rank].pop("place") for rank in ranks]
     cut = StagePartition.from_table(stages[ranks[0].rank])
-    own = [[statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in KINDS] for each in steps]
-    if not (cut.known and all(sum(seconds) > 0 for seconds in own)):
+    phase_seconds = [
+        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in KINDS] for each in steps
+    ]
+    if not (cut.known and all(sum(seconds) > 0 for seconds in phase_seconds)):
         return None
-    speeds = cut.speeds([sum(seconds) for seconds in own], places)
+    speeds = cut.speeds([sum(seconds) for seconds in phase_seconds], places)
     slowest = min(range(len(ranks)), key=speeds.__getitem__)
-    usual = statistics.median(speed for index, speed in enumerate(speeds) if index != slowest)
-    if usual < CLEARLY * speeds[slowest]:
+    typical = statistics.median(speed for index, speed in enumerate(speeds) if index != slowest)
+    if typical < MIN_SPEED_RATIO * speeds[slowest]:
         return None
-    better = [usual if index == slowest else speed for index, speed in enumerate(speeds)]
+    better = [typical if index == slowest else speed for index, speed in enumerate(speeds)]
     now, then = slowest_speed_per_stage(speeds, places), slowest_speed_per_stage(better, places)
     best = cut.with_speeds(now)
     step_s = statistics.median(step.step_s for step in steps[slowest])
@@ -38,8 +40,8 @@ def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> Slow
     return SlowMachine(
         ranks[slowest].rank,
         ranks[slowest].host,
-        KINDS[own[slowest].index(max(own[slowest]))],
-        usual / speeds[slowest],
+        KINDS[phase_seconds[slowest].index(max(phase_seconds[slowest]))],
+        typical / speeds[slowest],
         step_s,
         rest_s + best.step_s(now),
         rest_s + cut.with_speeds(then).step_s(then),

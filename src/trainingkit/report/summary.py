@@ -13,12 +13,12 @@ from trainingkit.core.outcome import verdict
 from trainingkit.report.rundata import RankData, RunData
 from trainingkit.report.steptable import StepTable, complete_phases, is_between
 
-FLAT = 0.01
-"""A relative change of the loss below this is called flat."""
-EVEN = 0.03
+FLAT_TOLERANCE = 0.01
+"""The loss counts as flat if its relative change is below this."""
+BALANCE_TOLERANCE = 0.03
 """Ranks count as balanced if their step times excluding stall differ by at most this fraction."""
 
-SILENT = "it recorded no outcome, so it was killed or its machine went down"
+NO_OUTCOME_REASON = "it recorded no outcome, so it was killed or its machine went down"
 
 
 @dataclass(frozen=True)
@@ -28,9 +28,9 @@ class LossChange:
     Args:
         source: "validation" or "training".
         unit: "bits per byte" or "loss".
-        first, last: None where the value was not finite.
-        best, best_step: the lowest finite value and its step.
-        evaluations: how many validation points there are.
+        first, last: The initial and final value, or None if it was NaN or Inf.
+        best, best_step: The lowest finite value and its step.
+        evaluations: The number of evaluations.
     """
 
     source: str
@@ -50,11 +50,11 @@ class LossChange:
 
     @property
     def direction(self) -> str:
-        """ "fell", "rose", "flat" or "unknown"."""
+        """One of "fell", "rose", "flat" and "unknown"."""
         change = self.relative
         if change is None:
             return "unknown"
-        return "flat" if abs(change) < FLAT else "fell" if change < 0 else "rose"
+        return "flat" if abs(change) < FLAT_TOLERANCE else "fell" if change < 0 else "rose"
 
 
 @dataclass(frozen=True)
@@ -62,10 +62,10 @@ class TimeShares:
     """The step time by phase, averaged over steps and ranks.
 
     Args:
-        shares: part of the step by phase, largest first; adds up to 1.
-        total_s: training time including what lies between steps, such as evaluation.
-        steps_s: seconds inside steps.
-        evaluation_s: seconds in evaluations between steps, not in those before the first and after the last.
+        shares: Each phase's fraction of the step time, largest first. They add up to 1.
+        total_s: The training time, including work between steps such as evaluation.
+        steps_s: The total time within steps.
+        evaluation_s: The time spent on evaluations, excluding those before the first step and after the last.
     """
 
     step_s: float
@@ -101,7 +101,7 @@ class Comparison:
     """Compares the ranks' step times excluding stall, over the steps that all of them ran.
 
     Args:
-        slowest: The slowest rank, or None if there are fewer than two or all are within `EVEN`.
+        slowest: The slowest rank, or None if there are fewer than two or all are within `BALANCE_TOLERANCE`.
         ratio: The slowest rank's time divided by the median of the others.
         spread: The slowest rank's time divided by the fastest rank's, minus 1.
         others_stall_s: The other ranks' mean stall per step.
@@ -186,8 +186,8 @@ def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
 
 def snapshot_cost(run: RunData) -> SnapshotCost:
     """Sum the snapshot costs over all attempts, including repeated steps."""
-    told = [finite(e.detail.get("waited_s")) for e in run.events if e.event == "snapshot"]
-    waited = [seconds for seconds in told if seconds is not None]
+    recorded_s = [finite(e.detail.get("waited_s")) for e in run.events if e.event == "snapshot"]
+    waited = [seconds for seconds in recorded_s if seconds is not None]
     return SnapshotCost(len(waited), sum(waited))
 
 
@@ -206,7 +206,7 @@ def compare(run: RunData) -> Comparison:
     spread = slowest.own_s / least - 1 if least > 0 else 0.0
     return Comparison(
         ranks=ranks,
-        slowest=slowest if spread > EVEN else None,
+        slowest=slowest if spread > BALANCE_TOLERANCE else None,
         ratio=slowest.own_s / usual if usual > 0 else 1.0,
         spread=spread,
         others_stall_s=statistics.fmean(r.stall_s for r in others),
@@ -241,6 +241,6 @@ def ending(run: RunData) -> Ending:
     if run.running:
         return Ending("running", "")
     if run.outcomes or run.running is False:
-        judged = verdict(run.outcomes, world_size, dict.fromkeys(missing, SILENT))
+        judged = verdict(run.outcomes, world_size, dict.fromkeys(missing, NO_OUTCOME_REASON))
         return Ending(judged.status, judged.message)
     return Ending("unknown", "")

@@ -71,7 +71,7 @@ def memory_table(run: RunData) -> Table:
         )
         for each in run.timelines
     )
-    return _limited("Memory by rank", ("rank", *axes, *held), rows, "No memory usage was recorded.")
+    return _truncated_table("Memory by rank", ("rank", *axes, *held), rows, "No memory usage was recorded.")
 
 
 def _machine(starts: list[StartRecord]) -> dict[str, str]:
@@ -96,9 +96,11 @@ def decisions_table(run: RunData) -> Table:
     rows = (
         (str(d.get("step", "")), str(d.get("choice", "")), value_text("", d.get("value")), str(d.get("reason", "")))
         for d in run.decisions
-        if not str(d.get("choice", "")).startswith((FORMAT_OF, TUNED))  # they have tables of their own
+        if not str(d.get("choice", "")).startswith((FORMAT_OF, TUNED))  # these have their own tables
     )
-    return _limited("Decisions", ("step", "choice", "value", "reason"), rows, "No automatic choice was recorded.")
+    return _truncated_table(
+        "Decisions", ("step", "choice", "value", "reason"), rows, "No automatic choice was recorded."
+    )
 
 
 def tuning_table(rows: Iterable[Mapping[str, Any]]) -> Table | None:
@@ -108,13 +110,18 @@ def tuning_table(rows: Iterable[Mapping[str, Any]]) -> Table | None:
     if not found:
         return None
     cells = tuple(
-        (str(value.get("choice", "")), str(value.get("taken", "")), str(value.get("instead_of") or "-"), _gained(value))
+        (
+            str(value.get("choice", "")),
+            str(value.get("taken", "")),
+            str(value.get("instead_of") or "-"),
+            _format_speedup(value),
+        )
         for value in found
     )
-    return _limited("Chosen by timing", ("choice", "selected", "instead of", "speedup"), cells, "")
+    return _truncated_table("Chosen by timing", ("choice", "selected", "instead of", "speedup"), cells, "")
 
 
-def _gained(winner: Mapping[str, Any]) -> str:
+def _format_speedup(winner: Mapping[str, Any]) -> str:
     speedup = winner.get("speedup")
     if not winner.get("instead_of") or not isinstance(speedup, (int, float)):
         return "no valid alternative"
@@ -132,13 +139,13 @@ def formats_table(run: RunData) -> Table | None:
         (name, value_text("", d.get("value")), str(d.get("step", "")), str(d.get("reason", "")))
         for name, d in [*layers.items(), ("everything else", {"step": 0, **usual})]
     ]
-    return _limited("Number formats", ("layer", "format", "since step", "why"), rows, "")
+    return _truncated_table("Number formats", ("layer", "format", "since step", "why"), rows, "")
 
 
 def events_table(run: RunData) -> Table:
     """List events such as snapshots, skipped steps and resumes in order."""
     rows = ((moment(e.time_s), str(e.step), str(e.event).replace("_", " "), str(e.text)) for e in run.events)
-    return _limited("Events", ("when", "step", "event", "what happened"), rows, "No event was recorded.")
+    return _truncated_table("Events", ("when", "step", "event", "what happened"), rows, "No event was recorded.")
 
 
 def evaluations_table(run: RunData) -> Table:
@@ -149,14 +156,14 @@ def evaluations_table(run: RunData) -> Table:
         for e in run.evals
     )
     columns = ("step", *(name.replace("_", " ") for name in metrics), "samples", "seconds")
-    return _limited("Evaluations", columns, rows, "Nothing was evaluated on held-out data.")
+    return _truncated_table("Evaluations", columns, rows, "Nothing was evaluated on held-out data.")
 
 
 def _metric(value: Any) -> str:
     return f"{value:.4f}" if isinstance(value, (int, float)) else "not finite"
 
 
-def _limited(title: str, columns: tuple[str, ...], rows: Iterable[tuple[str, ...]], empty: str) -> Table:
+def _truncated_table(title: str, columns: tuple[str, ...], rows: Iterable[tuple[str, ...]], empty: str) -> Table:
     every = tuple(rows)
     note = empty if not every else ""
     if len(every) > MAX_ROWS:

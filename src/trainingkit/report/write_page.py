@@ -28,12 +28,12 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
             field="output" if output is not None else "run.folder",
             found=str(path),
             expected="a file name in a folder that can be written",
-            next_step=_elsewhere(run, output),
+            next_step=_write_error_advice(run, output),
         ) from error
     return path
 
 
-def _elsewhere(run: RunFolder, output: Path | None) -> str:
+def _write_error_advice(run: RunFolder, output: Path | None) -> str:
     """Return advice for a report that cannot be written."""
     if output is not None:
         return "Choose another file with --output FILE.html."

@@ -57,10 +57,10 @@ def install_template(model: Pretrained, setting: str | None) -> str:
     path = user_path(setting)
     try:
         if not path.is_file() or path.stat().st_size > TEMPLATE_BYTES:
-            raise _bad_template(f"{setting[:200]} is not a file of at most 1 MB")
+            raise _template_error(f"{setting[:200]} is not a file of at most 1 MB")
         tokenizer.chat_template = path.read_text(encoding="utf-8-sig")
     except (OSError, ValueError) as error:
-        raise _bad_template(str(error)[:200]) from error
+        raise _template_error(str(error)[:200]) from error
     return path.name
 
 
@@ -85,9 +85,9 @@ class ChatRenderer:
             probe = self._apply([{"role": "user", "content": "Q"}, {"role": "assistant", "content": f"A{END}"}], None)
             prompt = self._apply([{"role": "user", "content": "Q"}], None, add_generation_prompt=True)
         except ValueError as error:
-            raise _bad_template(str(error)) from error
+            raise _template_error(str(error)) from error
         if END not in probe:
-            raise _bad_template("it does not print the assistant's messages")
+            raise _template_error("it does not print the assistant's messages")
         # After a prompt that ends in "Assistant:", the model has to generate the space before the answer too.
         self._leading_spaces = int(probe.startswith(f"{prompt} A{END}"))
         tail = probe.rpartition(END)[2]
@@ -174,7 +174,7 @@ def _with_fixed_date(template: str) -> str:
     return _DATE_CALL.sub(lambda call: repr(TEMPLATE_DATE.strftime(call[2])), template)
 
 
-def _bad_template(cause: str) -> ConfigError:
+def _template_error(cause: str) -> ConfigError:
     return ConfigError(
         "The chat template cannot be used.",
         field="data.chat_template",

@@ -14,7 +14,7 @@ import numpy as np
 from trainingkit.core.errors import DataError
 from trainingkit.data import split
 from trainingkit.data.dataset_files import DatasetFiles, cell, rows_of
-from trainingkit.data.files import DataFile, listing
+from trainingkit.data.files import DataFile, files_cache_key
 from trainingkit.data.rows import Row
 from trainingkit.data.sample_cache import CacheStats, Dropped, Encoded, SampleCache, cached_samples
 from trainingkit.tasks.pretrained import digest_of
@@ -71,9 +71,9 @@ class EncodedSplits:
     def warnings(self, seq_len: int) -> tuple[str, ...]:
         """Return the reader's warnings, and one sentence per reason for which rows were dropped or truncated."""
         sentences = [warning for stats in self.stats for warning in stats.warnings]
-        sentences += [f"Dropped {each}." for stats in self.stats for each in _dropped(stats)]
+        sentences += [f"Dropped {each}." for stats in self.stats for each in _describe_dropped(stats)]
         if truncated := sum(stats.truncated for stats in self.stats):
-            sentences.append(f"Truncated {_rows(truncated)} to {seq_len} tokens (data.seq_len).")
+            sentences.append(f"Truncated {_format_row_count(truncated)} to {seq_len} tokens (data.seq_len).")
         return tuple(sentences)
 
 
@@ -97,12 +97,12 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
     """
 
     def cached(tables: Sequence[DataFile], field: str, at_least: int) -> SampleCache:
-        cache = cached_samples(digest_of([key, listing(tables)]), lambda: _encode_rows(tables, encode, field))
+        cache = cached_samples(digest_of([key, files_cache_key(tables)]), lambda: _encode_rows(tables, encode, field))
         if cache.stats.kept < at_least:
             raise DataError(
                 "The dataset has too few usable rows.",
                 field=field,
-                found="; dropped ".join([f"{cache.stats.kept} usable", *_dropped(cache.stats)]),
+                found="; dropped ".join([f"{cache.stats.kept} usable", *_describe_dropped(cache.stats)]),
                 expected="at least one row for training and one for validation",
                 next_step="Add rows. If rows were dropped for their length, increase data.seq_len.",
             )
@@ -210,9 +210,11 @@ def _count_lines(tables: Sequence[DataFile]) -> int | None:
     return total
 
 
-def _dropped(stats: CacheStats) -> list[str]:
-    return [f"{_rows(count)} with {reason} (first: {first})" for reason, (count, first) in stats.dropped.items()]
+def _describe_dropped(stats: CacheStats) -> list[str]:
+    return [
+        f"{_format_row_count(count)} with {reason} (first: {first})" for reason, (count, first) in stats.dropped.items()
+    ]
 
 
-def _rows(count: int) -> str:
+def _format_row_count(count: int) -> str:
     return "1 row" if count == 1 else f"{count} rows"

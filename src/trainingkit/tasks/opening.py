@@ -18,7 +18,7 @@ from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.models import ModelSection
 from trainingkit.tasks.overview import line
-from trainingkit.tasks.own_tokens import open_own_tokens
+from trainingkit.tasks.own_tokens import open_user_samples
 from trainingkit.tasks.pretrained import Pretrained
 from trainingkit.tasks.registry import TASKS, choose_task
 from trainingkit.tasks.task_input import TaskInput
@@ -42,11 +42,11 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     """
     if section.preprocessing == "plain" or (isinstance(section, TextData) and (section.raw or section.legacy_tables)):
         return _open_plain(section)
-    model = _pretrained(section, model_section)
+    model = _find_pretrained(section, model_section)
     from_scratch = getattr(model_section, "from_scratch", False)
     has_text_or_images = isinstance(section, (AutoData, TextData, StdlibData, TokensData, ImagesData, HfData))
     if not has_text_or_images or getattr(section, "input_ids_column", None):
-        return open_own_tokens(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
+        return open_user_samples(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
     if model is None:
         return _open_plain(section)
     if isinstance(section, AutoData):
@@ -59,7 +59,7 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     return corpus.with_warnings(*_plain_warnings(corpus, model, from_scratch))
 
 
-def _pretrained(section: DataSection, model_section: ModelSection) -> Pretrained | None:
+def _find_pretrained(section: DataSection, model_section: ModelSection) -> Pretrained | None:
     folder = model_section.pretrained_folder()
     if folder is None:
         return None

@@ -35,7 +35,9 @@ class PaddedSource:
         return self.source.sample(index)
 
 
-def open_own_tokens(section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool) -> Corpus:
+def open_user_samples(
+    section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool
+) -> Corpus:
     """Open the samples as they are, adding only the padding and masking that a transformers model needs."""
     labels = LABELS.get(model.family, "next") if model else "next"
     pad_token_id = max(0, getattr(model.config, "pad_token_id", None) or 0) if model else 0
@@ -75,6 +77,6 @@ def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_leng
         fixed_length=fixed_length,
     )
     highest = max(
-        each.cache.highest(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
+        each.cache.max_value(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
     )
     return corpus.with_info(vocab_size=section.vocab_size or highest + 1)

@@ -68,13 +68,13 @@ class Pretrained:
 
         folder = self.tokenizer_folder
         if not self.has_tokenizer:
-            raise _unloadable("tokenizer", folder, "there are no tokenizer files")
+            raise _load_error("tokenizer", folder, "there are no tokenizer files")
         try:
             tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         except Exception as error:  # The tokenizers library raises plain Exception.
-            raise _unloadable("tokenizer", folder, error) from error
+            raise _load_error("tokenizer", folder, error) from error
         if len(tokenizer) <= len(tokenizer.added_tokens_decoder):
-            raise _unloadable("tokenizer", folder, "its vocabulary is missing")
+            raise _load_error("tokenizer", folder, "its vocabulary is missing")
         return tokenizer
 
     def image_processor(self, **overrides: Any) -> Any:
@@ -86,7 +86,7 @@ class Pretrained:
                 self.folder, local_files_only=True, trust_remote_code=False, **overrides
             )
         except (OSError, ValueError, ImportError) as error:
-            raise _unloadable("image processor", self.folder, error) from error
+            raise _load_error("image processor", self.folder, error) from error
 
     @property
     def vocab_size(self) -> int:
@@ -140,7 +140,7 @@ def digest_of(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()
 
 
-def _unloadable(part: str, folder: Path, cause: object) -> ModelError:
+def _load_error(part: str, folder: Path, cause: object) -> ModelError:
     return ModelError(
         f"The model's {part} cannot be loaded: {' '.join(str(cause).split())[:300]}",
         field="model.path",

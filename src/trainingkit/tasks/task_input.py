@@ -76,7 +76,7 @@ class TaskInput:
         named = getattr(self.settings, setting)
         return self.files.require_column(named, f"data.{setting}") if named else self.files.find_column(*usual)
 
-    def unsuitable(self, task: str, expected: str, next_step: str) -> DataError:
+    def unsuitable_error(self, task: str, expected: str, next_step: str) -> DataError:
         """Build the error for data that a task cannot use."""
         return DataError(
             f"The data cannot be used for {task}.",

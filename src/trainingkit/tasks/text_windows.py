@@ -14,7 +14,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_bytes
 from trainingkit.data.contract import Corpus
 from trainingkit.data.documents import Span, pieces
-from trainingkit.data.files import listing
+from trainingkit.data.files import files_cache_key
 from trainingkit.data.padding import Padding, Sample
 from trainingkit.data.rows import Row
 from trainingkit.data.sample_cache import Dropped, Encoded, cached_samples
@@ -95,7 +95,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int])
     padding = Padding(data.model.pad_token_id, add_mask=True, lengths={"input_ids": length, "labels": length})
     train, validation = (FramedWindows(stream, length - special, prefix, suffix, padding) for stream in streams)
     if not len(train) or not len(validation):
-        raise _too_little_text(data)
+        raise _too_little_text_error(data)
     counts = f"{len(streams[0])} for training, {len(streams[1])} for validation, in windows of {length}"
     corpus = Corpus(train, validation, info).with_overview(line("tokens", counts))
     return corpus.with_info(train_samples=len(train), validation_samples=len(validation), seq_len=length)
@@ -134,10 +134,12 @@ def find_text_columns(data: TaskInput, without: Sequence[str | None] = ()) -> tu
 
 def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
     if not isinstance(data.source, (TextData, StdlibData)):
-        raise data.unsuitable("language modeling", "text files or a text column", "Use an image model for images.")
+        raise data.unsuitable_error(
+            "language modeling", "text files or a text column", "Use an image model for images."
+        )
     train, validation, info = data.source.documents()
     if not train or not validation:
-        raise _too_little_text(data)
+        raise _too_little_text_error(data)
     splits = EncodedSplits(_encode_spans(data, train), _encode_spans(data, validation))
     files = {span.file.path: span.file.n_bytes for span in (*train, *validation)}
     overview = (line("format", f"plain text; files read: {len(files)} ({format_bytes(sum(files.values()))})"),)
@@ -161,7 +163,11 @@ def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
                 ) from error
             yield from results
 
-    key = [data.model.cache_key(), listing(span.file for span in spans), [(span.start, span.stop) for span in spans]]
+    key = [
+        data.model.cache_key(),
+        files_cache_key(span.file for span in spans),
+        [(span.start, span.stop) for span in spans],
+    ]
     return Selection.whole(cached_samples(digest_of(key), encode))
 
 
@@ -180,8 +186,8 @@ def _open_token_folder(data: TaskInput, source: TokensData) -> Corpus:
     return corpus.with_overview(line("format", "token folder, built with the model's tokenizer"))
 
 
-def _too_little_text(data: TaskInput) -> DataError:
-    return data.unsuitable(
+def _too_little_text_error(data: TaskInput) -> DataError:
+    return data.unsuitable_error(
         "language modeling",
         "enough text for both training and validation",
         "Add text, change data.validation_share, or set data.validation_path.",

@@ -184,7 +184,7 @@ class Trainer:
         model, placed, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
         if placed is not None:
-            placed.parts.hand_to(optimizer)
+            placed.parts.replace_optimizer_params(optimizer)
         else:  # on a mesh, the allocator retains nothing large
             before_large_gradients(model, return_free_pages)
         assert recipe.run.steps is not None

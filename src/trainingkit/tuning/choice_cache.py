@@ -1,7 +1,7 @@
-"""Winners on disk: one small JSON file that all ranks of a host share.
+"""Cache tuning results in one small JSON file that all ranks of a host share.
 
-It is replaced as a whole, so a reader sees the old one or the new one. Whoever measures holds a lock meanwhile, so that
-of several ranks one measures and the others read. An unreadable file is recreated.
+The file is replaced atomically. A process holds a lock while it measures, so that only one rank measures and the others
+read its result. An unreadable file is recreated.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from trainingkit.core.folderlock import hold
 from trainingkit.core.logging import LOG
 from trainingkit.tuning.choice import Winner
 
-MOST = 500
+MAX_ENTRIES = 500
 """Maximum number of cached results, a few hundred kilobytes. The oldest are evicted."""
 WAIT_S = 60.0
 """How long to wait for another process's measurement before measuring in this one too."""
@@ -45,7 +45,7 @@ class ChoiceCache:
         rows = self._read()
         rows.pop(_key(about), None)
         rows[_key(about)] = {"about": dict(about), "winner": winner.to_table()}
-        newest = dict(list(rows.items())[-MOST:])
+        newest = dict(list(rows.items())[-MAX_ENTRIES:])
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(self.path, json.dumps(newest, indent=1) + "\n")
@@ -53,7 +53,7 @@ class ChoiceCache:
             LOG.warning("Tuning results could not be cached and will be measured again: %s", error)
 
     @contextlib.contextmanager
-    def alone(self) -> Iterator[None]:
+    def measurement_lock(self) -> Iterator[None]:
         """Hold a lock that keeps other processes from measuring, if the folder supports locks."""
         with contextlib.ExitStack() as held:
             with contextlib.suppress(RunFolderError, OSError):

@@ -12,41 +12,41 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_flatten
 
-LEAST_SHARE = 0.01
+NORM_FLOOR_FRACTION = 0.01
 
 
-def difference(found: Any, right: Any) -> float:
-    """Return the largest relative error of a tensor in `found` against `right`, or 0 if they are bitwise equal.
+def max_relative_error(found: Any, reference: Any) -> float:
+    """Return the largest relative error of a tensor in `found` against `reference`, or 0 if they are bitwise equal.
 
     The error is infinite if the structures differ, or if only one of two values is finite.
     """
-    (values, build), (expected, as_built) = tree_flatten(found), tree_flatten(right)
-    if build != as_built:
+    (values, structure), (expected, expected_structure) = tree_flatten(found), tree_flatten(reference)
+    if structure != expected_structure:
         return math.inf
     floats = [each.double().norm().item() for each in expected if _is_float(each)]
-    least = LEAST_SHARE * math.hypot(*floats)
-    return max((_difference(*pair, least) for pair in zip(values, expected, strict=True)), default=0.0)
+    min_norm = NORM_FLOOR_FRACTION * math.hypot(*floats)
+    return max((_relative_error(*pair, min_norm) for pair in zip(values, expected, strict=True)), default=0.0)
 
 
 def _is_float(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.is_floating_point()
 
 
-def _difference(value: Any, right: Any, least: float) -> float:
-    if not (isinstance(value, torch.Tensor) and isinstance(right, torch.Tensor)):
-        return 0.0 if type(value) is type(right) and value == right else math.inf
-    value, right = value.detach().cpu(), right.detach().cpu()
-    if value.shape != right.shape or value.dtype != right.dtype:
+def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
+    if not (isinstance(value, torch.Tensor) and isinstance(expected_value, torch.Tensor)):
+        return 0.0 if type(value) is type(expected_value) and value == expected_value else math.inf
+    value, expected_value = value.detach().cpu(), expected_value.detach().cpu()
+    if value.shape != expected_value.shape or value.dtype != expected_value.dtype:
         return math.inf
-    if torch.equal(_bits(value), _bits(right)):
+    if torch.equal(_bits(value), _bits(expected_value)):
         return 0.0
-    if not right.is_floating_point():
+    if not expected_value.is_floating_point():
         return math.inf
-    apart = (value.double() - right.double()).norm().item()
-    norm = max(right.double().norm().item(), least)
-    if not math.isfinite(apart):
+    distance = (value.double() - expected_value.double()).norm().item()
+    norm = max(expected_value.double().norm().item(), min_norm)
+    if not math.isfinite(distance):
         return math.inf
-    return max(apart / norm, math.ulp(0.0)) if norm else math.inf
+    return max(distance / norm, math.ulp(0.0)) if norm else math.inf
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

@@ -12,28 +12,28 @@ import torch
 from trainingkit.core.logging import LOG
 from trainingkit.device import synchronize
 from trainingkit.tuning.choice import Choice, Winner
-from trainingkit.tuning.comparing import difference
-from trainingkit.tuning.turns import quickest, speedup, take_turns
+from trainingkit.tuning.comparing import max_relative_error
+from trainingkit.tuning.turns import select_fastest, speedup, time_interleaved
 
 
 def measure(choice: Choice) -> Winner | None:
     """Return the winner, or None if no candidate produces the correct result."""
     begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
-    refused, first = _tried(choice, wait)
-    sound = {name: choice.candidates[name] for name in first}
+    refused, first = _check_candidates(choice, wait)
+    valid = {name: choice.candidates[name] for name in first}
     for name, reason in refused.items():
-        LOG.warning("%s: %s is not used, %s", choice.name, name, reason)
-    if not sound:
+        LOG.warning("%s: %s is not used because %s", choice.name, name, reason)
+    if not valid:
         return None
-    seconds = take_turns(sound, wait=wait) if len(sound) > 1 else {name: [first[name]] for name in sound}
-    taken = quickest(seconds, choice.usual)
+    seconds = time_interleaved(valid, wait=wait) if len(valid) > 1 else {name: [first[name]] for name in valid}
+    taken = select_fastest(seconds, choice.usual)
     others = sorted(seconds.keys() - {taken}, key=lambda name: median(seconds[name]))
-    other = choice.usual if choice.usual in others else next(iter(others), "")
+    baseline = choice.usual if choice.usual in others else next(iter(others), "")
     return Winner(
         choice.name,
         taken,
-        instead_of=other,
-        speedup=speedup(seconds, taken, other) if other else 1.0,
+        instead_of=baseline,
+        speedup=speedup(seconds, taken, baseline) if baseline else 1.0,
         seconds=median(seconds[taken]),
         first_s=first[taken],
         measured_s=time.perf_counter() - begin,
@@ -41,23 +41,23 @@ def measure(choice: Choice) -> Winner | None:
     )
 
 
-def _tried(choice: Choice, wait: Callable[[], object]) -> tuple[dict[str, str], dict[str, float]]:
+def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[str, str], dict[str, float]]:
     """Run each candidate once. Return the reasons for the rejected ones, and the durations of the others."""
-    right = (choice.reference or choice.candidates[choice.usual])()
+    expected = (choice.reference or choice.candidates[choice.usual])()
     refused: dict[str, str] = {}
     first: dict[str, float] = {}
     for name, candidate in choice.candidates.items():
         begin = time.perf_counter()
         try:
-            found = candidate()
+            output = candidate()
             wait()
-        except Exception as error:  # whatever a compiler or a driver may raise
-            refused[name] = f"it fails: {type(error).__name__}: {error}".splitlines()[0]
+        except Exception as error:  # compilers and drivers can raise any exception type
+            refused[name] = f"it raised {type(error).__name__}: {error}".splitlines()[0]
             continue
-        seconds, apart = time.perf_counter() - begin, difference(found, right)
-        del found  # a model's gradients, before the next ones come
-        if apart > choice.tolerance:
-            refused[name] = f"its result differs from the reference by a relative error of {apart:.2g}"
+        seconds, relative_error = time.perf_counter() - begin, max_relative_error(output, expected)
+        del output  # free these gradients before the next candidate runs
+        if relative_error > choice.tolerance:
+            refused[name] = f"its result differs from the reference by a relative error of {relative_error:.2g}"
         else:
             first[name] = seconds
     return refused, first

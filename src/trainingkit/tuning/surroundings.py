@@ -19,15 +19,15 @@ DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"
 PACKAGES = ("torch", "numpy", "numba", "triton")
 
 
-def surroundings(device: torch.device, sources: Iterable[str]) -> dict[str, str]:
+def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[str, str]:
     """Return a readable cache key for the device and the packages or modules in `sources`."""
     about = {"device": f"{cpu_name()}, {usable_cores()} cores", "driver": platform.release()}
     if device.type != "cpu":
-        about = {"device": gpu_name(device), "driver": driver()}
+        about = {"device": gpu_name(device), "driver": gpu_driver_version()}
     return {**about, **describe_versions(PACKAGES), "source": source_digest(sources)}
 
 
-def driver() -> str:
+def gpu_driver_version() -> str:
     """Return the GPU driver's version, or "unknown"."""
     found = [path.read_text(encoding="ascii", errors="replace").strip() for path in DRIVERS if path.is_file()]
     return ", ".join(found) or "unknown"

@@ -10,7 +10,7 @@ import torch
 from trainingkit.tuning.choice import Choice, Winner
 from trainingkit.tuning.choice_cache import ChoiceCache
 from trainingkit.tuning.measuring import measure
-from trainingkit.tuning.surroundings import surroundings
+from trainingkit.tuning.surroundings import describe_environment
 
 
 class Tuner:
@@ -41,30 +41,31 @@ class Tuner:
         self._anew = anew
         self._on_winner = on_winner
         self._before_measuring = before_measuring
-        self._surroundings: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
+        self._environments: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
 
     def choose(self, choice: Choice) -> str | None:
         """Return the name of the candidate to use, or None if none produces the correct result."""
-        found = self.find(choice)
-        if found is None:
-            with self._cache.alone() if self._cache is not None else contextlib.nullcontext():
-                found = self.find(choice) or self._measured(choice)  # another rank may have measured meanwhile
-        if found is None:
+        result = self.find(choice)
+        if result is None:
+            with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
+                # Another rank may have measured while this one waited for the lock.
+                result = self.find(choice) or self._measure_and_cache(choice)
+        if result is None:
             return None
-        self.take(found)
-        return found.taken
+        self.take(result)
+        return result.taken
 
     def find(self, choice: Choice) -> Winner | None:
         """Return the cached winner if it is still a candidate, otherwise None."""
         if self._cache is None or (self._anew and choice.name not in self.winners):
             return None
-        found = self._cache.find(self._about(choice))
-        return found if found is not None and found.taken in choice.candidates else None
+        result = self._cache.find(self._cache_key(choice))
+        return result if result is not None and result.taken in choice.candidates else None
 
     def keep(self, choice: Choice, winner: Winner) -> None:
-        """Keep the winner of a choice that was measured elsewhere."""
+        """Cache the winner of a choice that was measured elsewhere."""
         if self._cache is not None:
-            self._cache.keep(self._about(choice), winner)
+            self._cache.keep(self._cache_key(choice), winner)
 
     def take(self, winner: Winner) -> None:
         """Record a winner, and call `on_winner` if the choice is new."""
@@ -72,7 +73,7 @@ class Tuner:
             self._on_winner(winner)
         self.winners[winner.choice] = winner
 
-    def _measured(self, choice: Choice) -> Winner | None:
+    def _measure_and_cache(self, choice: Choice) -> Winner | None:
         self._before_measuring(choice.name)
         winner = measure(choice)
         if winner is not None:
@@ -80,8 +81,8 @@ class Tuner:
             self.keep(choice, winner)
         return winner
 
-    def _about(self, choice: Choice) -> dict[str, str]:
+    def _cache_key(self, choice: Choice) -> dict[str, str]:
         key = choice.device, choice.sources
-        if key not in self._surroundings:
-            self._surroundings[key] = surroundings(torch.device(choice.device), choice.sources)
-        return {"choice": choice.name, "case": choice.case, **self._surroundings[key]}
+        if key not in self._environments:
+            self._environments[key] = describe_environment(torch.device(choice.device), choice.sources)
+        return {"choice": choice.name, "case": choice.case, **self._environments[key]}

@@ -118,7 +118,7 @@ def _compare_step(reference: Reference, trace: Trace, step: int, result: Result)
     updates = _update_gaps(reference, before, trace.tensors("weights", step))
     found += [Difference(step, "update", name, gap.error) for name, gap in updates.items() if gap.differs]
     result.differences += found
-    result.steps.append(StepComparison(step, record["loss"], loss, _largest(gradients), _largest(updates)))
+    result.steps.append(StepComparison(step, record["loss"], loss, _largest_error(gradients), _largest_error(updates)))
     return {name for name, gap in gradients.items() if gap.informative}
 
 
@@ -159,7 +159,7 @@ def _gap(found: torch.Tensor, expected: torch.Tensor) -> _Gap:
     return _Gap(_norm(found - expected), size, TOLERANCE * size)
 
 
-def _largest(gaps: dict[str, _Gap]) -> float:
+def _largest_error(gaps: dict[str, _Gap]) -> float:
     return max((gap.error for gap in gaps.values() if gap.informative), default=0.0)
 
 

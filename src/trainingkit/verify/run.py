@@ -138,8 +138,8 @@ class Verification:
                 grace_s=GRACE_S,
             )
         outcomes = outcome.read(run)
-        silent = {rank: how for rank, how in launched.crashed.items() if rank not in outcomes}
-        verdict = outcome.verdict(outcomes, recipe.workers, silent)
+        crashed_ranks = {rank: how for rank, how in launched.crashed.items() if rank not in outcomes}
+        verdict = outcome.verdict(outcomes, recipe.workers, crashed_ranks)
         if launched.signal is not None or verdict.exit_code == exitcodes.PREEMPTED:
             raise KeyboardInterrupt
         trace = Trace(run.root)

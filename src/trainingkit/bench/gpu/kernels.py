@@ -13,7 +13,7 @@ from trainingkit.bench.gpu.spec import Workload
 from trainingkit.cluster.devices import try_device
 from trainingkit.codec.device_check import check_kernels
 from trainingkit.device import compute_capability, find_cuda, gpu_name, total_bytes
-from trainingkit.tuning.surroundings import driver
+from trainingkit.tuning.surroundings import gpu_driver_version
 
 
 def check_devices() -> CheckResult:
@@ -29,7 +29,9 @@ def check_devices() -> CheckResult:
     ]
     problems = [f"GPU {index}: {gpu['problem']}" for index, gpu in enumerate(gpus) if gpu["problem"]]
     summary = ", ".join(problems or [gpu["name"] for gpu in gpus])
-    return judged(not problems, summary, gpus=gpus, driver=driver(), cuda=torch.version.cuda, hip=torch.version.hip)
+    return judged(
+        not problems, summary, gpus=gpus, driver=gpu_driver_version(), cuda=torch.version.cuda, hip=torch.version.hip
+    )
 
 
 def check_bits(workload: Workload) -> CheckResult:

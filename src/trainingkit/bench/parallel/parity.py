@@ -76,14 +76,14 @@ def _on_mesh(info: DataInfo, degrees: Degrees, pieces: int, expected: dict[str, 
     optimizer = torch.optim.SGD(placed.parts.parameters(), lr=RATE)
     for _ in range(STEPS):
         optimizer.zero_grad()
-        placed.parts.forget_gradients()
+        placed.parts.clear_model_gradients()
         output = placed.module(**own)
         (output if isinstance(output, torch.Tensor) else output.loss).backward()
         placed.parts.take_gradients()
         placed.all_reduce_tied_gradients()
         optimizer.step()
     worst = 0.0
-    for name, part, spread in placed.parts.spread():
+    for name, part, spread in placed.parts.named_shards():
         whole = (spread.full_tensor() if spread is not None else part).detach()
         worst = max(worst, float((whole - expected[name]).abs().max() / expected[name].abs().max()))
     return worst

@@ -21,7 +21,7 @@ from trainingkit.cluster.hosts.lobby import Lobby, LobbyClient
 from trainingkit.cluster.interface import host_addresses
 from trainingkit.core import toml
 from trainingkit.core.errors import RunFolderError, TrainingKitError
-from trainingkit.core.folderlock import LET_GO_S
+from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.config.changed_settings import SettingChange
 from trainingkit.trainer.config.recipe import Recipe
@@ -76,7 +76,7 @@ def _lock_folder(run: RunFolder, launch_id: str) -> Iterator[bool]:
     run.create()
     with contextlib.ExitStack() as stack:
         owns_folder = False
-        wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id else LET_GO_S
+        wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id else RELEASE_WAIT_S
         try:
             stack.enter_context(run.locked(wait_s=wait_s, shared=True))
             owns_folder = True

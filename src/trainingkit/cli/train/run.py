@@ -15,7 +15,7 @@ from trainingkit.cli.train.restart import train_on_workers
 from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.core import exitcodes, outcome
-from trainingkit.core.folderlock import LET_GO_S
+from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.paths import short_path
 from trainingkit.core.runfolder import RunFolder
@@ -48,7 +48,7 @@ def run_recipe(
             on_begin()
         return _join(recipe, run if resuming else None, place)
     run.create()
-    with run.locked(wait_s=LET_GO_S, shared=True):
+    with run.locked(wait_s=RELEASE_WAIT_S, shared=True):
         outcome.clear(run)
         _write_recipe(recipe, run)
         on_begin()

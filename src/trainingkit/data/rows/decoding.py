@@ -9,7 +9,7 @@ from pathlib import Path
 
 from trainingkit.core.textfile import SAMPLE, detect_encoding, is_mostly_utf8, likely_encoding
 from trainingkit.data.rows.row import MAX_ROW_CHARS, TableError, malformed, row_too_large
-from trainingkit.data.streams import open_unpacked
+from trainingkit.data.streams import open_decompressed
 
 
 def read_blocks(path: Path) -> Iterator[str]:
@@ -22,7 +22,7 @@ def read_blocks(path: Path) -> Iterator[str]:
     """
     decoder: codecs.IncrementalDecoder | None = None
     line, carry, previous = 1, "", b""
-    with open_unpacked(path) as stream:
+    with open_decompressed(path) as stream:
         while True:
             block = stream.read(SAMPLE)
             if decoder is None and (not block.isascii() or b"\0" in block):

@@ -11,7 +11,7 @@ from trainingkit.data.rows.arrow_rows import read_arrow, read_parquet
 from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json
 from trainingkit.data.rows.row import Row, TableError
-from trainingkit.data.streams import ERRORS, open_unpacked
+from trainingkit.data.streams import ERRORS, open_decompressed
 
 FORMATS = {
     ".jsonl": "JSONL",
@@ -52,7 +52,7 @@ def read_rows(
     if kind is None:
         raise _unreadable(path, "its extension is not that of a table", f"Use one of {', '.join(FORMATS)}.")
     try:
-        with open_unpacked(path) as stream:
+        with open_decompressed(path) as stream:
             if is_pointer(stream.read(SAMPLE)):
                 raise _unreadable(path, "it is a git-lfs pointer, not the data", NEXT_STEP)
         if kind in ("JSON", "JSONL"):

@@ -12,22 +12,22 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.data.arrowstream import ArrowStream, row_lengths
 from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import covers
-from trainingkit.data.files import DataFile, listing, total_bytes
+from trainingkit.data.digest import sampled_digest_notes
+from trainingkit.data.files import DataFile, files_cache_key, total_bytes
 from trainingkit.data.hub_dataset import HubDatasetSection
 from trainingkit.data.hubfolder import Part, arrow_files, column, open_saved, require_column
 from trainingkit.data.hubimages import HubImages, usable_images
 from trainingkit.data.images import Normaliser, image_module
 from trainingkit.data.padding import LOSS_MASKS
 from trainingkit.data.registry import SOURCES
-from trainingkit.data.windows import FILE_SEPARATOR, byte_facts, language_corpus, language_facts
+from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus, language_info
 
 Splits = tuple[Part, Part]
 
 
 @SOURCES.register("hf")
 class HfData(HubDatasetSection):
-    """Exactly one of text_column, input_ids_column and image_column (with label_column) says how to read the rows."""
+    """Reads one of `text_column`, `input_ids_column`, or `image_column` together with `label_column`."""
 
     path: str = Field(min_length=1, description="a folder from datasets' save_to_disk, or OWNER/NAME on the Hub")
     text_column: str | None = Field(default=None, description="column with the text")
@@ -51,23 +51,30 @@ class HfData(HubDatasetSection):
         """Map the tables and read the chosen column.
 
         Raises:
-            ConfigError: not exactly one column is named.
-            DataError: `datasets` is not installed, nothing usable is there, or a column is missing or of another type.
+            ConfigError: Unless exactly one of the three columns is set.
+            DataError: If `datasets` is not installed, the dataset is unusable, or a column is missing or has the wrong
+                type.
         """
-        ways = {"text_column": self._text, "input_ids_column": self._ids, "image_column": self._images}
-        named = [name for name in ways if getattr(self, name) is not None]
+        readers = {
+            "text_column": self._open_text,
+            "input_ids_column": self._open_token_ids,
+            "image_column": self._open_images,
+        }
+        named = [name for name in readers if getattr(self, name) is not None]
         if len(named) != 1:
             raise ConfigError(
-                "The recipe does not say how to read the rows.",
+                "Exactly one data column must be set.",
                 field="data",
                 found=" and ".join(named) or "no column",
-                expected="exactly one of " + ", ".join(ways),
+                expected="exactly one of " + ", ".join(readers),
                 next_step='Add one, for example text_column = "text".',
             )
         train, validation, notes = open_saved(self.local_path(), self.validation_share, self.local_validation_path())
-        files, held_out = self._files()
+        files, held_out = self._data_files()
         name = f"data set {Path(self.path).name}"
-        return ways[named[0]]((train, validation), name, self.digest(files, held_out), (*notes, *covers(files)))
+        return readers[named[0]](
+            (train, validation), name, self.digest(files, held_out), (*notes, *sampled_digest_notes(files))
+        )
 
     def has_loss_masks(self) -> bool:
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
@@ -81,7 +88,7 @@ class HfData(HubDatasetSection):
         masks = [lists[name] for name in ("attention_mask", *LOSS_MASKS) if name in lists]
         return any(not chunk.flatten().to_numpy(zero_copy_only=False).all() for mask in masks for chunk in mask.chunks)
 
-    def _files(self) -> tuple[list[DataFile], list[DataFile]]:
+    def _data_files(self) -> tuple[list[DataFile], list[DataFile]]:
         validation = self.local_validation_path()
         return arrow_files(self.local_path()), arrow_files(validation) if validation else []
 
@@ -93,42 +100,42 @@ class HfData(HubDatasetSection):
         datasets.Dataset.from_dict({"text": [f"row {number}" for number in range(1000, 1400)]}).save_to_disk(folder)
         return {"path": str(folder), "text_column": "text", "seq_len": 32}
 
-    def _text(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
+    def _open_text(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.text_column is not None
         columns = [column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
         streams = _streams(columns, splits, FILE_SEPARATOR)
-        facts = byte_facts(name, digest, "not stated", (*notes, *_empty_rows(columns, splits)))
+        facts = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
         return language_corpus(streams[0], streams[1], self.seq_len, facts)
 
-    def _ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
+    def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
         field = "data.input_ids_column"
         columns = [column(part, self.input_ids_column, field, _is_ids, "lists of integers") for part in splits]
-        vocab_size = self.vocab_size or max(_highest(each) for each in columns) + 1
+        vocab_size = self.vocab_size or max(_max_value(each) for each in columns) + 1
         more = (
             *notes,
-            *_empty_rows(columns, splits),
+            *_empty_row_notes(columns, splits),
             "Bits per byte are unknown: the dataset has token ids but no text.",
         )
-        facts = language_facts(name, digest, "not stated", vocab_size=vocab_size, notes=more)
+        facts = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=more)
         train, validation = _streams(columns, splits, None)
         return language_corpus(train, validation, self.seq_len, facts)
 
-    def _images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
+    def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
         image_module()
         for part in splits:
             require_column(part, self.image_column, "data.image_column")
         labels = [column(part, self.label_column, "data.label_column", _is_integer, "integers") for part in splits]
         if not all(len(part.rows) for part in splits):
-            raise _no_rows(splits)
-        _refuse_no_label(labels, self.label_column)
-        files = [file for group in self._files() for file in group]
-        size, key = total_bytes(files), listing(files)  # the digest of large data covers samples
+            raise _empty_split_error(splits)
+        _check_labeled(labels, self.label_column)
+        files = [file for group in self._data_files() for file in group]
+        size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
         parts, common, warnings = usable_images(splits, self.image_column, labels, key, size, self.image_size)
         norm = Normaliser(self.mean, self.std, common.shape[0])
         images = [HubImages(part, self.image_column, self.label_column, common, norm) for part in parts]
-        classes = max(_highest(each) for each in labels) + 1
+        classes = max(_max_value(each) for each in labels) + 1
         names = getattr(splits[0].table.features[self.label_column], "names", ())
         info = DataInfo(
             name,
@@ -151,12 +158,12 @@ def _streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple
     return train, validation
 
 
-def _empty_rows(columns: list[Any], splits: Splits) -> tuple[str, ...]:
+def _empty_row_notes(columns: list[Any], splits: Splits) -> tuple[str, ...]:
     count = sum(int((row_lengths(c)[p.rows] == 0).sum()) for c, p in zip(columns, splits, strict=True))
     return (f"{count} rows are empty.",) if count else ()
 
 
-def _highest(values: Any) -> int:
+def _max_value(values: Any) -> int:
     import pyarrow.compute as pc
 
     flat = pc.list_flatten(values) if _is_ids(values.type) else values  # pyright: ignore
@@ -181,7 +188,7 @@ def _is_integer(kind: Any) -> bool:
     return str(kind).removeprefix("u").startswith("int")
 
 
-def _refuse_no_label(labels: list[Any], name: str) -> None:
+def _check_labeled(labels: list[Any], name: str) -> None:
     """Reject negative labels, which test splits on the Hub use for unlabeled rows."""
     import pyarrow.compute as pc
 
@@ -191,12 +198,12 @@ def _refuse_no_label(labels: list[Any], name: str) -> None:
             "Some images have no label.",
             field="data.label_column",
             found=f"{lowest} in the column {name!r}",
-            expected="classes from 0 on, in the training and the validation split",
+            expected="non-negative labels in the training and validation splits",
             next_step="Remove these rows, or save the dataset without the split that has no labels.",
         )
 
 
-def _no_rows(splits: Splits) -> DataError:
+def _empty_split_error(splits: Splits) -> DataError:
     return DataError(
         "A split of the dataset is empty.",
         field="data.path",

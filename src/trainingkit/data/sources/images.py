@@ -10,7 +10,7 @@ from pydantic import Field
 
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
-from trainingkit.data.files import missing
+from trainingkit.data.files import missing_path_error
 from trainingkit.data.idx import idx_folder
 from trainingkit.data.idxset import open_idx
 from trainingkit.data.imagefolder import open_folders
@@ -21,7 +21,7 @@ EXPECTED = "train-images-idx3-ubyte[.gz] and its labels, or one folder of images
 
 @SOURCES.register("images")
 class ImagesData(FileSection):
-    """`pixel_values` [C, H, W] float32 as (pixel / 255 - mean) / std, `labels` [] int64."""
+    """Yields `pixel_values` ([C, H, W] float32, normalized as (pixel / 255 - mean) / std) and int64 `labels`."""
 
     path: str = Field(min_length=1, description="a folder with IDX files, or with one folder per class")
     mean: list[float] = Field(
@@ -44,10 +44,10 @@ class ImagesData(FileSection):
         """
         folder = Path(self.path).expanduser()
         if not folder.is_dir():
-            raise missing(self.path, "data.path", EXPECTED)
+            raise missing_path_error(self.path, "data.path", EXPECTED)
         held_out = Path(self.validation_path).expanduser() if self.validation_path else None
         if held_out is not None and not held_out.is_dir():
-            raise missing(str(held_out), "data.validation_path", EXPECTED)
+            raise missing_path_error(str(held_out), "data.validation_path", EXPECTED)
         idx = idx_folder(folder)
         if idx is not None:
             self._refuse_for_idx()

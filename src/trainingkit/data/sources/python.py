@@ -53,7 +53,7 @@ class PythonData(DataSection):
         train, validation = as_source(result[0], "train"), as_source(result[1], "validation")
         sample = first_sample(train, "train")
         first_sample(validation, "validation")
-        return Corpus(train, validation, self._facts(train, validation, sample))
+        return Corpus(train, validation, self._describe(train, validation, sample))
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
@@ -88,7 +88,7 @@ class PythonData(DataSection):
                 next_step="Call it directly to see the full traceback.",
             ) from error
 
-    def _facts(self, train: Source, validation: Source, sample: dict[str, Any]) -> DataInfo:
+    def _describe(self, train: Source, validation: Source, sample: dict[str, Any]) -> DataInfo:
         ids, pixels = sample.get("input_ids"), sample.get("pixel_values")
         layout = {name: str(value.dtype) for name, value in sorted(sample.items())}
         # The file may be in a different folder on each host. Snapshots of earlier releases include the folder.

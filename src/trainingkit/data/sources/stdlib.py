@@ -19,10 +19,10 @@ from trainingkit.data.documents import Span, whole_files
 from trainingkit.data.files import DataFile
 from trainingkit.data.registry import SOURCES, DataSection
 from trainingkit.data.stream import ArrayStream
-from trainingkit.data.windows import FILE_SEPARATOR, byte_facts, language_corpus
+from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus
 
-LEFT_OUT_FOLDERS = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
-LEFT_OUT_PREFIXES = ("_sysconfigdata", "config-")
+EXCLUDED_FOLDERS = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
+EXCLUDED_PREFIXES = ("_sysconfigdata", "config-")
 NOTE = (
     "Tests, installed packages and files made for one machine (_sysconfigdata*, config-*) are left out, "
     "so that installs of one version agree."
@@ -42,7 +42,7 @@ class StdlibData(DataSection):
         """Read all files into memory (about 15 MB).
 
         Raises:
-            DataError: this Python has no source files beside it.
+            DataError: If this Python installation has no source files.
         """
         train, validation, info = self.documents()
         streams = [ArrayStream(_load([span.file for span in spans])) for spans in (train, validation)]
@@ -54,7 +54,7 @@ class StdlibData(DataSection):
         is_validation = split.by_name([file.name for file in files], self.validation_share)
         pairs = list(zip(whole_files(files), is_validation, strict=True))
         name = f"Python {platform.python_version()} standard library source"
-        info = byte_facts(name, digest_files(files), "PSF-2.0", (NOTE,))
+        info = byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))
         return [span for span, held in pairs if not held], [span for span, held in pairs if held], info
 
 
@@ -62,14 +62,14 @@ def stdlib_files(root: Path) -> list[DataFile]:
     """Return the machine-independent *.py files below `root`, sorted by name.
 
     Raises:
-        DataError: there are fewer than two.
+        DataError: If there are fewer than two such files.
     """
     files: list[DataFile] = []
     for folder, below, names in os.walk(root):
-        below[:] = [name for name in below if not _is_left_out(name)]
+        below[:] = [name for name in below if not _is_excluded(name)]
         for name in names:
             path = Path(folder) / name
-            if name.endswith(".py") and not _is_left_out(name) and (size := path.stat().st_size):
+            if name.endswith(".py") and not _is_excluded(name) and (size := path.stat().st_size):
                 files.append(DataFile(path.relative_to(root).as_posix(), path, size))
     if len(files) < 2:
         raise DataError(
@@ -82,8 +82,8 @@ def stdlib_files(root: Path) -> list[DataFile]:
     return sorted(files, key=lambda file: file.name)
 
 
-def _is_left_out(name: str) -> bool:
-    return name in LEFT_OUT_FOLDERS or name.startswith(LEFT_OUT_PREFIXES)
+def _is_excluded(name: str) -> bool:
+    return name in EXCLUDED_FOLDERS or name.startswith(EXCLUDED_PREFIXES)
 
 
 def _load(files: list[DataFile]) -> np.ndarray:

@@ -12,13 +12,13 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.data import split
 from trainingkit.data.contract import Corpus
 from trainingkit.data.corpus import text_files
-from trainingkit.data.digest import covers
+from trainingkit.data.digest import sampled_digest_notes
 from trainingkit.data.documents import Span, split_documents, whole_files
 from trainingkit.data.files import DataFile, find_files, without_files
 from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.stream import MappedFiles, StreamSlice, TokenStream
 from trainingkit.data.table_text import without_excerpts
-from trainingkit.data.windows import FILE_SEPARATOR, byte_facts, language_corpus
+from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus
 
 
 @SOURCES.register("text")
@@ -65,7 +65,9 @@ class TextData(FileSection):
             files = without_files(files, held_out)
         digest = self.digest(files, held_out)
         name = f"text in {Path(self.path).name or self.path}"
-        info = byte_facts(name, digest, "not stated", (*warnings, *without_excerpts(notes), *covers(files + held_out)))
+        info = byte_corpus_info(
+            name, digest, "not stated", (*warnings, *without_excerpts(notes), *sampled_digest_notes(files + held_out))
+        )
         return files, held_out, dataclasses.replace(info, warnings=warnings, overview=notes)
 
     def _read(self, path: str, field: str) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:

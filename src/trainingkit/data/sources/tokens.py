@@ -17,14 +17,14 @@ from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.stream import MappedFiles
 from trainingkit.data.table_text import without_excerpts
 from trainingkit.data.tokenizer import load_tokenizer
-from trainingkit.data.windows import language_corpus, language_facts
+from trainingkit.data.windows import language_corpus, language_info
 
 CRC_UP_TO_BYTES = 256 * 10**6
 
 
 @SOURCES.register("tokens")
 class TokensData(FileSection):
-    """Tokenised, packed text. `info.sha256` is the digest of the manifest, which holds the CRC of every file."""
+    """Tokenized, packed text. `info.sha256` is the digest of the manifest, which holds the CRC of every file."""
 
     path: str = Field(min_length=1, description="a folder made by `trainingkit data build`")
     seq_len: int = Field(default=256, ge=2, description="tokens per sample")
@@ -36,7 +36,7 @@ class TokensData(FileSection):
         """Check the files against the manifest and map them on first use.
 
         Raises:
-            DataError: no finished build is there, or a file is missing or damaged.
+            DataError: If the folder is not a finished build, or a file is missing or damaged.
         """
         manifest, train, validation = self._read(self.path)
         digest = hashlib.sha256((Path(self.path).expanduser() / MANIFEST_NAME).read_bytes())
@@ -46,7 +46,7 @@ class TokensData(FileSection):
             self._check_same_tokenizer(self.validation_path)
             train, validation, evaluated = train + validation, parts[0] + parts[1], [other.train, other.validation]
             digest.update(other.model_dump_json().encode())
-        facts = language_facts(
+        facts = language_info(
             manifest.name,
             digest.hexdigest(),
             "not stated",
@@ -103,14 +103,14 @@ def _check_files(folder: Path, manifest: TokenManifest, verify: str) -> None:
 def _check_file(path: Path, expected: FileSum, with_crc: bool) -> None:
     found = path.stat().st_size if path.is_file() else None
     if found is None:
-        raise _damaged(f"{path} is missing", expected)
+        raise _damaged_error(f"{path} is missing", expected)
     if found != expected.n_bytes:
-        raise _damaged(f"{path} has {found} bytes", expected)
+        raise _damaged_error(f"{path} has {found} bytes", expected)
     if with_crc and (crc := crc32_of(path)) != expected.crc32:
-        raise _damaged(f"{path} has CRC-32 {crc:08x}", expected)
+        raise _damaged_error(f"{path} has CRC-32 {crc:08x}", expected)
 
 
-def _damaged(found: str, expected: FileSum) -> DataError:
+def _damaged_error(found: str, expected: FileSum) -> DataError:
     return DataError(
         "The token folder is damaged.",
         field="data.path",

@@ -51,17 +51,17 @@ class _TargetLogProbabilities(torch.autograd.Function):
     ) -> Tensor:
         """Return a tensor [N], whose values for ignored targets have no meaning."""
         slices = _slices(hidden, weight)
-        picked = hidden.new_zeros((len(hidden), 1), dtype=torch.float32)
-        sums = picked.new_empty((len(hidden), len(slices)))
+        target_logits = hidden.new_zeros((len(hidden), 1), dtype=torch.float32)
+        sums = target_logits.new_empty((len(hidden), len(slices)))
         for index, rows in enumerate(slices):
             logits = project(hidden, weight[rows], None if bias is None else bias[rows]).float()
             column, inside = _locate(target, rows)
-            picked = torch.where(inside, logits.gather(1, column), picked)
+            target_logits = torch.where(inside, logits.gather(1, column), target_logits)
             sums[:, index] = logits.logsumexp(1)
         normalizer = sums.logsumexp(1, keepdim=True)
         ctx.project = project
         ctx.save_for_backward(target, normalizer, hidden, weight, bias)
-        return (picked - normalizer).squeeze(1)
+        return (target_logits - normalizer).squeeze(1)
 
     @staticmethod
     @once_differentiable
@@ -76,9 +76,9 @@ class _TargetLogProbabilities(torch.autograd.Function):
             with torch.enable_grad():
                 logits = ctx.project(*inputs).float()
             column, inside = _locate(target, rows)
-            slope = (logits - normalizer).exp_().neg_()
-            slope.scatter_(1, column, slope.gather(1, column) + inside).mul_(gradients[0][:, None])
-            for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, slope), strict=True):
+            grad_logits = (logits - normalizer).exp_().neg_()
+            grad_logits.scatter_(1, column, grad_logits.gather(1, column) + inside).mul_(gradients[0][:, None])
+            for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, grad_logits), strict=True):
                 (totals[index][rows] if index else totals[index]).add_(gradient)
         return None, None, totals.get(0), totals.get(1), totals.get(2)
 

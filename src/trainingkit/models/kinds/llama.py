@@ -1,7 +1,8 @@
 """A randomly initialized Llama decoder from transformers, with its sizes set in the recipe.
 
-RMSNorm, rotary positions, SwiGLU, no biases (Touvron et al., "LLaMA", 2023). Parameters per layer:
-attention 2 d^2 + 2 d d_kv, feed-forward 3 d f, norms 2 d; plus embedding and head V d each, and a last norm d.
+The model uses RMSNorm, rotary embeddings and SwiGLU, and has no biases (Touvron et al., "LLaMA", 2023). Each layer has
+2 d^2 + 2 d d_kv parameters for attention, 3 d f for the feed-forward network and 2 d for norms. The embedding and the
+head add V d each, and the final norm adds d.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field, model_validator
 
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.models.check_data import need_language
+from trainingkit.models.check_data import require_token_data
 from trainingkit.models.registry import MODELS, ModelSection
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class LlamaSection(ModelSection):
         """Build the decoder for the data's vocabulary and sequence length."""
         from transformers import LlamaConfig, LlamaForCausalLM
 
-        vocab_size, seq_len = need_language(info, "llama")
+        vocab_size, seq_len = require_token_data(info, "llama")
         config = LlamaConfig(
             vocab_size=vocab_size,
             hidden_size=self.hidden,
@@ -64,14 +65,14 @@ class LlamaSection(ModelSection):
         return LlamaForCausalLM(config)
 
     def build_deferred(self, info: DataInfo, *, weights: bool) -> nn.Module:
-        """Defer only placeholders, because random initialization draws all weights in sequence."""
+        """Defer the weights only if a snapshot will replace them, because random initialization is sequential."""
         from trainingkit.models.deferred import build_with_placeholders
 
         return self.build(info) if weights else build_with_placeholders(lambda: self.build(info))
 
     def parameter_count(self, info: DataInfo) -> int | None:
         """Count the parameters with the formula in the module docstring."""
-        vocab_size, _ = need_language(info, "llama")
+        vocab_size, _ = require_token_data(info, "llama")
         kv = self.hidden // self.heads * self.kv_heads
         layer = 2 * self.hidden**2 + 2 * self.hidden * kv + 3 * self.hidden * self.feed_forward + 2 * self.hidden
         return self.layers * layer + vocab_size * self.hidden * (1 if self.tie_embeddings else 2) + self.hidden

@@ -50,7 +50,7 @@ class PythonSection(ModelSection):
             signature.bind(**arguments)
         except (TypeError, ValueError) as error:
             raise ModelError(
-                f"The model function cannot be called like this: {error}",
+                f"The model function does not accept these arguments: {error}",
                 field="model.args",
                 found=repr(self.args),
                 expected=f"the keyword arguments of {self.ref}",

@@ -21,10 +21,10 @@ def phases_over_steps(table: StepTable) -> Figure:
     data = [_bars(table, borders, name, means) for name, means in phases.items()]
     hidden = sum(table.hidden.values(), np.zeros(len(table)))
     if data and table.hidden:
-        data.append(_hidden(table, borders, bin_mean(hidden, borders), list(table.hidden)))
+        data.append(_overlap_trace(table, borders, bin_mean(hidden, borders), list(table.hidden)))
     layout = axes("step", "seconds per step") | {"barmode": "stack", "bargap": 0.08}
     layout["xaxis"]["tickformat"] = "d"
-    caption = "Mean over ranks; the height of a bar is the time of a step. Hatched parts are waiting."
+    caption = "Mean over ranks; the height of a bar is the time of a step. Hatched segments are time spent waiting."
     if len(table) > MAX_BARS:
         caption += f" Each bar is the mean of {int(borders[1])} steps."
     heights = sum(phases.values(), np.zeros(len(borders) - 1))
@@ -52,7 +52,7 @@ def _bars(table: StepTable, borders: np.ndarray, name: str, means: np.ndarray) -
     }
 
 
-def _hidden(table: StepTable, borders: np.ndarray, means: np.ndarray, names: list[str]) -> dict[str, Any]:
+def _overlap_trace(table: StepTable, borders: np.ndarray, means: np.ndarray, names: list[str]) -> dict[str, Any]:
     return {
         "type": "scatter",
         "mode": "lines" if len(means) > 1 else "markers",

@@ -49,7 +49,7 @@ def _figure(run: RunData, table: StepTable, name: str, title: str, x_title: str,
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
     if not against_time:
         layout["xaxis"]["tickformat"] = "d"
-    empty = "No loss was a finite number, so there is no curve to draw." if len(table) else NOTHING
+    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else NOTHING
     return Figure(name, title, _caption(table, unit, against_time), data, layout, empty)
 
 
@@ -96,9 +96,9 @@ def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -
 def _caption(table: StepTable, unit: str, against_time: bool) -> str:
     text = "Lower is better. Training is the mean over ranks, weighted by their tokens; the trend is a moving mean."
     if against_time:
-        text = "The same, with the time that training took on the x axis. Pauses between attempts are left out."
+        text = "The same curves against training time, excluding pauses between attempts."
     elif unit == "bits per byte":
         text += " Training loss is converted to the unit of validation, bits per byte."
     if len(table) > MAX_POINTS:
-        text += f" The faint line keeps the lowest and highest of every {-(-len(table) // (MAX_POINTS // 2))} steps."
+        text += f" The faint line shows the minimum and maximum of every {-(-len(table) // (MAX_POINTS // 2))} steps."
     return text

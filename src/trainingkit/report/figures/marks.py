@@ -11,7 +11,7 @@ from trainingkit.report.figures.style import label
 from trainingkit.report.steptable import StepTable, place
 
 MAX_MARKS = 300
-_QUIET = "snapshot"
+_SNAPSHOT = "snapshot"
 _STYLES = {
     "snapshot": ("#7f7f7f", "triangle-up"),
     "resume": ("#009e73", "diamond"),
@@ -36,10 +36,10 @@ class Mark:
 def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
     marks = [Mark(str(e.event), e.step, place(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events]
-    told = {e.step for e in events if e.event == "abort"}
+    reported_steps = {e.step for e in events if e.event == "abort"}
     for row in (~table.committed).nonzero()[0]:
         step = int(table.step[row])
-        if step not in told:
+        if step not in reported_steps:
             marks.append(Mark("abort", step, float(table.elapsed_s[row]), f"step {step} was aborted"))
     for row in ((table.loss != table.loss) & table.committed).nonzero()[0]:
         step = int(table.step[row])
@@ -62,12 +62,12 @@ def _trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, Any]:
     texts: list[str] = []
     for mark in marks[:MAX_MARKS]:
         x = round(mark.elapsed_s, 2) if against_time else mark.step
-        xs += [x] if kind == _QUIET else [x, x, None]
-        ys += [0.03] if kind == _QUIET else [0.03, 1.0, None]
-        texts += [label(mark.text)] * (1 if kind == _QUIET else 3)
+        xs += [x] if kind == _SNAPSHOT else [x, x, None]
+        ys += [0.03] if kind == _SNAPSHOT else [0.03, 1.0, None]
+        texts += [label(mark.text)] * (1 if kind == _SNAPSHOT else 3)
     return {
         "type": "scatter",
-        "mode": "markers" if kind == _QUIET else "lines+markers",
+        "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
         "name": f"{label(kind.replace('_', ' '), 24)} ({len(marks)})",
         "x": xs,
         "y": ys,

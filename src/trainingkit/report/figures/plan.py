@@ -29,7 +29,7 @@ TIME_COLOURS = {
     "update_s": ("update", "#cc79a7"),
     "straggle_s": ("slowest device", "#999999"),
 }
-MOST_MICROS, MOST_STAGES = 16, 16
+MAX_MICRO_BATCHES, MAX_STAGES = 16, 16
 
 
 def timeline(plan: Plan) -> Figure:
@@ -40,20 +40,20 @@ def timeline(plan: Plan) -> Figure:
         empty = "There is no pipeline: every device works on whole samples all the time."
         return Figure("timeline", title, "One stage.", [], empty=empty, height=120)
     all_micros = layout.micro_batches(plan.job.global_batch)
-    micros = min(all_micros, max(layout.pp, MOST_MICROS - MOST_MICROS % layout.pp))
+    micros = min(all_micros, max(layout.pp, MAX_MICRO_BATCHES - MAX_MICRO_BATCHES % layout.pp))
     costs = sharded_costs(plan.job, plan.cluster, layout)
-    events = [e for e in simulate(layout.schedule, costs, micros) if e.stage < MOST_STAGES]
+    events = [e for e in simulate(layout.schedule, costs, micros) if e.stage < MAX_STAGES]
     data = []
     for kind, name in WORK_NAMES.items():
-        mine = [e for e in events if e.work.kind == kind]
-        if mine:
-            data.append(_bars(kind, name, mine))
-    drawn = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
-    drawn["yaxis"] |= {"autorange": "reversed", "dtick": 1}
+        of_kind = [e for e in events if e.work.kind == kind]
+        if of_kind:
+            data.append(_bars(kind, name, of_kind))
+    plot_layout = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
+    plot_layout["yaxis"] |= {"autorange": "reversed", "dtick": 1}
     few = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
-    cut = "" if layout.pp <= MOST_STAGES else f" Only {MOST_STAGES} of {layout.pp} stages are drawn."
+    cut = "" if layout.pp <= MAX_STAGES else f" Only {MAX_STAGES} of {layout.pp} stages are drawn."
     caption = f"Each bar is one micro-batch in one chunk of layers; gaps are idle time.{few}{cut}"
-    return Figure("timeline", title, caption, data, drawn, height=min(620, 120 + 34 * min(layout.pp, MOST_STAGES)))
+    return Figure("timeline", title, caption, data, plot_layout, height=min(620, 120 + 34 * min(layout.pp, MAX_STAGES)))
 
 
 def _bars(kind: str, name: str, events: list[Any]) -> dict[str, Any]:
@@ -74,13 +74,13 @@ def _bars(kind: str, name: str, events: list[Any]) -> dict[str, Any]:
 def memory_by_stage(plan: Plan) -> Figure:
     """Plot the memory of one rank per stage against the device's capacity."""
     stages = list(range(plan.layout.pp))
-    found = [stage_memory(plan.job, plan.cluster, plan.layout, stage) for stage in stages]
+    memories = [stage_memory(plan.job, plan.cluster, plan.layout, stage) for stage in stages]
     data: list[dict[str, Any]] = [
         {
             "type": "bar",
             "name": part,
             "x": stages,
-            "y": numbers(getattr(memory, part) / 1e9 for memory in found),
+            "y": numbers(getattr(memory, part) / 1e9 for memory in memories),
             "marker": {"color": colour, "line": {"width": 0}},
         }
         for part, colour in MEMORY_COLOURS.items()
@@ -91,18 +91,18 @@ def memory_by_stage(plan: Plan) -> Figure:
         "name": "upper bound",
         "marker": {"symbol": "line-ew-open", "size": 14},
     }
-    data.append({**high, "x": stages, "y": numbers(memory.high / 1e9 for memory in found)})
-    have = plan.cluster.gpu.memory_bytes / 1e9
+    data.append({**high, "x": stages, "y": numbers(memory.high / 1e9 for memory in memories)})
+    capacity_gb = plan.cluster.gpu.memory_bytes / 1e9
     line = {"dash": "dash", "color": "#d55e00"}
     edge = {"type": "scatter", "mode": "lines", "name": "device capacity", "line": line}
-    data.append({**edge, "x": [-0.5, len(stages) - 0.5], "y": [have, have]})
-    drawn = axes("stage", "GB per rank", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
-    drawn["xaxis"] |= {"tickformat": "d", "range": [-0.5, len(stages) - 0.5]}
-    drawn["xaxis"] |= {"dtick": 1} if len(stages) <= MOST_STAGES else {}
+    data.append({**edge, "x": [-0.5, len(stages) - 0.5], "y": [capacity_gb, capacity_gb]})
+    plot_layout = axes("stage", "GB per rank", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
+    plot_layout["xaxis"] |= {"tickformat": "d", "range": [-0.5, len(stages) - 0.5]}
+    plot_layout["xaxis"] |= {"dtick": 1} if len(stages) <= MAX_STAGES else {}
     caption = (
         "Early stages hold more micro-batches, and the last holds the logits. A plan fits if its upper bound does."
     )
-    return Figure("memory", "Memory by stage", caption, data, drawn, height=360)
+    return Figure("memory", "Memory by stage", caption, data, plot_layout, height=360)
 
 
 def parts_of_plans(plans: list[Plan]) -> Figure:
@@ -121,10 +121,10 @@ def parts_of_plans(plans: list[Plan]) -> Figure:
         }
         for part, (word, colour) in TIME_COLOURS.items()
     ]
-    drawn = axes("plan", "seconds per step", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
-    drawn["xaxis"]["type"] = "category"
+    plot_layout = axes("plan", "seconds per step", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
+    plot_layout["xaxis"]["type"] = "category"
     caption = f"The best plan takes {format_seconds(plans[0].step_s)}; hover for the layout."
-    return Figure("parts", "Step time breakdown of the best plans", caption, data, drawn, height=340)
+    return Figure("parts", "Step time breakdown of the best plans", caption, data, plot_layout, height=340)
 
 
 def describe(plan: Plan) -> str:

@@ -13,7 +13,7 @@ FRAME_PX = 130
 
 
 def phases_per_rank(comparison: Comparison) -> Figure:
-    """Mean seconds per step by phase, rank 0 on top."""
+    """Plot each rank's mean seconds per step by phase, with rank 0 at the top."""
     ranks = comparison.ranks
     names = phase_names([rank.phases for rank in ranks])
     labels = [rank_label(rank, comparison) for rank in ranks]
@@ -26,7 +26,7 @@ def phases_per_rank(comparison: Comparison) -> Figure:
         caption += f" Slowest: rank {comparison.slowest.rank}, marked with an arrow."
     if comparison.left_out:
         caption += (
-            f" Not shown, because present only in earlier attempts: rank {', '.join(map(str, comparison.left_out))}."
+            f" Not shown, because they ran only in earlier attempts: rank {', '.join(map(str, comparison.left_out))}."
         )
     height = FRAME_PX + ROW_PX * max(2, len(ranks))
     return Figure("ranks", "Ranks side by side", caption, data, layout, height=height)

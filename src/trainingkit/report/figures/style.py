@@ -20,9 +20,9 @@ PHASE_COLOURS = {
     "update": "#cc79a7",
     "other": "#999999",
 }
-"""Okabe and Ito's colours (plus brown); neighbours in the stack differ in lightness as well as in hue."""
+"""The Okabe-Ito palette plus brown. Adjacent phases in a stack differ in both lightness and hue."""
 PHASE_PATTERNS = {"input": ".", "stall": "/"}
-"""The two phases in which a rank waits are hatched too, so that they are told apart without any colour."""
+"""Hatching for the two phases in which a rank waits, so that they are recognizable without color."""
 UNKNOWN_COLOUR = "#bbbbbb"
 NOTHING = "The run recorded nothing to draw here."
 TRAIN_COLOUR = "#0072b2"
@@ -31,7 +31,7 @@ THROUGHPUT_COLOUR = "#009e73"
 BYTES_COLOUR = "#e69f00"
 REFERENCE_COLOUR = "#7f7f7f"
 TEXT_COLOUR = "text"
-"""As a line's colour: the colour of the page's text, light or dark. The page's script fills it in."""
+"""A placeholder color that the report's script replaces with the text color of the light or dark theme."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +39,11 @@ class Figure:
     """One plot.
 
     Args:
-        name: id of its element in the page.
-        title, caption: plain text for people; the caption says what is drawn and what to look for.
-        data: plotly traces; empty when there is nothing to draw.
-        empty: what to say then.
-        height: pixels.
+        name: The id of its HTML element.
+        title, caption: Plain text. The caption explains what is plotted and what to look for.
+        data: The Plotly traces, or an empty list if there is nothing to plot.
+        empty: The text to show if `data` is empty.
+        height: The height in pixels.
     """
 
     name: str

@@ -27,18 +27,18 @@ def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -
     levels = {name: level for name, level in (plain or {}).items() if data and level > 0}
     if levels:
         more += " Dashed: what plain DDP would send."
-    data += [_level(table, name, level) for name, level in levels.items()]
-    span = _from_zero(table.wire_bytes, list(levels.values()))
+    data += [_reference_line(table, name, level) for name, level in levels.items()]
+    span = _range_from_zero(table.wire_bytes, list(levels.values()))
     layout = axes("step", "sent per rank and step", range=span, tickformat="~s", ticksuffix="B")
     return Figure("bytes", "Bytes on the wire", caption + more, data, layout, height=280)
 
 
-def _from_zero(values: np.ndarray, levels: Sequence[float]) -> list[float]:
+def _range_from_zero(values: np.ndarray, levels: Sequence[float]) -> list[float]:
     """Return an axis range that starts at zero and leaves a margin above the data."""
     return [0.0, 1.1 * max(float(np.max(values, initial=0.0)), *levels, 0.0) or 1.0]
 
 
-def _level(table: StepTable, name: str, level: float) -> dict[str, Any]:
+def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]:
     """Return a labeled, dashed horizontal line."""
     return {
         "type": "scatter",

@@ -9,24 +9,24 @@ from typing import Any
 from trainingkit.core.timeline import Span, Timeline
 from trainingkit.report.figures.style import PHASE_COLOURS, Figure, axes, label, numbers, phase_marker
 
-MOST_RANKS = 32
-MOST_BARS = 4000
+MAX_RANKS = 32
+MAX_BARS = 4000
 ROW_PX = 26
 FRAME_PX = 120
-MERGED_S = 0.0005
-"""Spans of the same kind that are nearer to each other than this are drawn as one."""
+MERGE_GAP_S = 0.0005
+"""Spans of the same kind that are less than this many seconds apart are merged."""
 
 
 def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     """Plot one row per rank for compute, and another for its concurrent communication."""
-    drawn = timelines[:MOST_RANKS]
+    drawn = timelines[:MAX_RANKS]
     bars: dict[str, list[tuple[str, Span]]] = {}
     begin = min((span.begin_s for each in drawn for span in each.spans), default=0.0)
     for each in drawn:
         for row, span in _rows(each):
             bars.setdefault(kind_of(span.name), []).append((row, span))
     known = [kind for kind in PHASE_COLOURS if kind in bars]
-    data = [_bars(kind, bars[kind][:MOST_BARS], begin) for kind in known]
+    data = [_bars(kind, bars[kind][:MAX_BARS], begin) for kind in known]
     layout = axes("milliseconds", "") | {"barmode": "overlay", "bargap": 0.2}
     rows = list(dict.fromkeys(row for each in drawn for row, _ in _rows(each)))
     layout["yaxis"] |= {"autorange": "reversed", "type": "category", "categoryarray": rows, "dtick": 1}
@@ -34,8 +34,8 @@ def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     staged = any(span.row == "stages" for each in drawn for span in each.spans)
     caption = f"Step {step}, measured with each rank's own clock."
     caption += " A bar is a micro-batch in a stage; white is waiting for other stages." if staged else ""
-    if len(timelines) > MOST_RANKS:
-        caption += f" The first {MOST_RANKS} of {len(timelines)} ranks are drawn; the trace has all."
+    if len(timelines) > MAX_RANKS:
+        caption += f" The first {MAX_RANKS} of {len(timelines)} ranks are drawn; the trace has all."
     height = FRAME_PX + ROW_PX * max(2, len(rows))
     return Figure("timeline", "Timeline by rank", caption, data, layout, height=height)
 
@@ -56,17 +56,17 @@ def _rows(timeline: Timeline) -> list[tuple[str, Span]]:
     rank = f"rank {timeline.rank}"
     found = [(rank, span) for span in sorted([*stages, *own], key=lambda span: span.begin_s)]
     exchange = [span for span in timeline.spans if span.row == "exchange"]
-    return found + [(f"{rank}, exchange", span) for span in _merged(exchange)]
+    return found + [(f"{rank}, exchange", span) for span in _merge_spans(exchange)]
 
 
-def _merged(spans: Sequence[Span]) -> list[Span]:
+def _merge_spans(spans: Sequence[Span]) -> list[Span]:
     """Merge adjacent or overlapping spans of the same kind."""
     merged: list[Span] = []
     ordered = sorted(spans, key=lambda span: (span.name, span.begin_s))
     for name, group in groupby(ordered, key=lambda span: span.name):
         begin, end = 0.0, float("-inf")
         for span in group:
-            if span.begin_s > end + MERGED_S:
+            if span.begin_s > end + MERGE_GAP_S:
                 if end > begin:
                     merged.append(Span("exchange", name, begin, end - begin))
                 begin, end = span.begin_s, span.begin_s

@@ -24,7 +24,7 @@ class CausalLM(Task):
     def prepare(self, data: TaskInput) -> Corpus:
         """Build windows whose labels equal their inputs; the model shifts them by one position."""
         if data.settings.text_column is None and {"chosen", "rejected"} <= set(data.files.columns):
-            raise data.unsuitable(
+            raise data.unsuitable_error(
                 "language modeling",
                 "text or chats, not preference pairs",
                 "Use TRL with trainingkit.compress for preference tuning. To train on the chosen answers, set "

@@ -32,7 +32,7 @@ class ImageClassification(Task):
         """Resize, crop and normalize images as in pretraining, unless the recipe sets `mean`, `std` or `image_size`."""
         column = getattr(data.source, "image_column", None)
         if data.files.layout != "images" and column is None:
-            raise data.unsuitable(
+            raise data.unsuitable_error(
                 "image classification",
                 "one folder of images per class, or a dataset with an image column",
                 "Point data.path at images, or choose a language model.",
@@ -43,7 +43,7 @@ class ImageClassification(Task):
         processor = _image_processor(data, channels)
         found = plain.info.label_names or tuple(map(str, range(plain.info.classes or 0)))
         if len(found) < 2:
-            raise data.unsuitable("image classification", "at least two classes", "Add a folder for each class.")
+            raise data.unsuitable_error("image classification", "at least two classes", "Add a folder for each class.")
         names = data.model.label_names if sorted(data.model.label_names) == sorted(found) else found
         positions = {name: label for label, name in enumerate(names)}
         labels = range(len(found)) if names is found else [positions[name] for name in found]

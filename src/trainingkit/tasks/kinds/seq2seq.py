@@ -43,7 +43,9 @@ class SequenceToSequence(Task):
             inputs = tokenize_truncated(tokenizer, data.seq_len, text=texts)
             outputs = tokenize_truncated(tokenizer, data.seq_len, text_target=targets)
             return [
-                _pair(inputs[row], outputs[row]) if texts[row] and targets[row] else Dropped("no source or no target")
+                _combine_pair(inputs[row], outputs[row])
+                if texts[row] and targets[row]
+                else Dropped("no source or no target")
                 for row in range(len(rows))
             ]
 
@@ -55,7 +57,7 @@ class SequenceToSequence(Task):
         return write_example(folder, lambda _, sentence: {"source": sentence, "target": sentence[7:]})
 
 
-def _pair(source: Encoded, target: Encoded) -> Encoded:
+def _combine_pair(source: Encoded, target: Encoded) -> Encoded:
     sequences = {"input_ids": source.sequences["input_ids"], "labels": target.sequences["input_ids"]}
     return Encoded(sequences, source.truncated or target.truncated)
 
@@ -70,7 +72,7 @@ def _columns(data: TaskInput) -> tuple[str, ...]:
     source = data.column("text_column", *SOURCE_COLUMNS, *chats.PROMPT_COLUMNS, "source")
     target = data.column("target_column", *TARGET_COLUMNS)
     if source is None or target is None:
-        raise data.unsuitable(
+        raise data.unsuitable_error(
             "an encoder-decoder model",
             "a table with a source and a target column",
             "Use data.kind = 'auto' and name them with data.text_column and data.target_column.",

@@ -39,16 +39,16 @@ class SupervisedFineTuning(Task):
         """Prefer this task if the rows are chats, or token ids with their own labels."""
         if data.is_tokenized:
             return 2 if data.files.find_column("labels", *LOSS_MASKS) and not data.label_column else 0
-        return 2 if data.settings.target_column or _formats(data) else 0
+        return 2 if data.settings.target_column or _chat_formats(data) else 0
 
     def prepare(self, data: TaskInput) -> Corpus:
         """Build one sample per row. Rows with no answer within `seq_len` tokens are dropped."""
         tokenizer = data.model.tokenizer
         if data.is_tokenized:
             return with_sample(pretokenized_corpus(data, "next"), tokenizer, "next")
-        formats = _formats(data)
+        formats = _chat_formats(data)
         if not formats:
-            raise data.unsuitable(
+            raise data.unsuitable_error(
                 "supervised fine-tuning",
                 "the columns messages, conversations, instruction and output, or prompt and completion",
                 "Name the prompt and the answer with data.text_column and data.target_column.",
@@ -112,7 +112,7 @@ class ChatEncoder:
         return Encoded({"input_ids": ids, "labels": np.where(in_answer, ids, IGNORED)}, len(tokens) > self.seq_len)
 
 
-def _formats(data: TaskInput) -> list[chats.ChatFormat]:
+def _chat_formats(data: TaskInput) -> list[chats.ChatFormat]:
     """Return the format that the settings name, or else the formats found in the first rows."""
     head, system = data.files.head, data.files.find_column(*chats.SYSTEM_COLUMNS)
     if answer := data.column("target_column"):

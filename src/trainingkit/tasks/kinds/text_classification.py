@@ -50,7 +50,7 @@ class TextClassification(Task):
         """Build one sample per labeled row."""
         tokenizer, label = data.model.tokenizer, data.label_column
         if label is None:
-            raise data.unsuitable(
+            raise data.unsuitable_error(
                 "text classification",
                 "a table with a text column and a label column",
                 "Use data.kind = 'auto' on the table, and name them with data.text_column and data.label_column.",
@@ -63,7 +63,7 @@ class TextClassification(Task):
 
         def encode(rows: Sequence[Row]) -> list[Encoded | Dropped]:
             results = token_rows(rows) if token_rows else _tokenize(data, rows, inputs)
-            return list(map(_labeled, results, (_class_name(row, label, declared) for row in rows)))
+            return list(map(_attach_label, results, (_class_name(row, label, declared) for row in rows)))
 
         splits = encode_for_model(data, encode, "classes", inputs, label, declared)
         class_ids, names = _classes(data, splits, declared)
@@ -94,7 +94,7 @@ def _tokenize(data: TaskInput, rows: Sequence[Row], inputs: dict[str, tuple[str,
     return [result if text else Dropped("no text") for result, text in zip(results, texts["text"], strict=True)]
 
 
-def _labeled(result: Encoded | Dropped, name: str) -> Encoded | Dropped:
+def _attach_label(result: Encoded | Dropped, name: str) -> Encoded | Dropped:
     if isinstance(result, Dropped):
         return result
     return dataclasses.replace(result, label=name) if name else Dropped("no label")
@@ -130,7 +130,7 @@ def _classes(data: TaskInput, splits: EncodedSplits, declared: list[str]) -> tup
             next_step="Spell the labels the same way in both files.",
         )
     if len(seen) < 2:
-        raise data.unsuitable(
+        raise data.unsuitable_error(
             "text classification", f"at least two classes, not only {name_list(seen)}", "Check data.label_column."
         )
     if all(name.removeprefix("-").isdecimal() for name in seen):

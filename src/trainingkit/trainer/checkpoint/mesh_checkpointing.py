@@ -55,7 +55,7 @@ def stored(
         elif placed.mesh.place("replicate"):
             tensors = prefix_optimizer_state(tensors, rank)
     own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
-    return ShardedState(placed.parts).whole(tensors) | own, plain
+    return ShardedState(placed.parts).to_snapshot(tensors) | own, plain
 
 
 def read(
@@ -91,8 +91,8 @@ def read(
         found.common_files(of if same else None)
         | (found.own_files(source) if uses_own or state.get(TENSORS) else set())
     )
-    tensors = found.open(source, spread.place_for)
-    own = spread.local(tensors)
+    tensors = found.open(source, spread.load_target)
+    own = spread.from_snapshot(tensors)
     before, after = state.get(MESH) or f"{old} x replicate", now or f"{session.world_size} x replicate"
     common = ", starting from the last global model" if is_local_steps(state["sync"]) else ""
     text = "" if same else f"The snapshot was taken with {before}: this run resumes with {after}{common}."

@@ -27,7 +27,7 @@ from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.cluster.torchprivate import default_store, master_address
 from trainingkit.core import decisions, outcome, records
 from trainingkit.core.errors import ConfigError, RunFolderError
-from trainingkit.core.folderlock import LET_GO_S
+from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import capture_output, to_file
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.device import is_gpu
@@ -325,7 +325,7 @@ def _lock_folder(
     """
     refusal: RunFolderError | None = None
     if disks.is_leader:
-        wait_s = join_s / 2 if place.max_restarts else min(LET_GO_S, join_s / 2)
+        wait_s = join_s / 2 if place.max_restarts else min(RELEASE_WAIT_S, join_s / 2)
         try:
             closing.enter_context(folder.locked(wait_s=wait_s, joins=joins))
         except RunFolderError as error:

@@ -34,7 +34,7 @@ from trainingkit.trainer.tuning.run_choice import RUN_CHOICES, RunChoice
 from trainingkit.trainer.tuning.run_tuner import show
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
 from trainingkit.tuning.measuring import measure
-from trainingkit.tuning.surroundings import surroundings
+from trainingkit.tuning.surroundings import describe_environment
 
 MIN_MICRO_BATCHES = 200
 """Runs with fewer micro-batches are not tuned, since estimating their duration already costs two."""
@@ -117,7 +117,7 @@ class _Chooser:
             return
         self._tuner.take(winner)
         if self._session.place.local_rank == 0 and self._session.attempt == 1:
-            with self._kept.alone():
+            with self._kept.measurement_lock():
                 self._kept.keep(self._cache_key(choice), winner)
 
     def _warn_of_change(self, choice: Choice, obstacle: str) -> None:
@@ -197,7 +197,7 @@ class _Chooser:
 
     def _cache_key(self, choice: Choice) -> dict[str, str]:
         """Return the cache key. It includes the device because different machines can share a run folder."""
-        machine = surroundings(torch.device(choice.device), ())["device"]
+        machine = describe_environment(torch.device(choice.device), ())["device"]
         return {"choice": choice.name, "case": choice.case, "device": machine}
 
     def _record_default(self, name: str, reason: str) -> None:

@@ -75,14 +75,14 @@ class Fp32Retry(StepGuard):
         if attempt.is_retry:
             self._after_retry(attempt, committed=committed)
         elif self._scaler is not None and committed:
-            self._scaler.clean()
+            self._scaler.record_finite_step()
         elif self._scaler is not None and self._loss_was_finite and not math.isfinite(attempt.grad_norm):
-            self._scaler.overflowed()
+            self._scaler.record_overflow()
 
     @contextlib.contextmanager
     def _in_fp32(self) -> Iterator[None]:
         """Run in fp32, then gather the overflows of all ranks."""
-        with OverflowSearch(self._model, self._compute.largest) as search, self._compute.highest():
+        with OverflowSearch(self._model, self._compute.largest) as search, self._compute.force_fp32():
             yield
         own = (search.innermost(search.values), search.innermost(search.gradients), search.largest)
         outputs, gradients, largest = zip(*self._collectives.gather(own, doing="comparing overflows"), strict=True)
@@ -112,10 +112,10 @@ class Fp32Retry(StepGuard):
         """Lower the loss scale or keep the overflowing modules in fp32, and return a description of the change."""
         found, scaler = self._overflows, self._scaler
         in_backward = self._loss_was_finite and (found.gradients or not found.outputs)
-        if in_backward and scaler is not None and not scaler.at_end:
+        if in_backward and scaler is not None and not scaler.at_minimum:
             where = f" in {_quoted(next(iter(found.gradients)))}" if found.gradients else ""
             before = scaler.get_scale()
-            fell = scaler.overflowed(found.largest_gradient if found.gradients else None)
+            fell = scaler.record_overflow(found.largest_gradient if found.gradients else None)
             scale = f"falls from {before:g} to {scaler.get_scale():g}" if fell else f"stays at {before:g}"
             return f"a gradient was too large for fp16{where}. The loss scale {scale}."
         modules = found.gradients if in_backward else found.outputs
@@ -124,7 +124,7 @@ class Fp32Retry(StepGuard):
         names = list(dict.fromkeys(map(self._nearest_low_precision, modules)))
         what = "gradient" if in_backward else "output"
         reason = f"the {what} of {_quoted(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
-        self._compute.keep_high(names)
+        self._compute.pin_to_fp32(names)
         self._events.decision(step, EVENT, dict.fromkeys(names, "fp32"), reason)
         return f"{reason}. From now on, {' and '.join(map(_quoted, names))} will run in fp32."
 

@@ -17,7 +17,7 @@ from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacl
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.trainer.tuning.run_choice import RUN_CHOICES
 from trainingkit.tuning import Choice, Winner
-from trainingkit.tuning.comparing import difference
+from trainingkit.tuning.comparing import max_relative_error
 
 PLAIN, COMPILED = "not compiled", "compiled blocks"
 LEAST_RUN_S = 180.0
@@ -84,7 +84,7 @@ class CompiledBlocks:
         """Check that compiled and eager blocks give the same loss and gradients, even for a cached winner."""
         try:
             plain = self._step(on=False)
-            apart = difference(self._step(on=True), plain)
+            apart = max_relative_error(self._step(on=True), plain)
         except Exception as error:  # Compiler errors have no common type, and memory may run out.
             LOG.warning("the model is not compiled: %s", error)
             self._first.drop_failed()
