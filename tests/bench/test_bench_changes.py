@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from trainingkit.bench.changes.run import result_of, run
-from trainingkit.bench.changes.spec import ChangesSpec, Found, Phase
+from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Phase
 from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.result import read, write
 from trainingkit.core.errors import ConfigError
@@ -15,12 +15,12 @@ from trainingkit.core.errors import ConfigError
 SPEC = ChangesSpec(rates=["100mbit", "10mbit"], steps=80)
 
 
-def found(*, late: bool = False, behind: float = 1.01, same: bool = True) -> Found:
+def found(*, late: bool = False, behind: float = 1.01, same: bool = True) -> ChangesMeasurements:
     calm = Phase("100mbit", 0, 80, "all|int4(block=64)", "all|int4(block=64)", 1.0)
     moves = [[83, "all|int3(block=64), normalised", "the link went from 100 to 10 Mbit/s"]]
     moves += [[step, "all|int4(block=64)", "again"] for step in (120, 130)] if late else []
     moved = Phase("10mbit", 80, 160, "all|int3(block=64), normalised", "all|int4(block=64)", behind, moves)
-    return Found([calm, moved], same_decisions=same, same_bits=same)
+    return ChangesMeasurements([calm, moved], same_decisions=same, same_bits=same)
 
 
 def test_a_run_that_follows_holds() -> None:
@@ -38,13 +38,13 @@ def test_a_run_that_follows_holds() -> None:
         (found(same=False), {"same_decisions", "replay_same_bits"}),
     ],
 )
-def test_each_check_fails_on_what_it_is_about(given: Found, fails: set[str]) -> None:
+def test_each_check_fails_on_what_it_is_about(given: ChangesMeasurements, fails: set[str]) -> None:
     result = result_of(SPEC, given, command="trainingkit bench changes")
     assert {check.name for check in result.checks if not check.holds} == fails
 
 
 def test_figures_go_through_json_and_onto_a_page(tmp_path: Path) -> None:
-    again = Found.from_json(found().to_json())
+    again = ChangesMeasurements.from_json(found().to_json())
     assert again == found()
     result = result_of(SPEC, again, command="trainingkit bench changes")
     write(result, tmp_path / "changes.json")

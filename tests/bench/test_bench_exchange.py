@@ -9,7 +9,7 @@ import pytest
 
 from trainingkit.bench.exchange.footprint import Footprint
 from trainingkit.bench.exchange.measure_footprint import simulated_footprint
-from trainingkit.bench.exchange.run import Wanted, run
+from trainingkit.bench.exchange.run import ExchangeSpec, run
 from trainingkit.bench.exchange.spec import FLAT, HIERARCHICAL, REAL, SIMULATED, TWIN, Task
 from trainingkit.bench.exchange.summary import Figures, flatness_of, gains, of_ring, summarise
 from trainingkit.bench.paired import Turns
@@ -91,7 +91,7 @@ def test_simulated_ranks_send_what_real_ones_would(ranks: int) -> None:
 @pytest.mark.long
 def test_real_ranks_send_as_much_as_simulated_ones() -> None:
     said: list[str] = []
-    wanted = Wanted(TASK, real=(3,), simulated=(3,), repeats=0, islands=())
+    wanted = ExchangeSpec(TASK, real=(3,), simulated=(3,), repeats=0, islands=())
     result = run(wanted, command="trainingkit bench exchange", show=lambda status: said.append(status.part))
     real, simulated = sorted(result.rows, key=lambda row: row["how"])
     assert (real["how"], simulated["how"]) == (REAL, SIMULATED)
@@ -103,6 +103,6 @@ def test_real_ranks_send_as_much_as_simulated_ones() -> None:
 @pytest.mark.parametrize("islands", [(2, 3), (4,), (1, 1)])
 def test_islands_that_cannot_be_compared_are_refused(islands: tuple[int, ...]) -> None:
     with pytest.raises(ConfigError, match="nothing to compare") as caught:
-        run(Wanted(TASK, islands=islands), command="")
+        run(ExchangeSpec(TASK, islands=islands), command="")
     assert caught.value.field == "--islands"
     assert "for example 2+2" in str(caught.value)

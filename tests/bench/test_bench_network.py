@@ -19,7 +19,7 @@ if "trainingkit.bench.network.worker" in sys.orig_argv or "bench" in sys.argv or
     from trainingkit.bench.contender import CONTENDERS, Contender, data_parallel
     from trainingkit.bench import paired
 
-    paired.goes_on = lambda plan, turns: turns.rounds < plan.rounds  # however noisy the machine is
+    paired.needs_another_round = lambda plan, turns: turns.rounds < plan.rounds  # however noisy the machine is
 
     @CONTENDERS.register("crash")
     def build(model, setting):

@@ -13,10 +13,10 @@ from trainingkit.bench.paired import (
     Plan,
     Turns,
     aa,
-    attending,
-    goes_on,
     is_quiet,
     measure,
+    needs_another_round,
+    next_contenders,
     order,
 )
 
@@ -79,7 +79,7 @@ def test_the_budget_ends_it_but_not_before_the_least_turns():
     turns = measure(wanted, steady(COSTS))
     assert turns.total_s() >= 20.0
     assert turns.rounds <= 8
-    assert not goes_on(wanted, turns)
+    assert not needs_another_round(wanted, turns)
     assert measure(plan(rounds=100, budget_s=0.0), steady(COSTS)).rounds == wanted.guest_turns
 
 
@@ -117,7 +117,7 @@ def test_without_a_reference_there_is_nothing_to_measure():
     turns = measure(plan(guests=("plain",)), take_turn)
     assert turns.rounds == 1
     assert set(turns.failed) == set(NAMES)
-    assert attending(plan(), turns) == []
+    assert next_contenders(plan(), turns) == []
 
 
 def test_ratios_are_taken_within_a_round_only():

@@ -8,7 +8,7 @@ import pytest
 
 from trainingkit.bench.precision.models import decoder
 from trainingkit.bench.precision.run import result_of
-from trainingkit.bench.precision.spec import BenchSpec, Found, Pair
+from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
 from trainingkit.bench.precision.trainings import train_pair, work_of
 from trainingkit.bench.precision.turns import INSIDE, PLAIN, SAMPLED, WATCHED, cost_of_choosing
 from trainingkit.bench.precision.useful_steps import UsefulSteps
@@ -20,7 +20,7 @@ MEMORY = {"fp32": {"activations": 80, "weights": 20}, "few bits": {"activations"
 def test_figures_become_checks() -> None:
     seconds = {PLAIN: [1.0] * 9, WATCHED: [1.001] * 9, SAMPLED: [1.257] * 9}
     seconds |= {INSIDE.format(WATCHED): [0.001] * 9, INSIDE.format(SAMPLED): [0.129] * 9}
-    found = Found.from_json(Found(PAIRS, MEMORY, seconds).to_json())
+    found = PrecisionMeasurements.from_json(PrecisionMeasurements(PAIRS, MEMORY, seconds).to_json())
     useful = UsefulSteps(300, {"nan": 10}, {"values": 100}, 340, 0.4, 0.6)
     result = result_of(found, useful, command="c")
     checks = {each.name: each for each in result.checks}

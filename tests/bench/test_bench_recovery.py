@@ -9,16 +9,16 @@ import pytest
 from trainingkit import cli
 from trainingkit.bench.recovery.losses import Losses
 from trainingkit.bench.recovery.run import cpu_overhead, result_of
-from trainingkit.bench.recovery.spec import Found, RecoverySpec, Round, Seconds
+from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, Seconds
 from trainingkit.bench.result import read
 
 
-def found(journal_share: float, snapshot_cpu_s: float) -> Found:
+def found(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
     """Seven rounds on two busy cores: turns of 6 s, 12 of the processors', and what was given on top."""
     journal = 12.0 * (1 + journal_share)
     cpu = Seconds(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
     wall = Seconds(plain=(6.0, 6.0), journal=(6.0, 6.0), snapshot=(6.3, 6.3))
-    return Found(
+    return RecoveryMeasurements(
         [Round(cpu, wall, 0.01)] * 7,
         journal_bytes=51.0,
         wire_bytes=100.0,
@@ -55,7 +55,7 @@ def test_a_snapshot_costs_more_where_it_comes_more_often_whatever_single_rounds_
 
 
 def test_what_was_found_survives_as_text() -> None:
-    assert Found.from_json(found(0.01, 0.5).to_json()) == found(0.01, 0.5)
+    assert RecoveryMeasurements.from_json(found(0.01, 0.5).to_json()) == found(0.01, 0.5)
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ def test_all_ways_make_the_same_update() -> None:
         model = torch.nn.ParameterList(torch.nn.Parameter(tensor.clone()) for tensor in start)
         for parameter, gradient in zip(model, gradients, strict=True):
             parameter.grad = gradient.clone()
-        large.ways(model)[0][name]()
+        large.build_update_functions(model)[0][name]()
         found[name] = torch.cat([parameter.detach().view(-1) for parameter in model])
     moved = (found[large.FUSED] - torch.cat([tensor.view(-1) for tensor in start])).norm()
     assert torch.equal(found[large.KIT], found[large.FUSED])

@@ -8,7 +8,7 @@ import pytest
 from test_frontier_sweep import kept
 
 from trainingkit.bench.frontier.coder import Exact
-from trainingkit.bench.frontier.kept import Kept
+from trainingkit.bench.frontier.kept import CachedRun
 from trainingkit.bench.frontier.reference import REFERENCES
 from trainingkit.bench.frontier.scheme import Scheme
 from trainingkit.bench.frontier.summary import summarise
@@ -30,7 +30,7 @@ SCHEMES = {scheme.name: scheme for scheme in REFERENCES.values()} | {
 }
 
 
-def decoder_runs() -> list[Kept]:
+def decoder_runs() -> list[CachedRun]:
     values = {
         "dense": (32.0, [2.0, 2.1, 2.2]),
         "dense-muon": (32.0, [1.8, 1.8, 1.8]),
@@ -46,7 +46,7 @@ def decoder_runs() -> list[Kept]:
     ]
 
 
-def resnet_runs() -> list[Kept]:
+def resnet_runs() -> list[CachedRun]:
     values = {"dense": (32.0, [90.0, 91.0]), "large": (4.1, [89.9, 90.9]), "small": (1.5, [80.0, 81.0])}
     return [
         kept("resnet", name, seed, value, bits)
@@ -55,7 +55,7 @@ def resnet_runs() -> list[Kept]:
     ]
 
 
-def result(runs: list[Kept] | None = None) -> Result:
+def result(runs: list[CachedRun] | None = None) -> Result:
     runs = decoder_runs() + resnet_runs() if runs is None else runs
     return summarise(runs, SCHEMES, workers=4, command="trainingkit bench frontier", settings={"seeds": 3})
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from trainingkit.bench.frontier.coder import Exact, Exchanged, mean_of
 from trainingkit.bench.frontier.coders import SIGN, FewLevels, Integers, Normalised, TwoSided
 from trainingkit.bench.frontier.coders.form import as_bf16
-from trainingkit.bench.frontier.optimizing import Optimizing, make_optimizing
+from trainingkit.bench.frontier.optimizing import ScheduledOptimizers, make_scheduled_optimizers
 from trainingkit.bench.frontier.residual import as_int8, narrowed
 from trainingkit.bench.frontier.scheme import Scheme
 from trainingkit.bench.frontier.simulate import Outcome, simulate, trained
@@ -210,7 +210,7 @@ def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum
     task = SmallTask(warmup_steps=0, weight_decay=0.0)
     model = SmallJob(task).build(0)
     scheme = Scheme("d", "d", "gradient", Largest, optimizer=optimizer, momentum_correction=0.9)
-    optimizing = make_optimizing(model, CARRIED, task, scheme)
+    optimizing = make_scheduled_optimizers(model, CARRIED, task, scheme)
     moved = {}
     for step, sign in enumerate((1.0, -1.0)):
         before = {name: p.detach().clone() for name, p in trained(model).items()}
@@ -239,7 +239,7 @@ def test_muon_steps_a_convolution_as_the_matrix_it_is():
     matrix = nn.Parameter(model[0].weight.detach().flatten(1).clone())
     task = SmallTask(weight_decay=0.0)
     scheme = Scheme("m", "m", "gradient", Exact, optimizer="muon")
-    optimizing: Optimizing = make_optimizing(model, compressed_names(model), task, scheme)
+    optimizing: ScheduledOptimizers = make_scheduled_optimizers(model, compressed_names(model), task, scheme)
     oracle = torch.optim.Muon([matrix], lr=task.muon_lr / task.warmup_steps, momentum=0.95, weight_decay=0.0)
     model[0].weight.grad = torch.randn(64, 8, 3, 3)
     matrix.grad = model[0].weight.grad.flatten(1).clone()

@@ -20,7 +20,7 @@ from trainingkit.bench.frontier.gaps import gap, mean_interval
 from trainingkit.bench.frontier.kept import (
     NOT_SETTINGS,
     VERSION,
-    Kept,
+    CachedRun,
     default_cache,
     described,
     path_of,
@@ -31,7 +31,7 @@ from trainingkit.bench.frontier.kept import (
 from trainingkit.bench.frontier.pareto import Point, frontier, near
 from trainingkit.bench.frontier.run import run
 from trainingkit.bench.frontier.scheme import Scheme
-from trainingkit.bench.frontier.sweep import Wanted, _in_processes, _Pace, chosen_pairs, sweep
+from trainingkit.bench.frontier.sweep import RunSpec, _Progress, _run_in_pool, chosen_pairs, sweep
 from trainingkit.core.errors import ConfigError
 
 PLAIN = Scheme("s", "s", "gradient", Exact)
@@ -46,8 +46,8 @@ class Rounded:
         self.owed: dict[str, object] = {}
 
 
-def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) -> Kept:
-    return Kept(
+def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) -> CachedRun:
+    return CachedRun(
         task=task,
         scheme=scheme,
         seed=seed,
@@ -65,7 +65,7 @@ def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) ->
 
 
 def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
-    write_kept(Wanted(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
+    write_kept(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
 
 
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
@@ -251,7 +251,7 @@ def test_a_sweep_that_fails_ends_its_own_processes_and_no_other(tmp_path):
     other.start()
     try:
         with pytest.raises(ConfigError, match="no scheme called 'none'"):
-            _in_processes([Wanted("decoder", "none", 0, 4, tmp_path)], 1, _Pace("part", 1, lambda glance: None))
+            _run_in_pool([RunSpec("decoder", "none", 0, 4, tmp_path)], 1, _Progress("part", 1, lambda glance: None))
         assert other.is_alive()
         assert multiprocessing.active_children() == [other]
     finally:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from trainingkit.bench.precision.useful_steps import NOTHING, VALUES, planted, useful_steps
+from trainingkit.bench.precision.useful_steps import NOTHING, VALUES, draw_faults, useful_steps
 
 
 def test_all_batches_that_are_numbers_are_useful() -> None:
     steps = 60
-    trouble = planted(steps, seed=2)
+    trouble = draw_faults(steps, seed=2)
     found = useful_steps(steps, seed=2)
     assert found.ours_lost == {NOTHING: trouble.count(NOTHING)}
     assert found.plain <= steps - trouble.count(NOTHING) - trouble.count(VALUES) < found.ours

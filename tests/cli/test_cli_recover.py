@@ -8,7 +8,7 @@ import pytest
 import torch
 from cli_inside import Command
 
-from trainingkit.cli.recover.arguments import in_words
+from trainingkit.cli.recover.arguments import format_step_ranges
 from trainingkit.cli.recover.recover import recover
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
@@ -116,9 +116,11 @@ def test_what_it_refuses(command: Command, run: RunFolder, options: tuple[object
 
 def test_of_many_steps_the_first_and_the_last_are_named() -> None:
     few, many = [(at, at) for at in range(0, 52, 4)], [(at, at + 1) for at in range(0, 160, 4)]
-    assert in_words(few) == "steps 0, 4, 8, 12, 16, 20, 24, 28, 32, 36, 40, 44, 48"
-    assert in_words(many).startswith("steps 0 to 1, 4 to 5, 8 to 9, 12 to 13, 16 to 17, 20 to 21, 28 others, 136 to ")
-    assert in_words(many).endswith(", 156 to 157")
+    assert format_step_ranges(few) == "steps 0, 4, 8, 12, 16, 20, 24, 28, 32, 36, 40, 44, 48"
+    assert format_step_ranges(many).startswith(
+        "steps 0 to 1, 4 to 5, 8 to 9, 12 to 13, 16 to 17, 20 to 21, 28 others, 136 to "
+    )
+    assert format_step_ranges(many).endswith(", 156 to 157")
 
 
 def test_a_run_at_work_is_left_alone(command: Command, run: RunFolder) -> None:

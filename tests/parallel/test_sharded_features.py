@@ -50,7 +50,7 @@ def compiled() -> nn.Module:
 
 def tuned() -> nn.Module:
     """Return `compiled`, and make this worker's tuner select compiled blocks. Only calls in training are logged."""
-    choose.MIN_MICRO_BATCHES, compiled_blocks.LEAST_TRIAL_RUN_S = 0, 0.0
+    choose.MIN_MICRO_BATCHES, compiled_blocks.MIN_TRIAL_RUN_S = 0, 0.0
     measuring.quickest = lambda seconds, usual: compiled_blocks.COMPILED
     model = compiled()
 

@@ -11,7 +11,7 @@ from journal_runs import INT4, STEPS, State, train
 from small_runs import events
 
 from ranks import Pool, RankFailed
-from trainingkit.cli.recover.arguments import lead_to
+from trainingkit.cli.recover.arguments import snapshot_for_step
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.journal import roll_back, slots, survey
@@ -155,7 +155,7 @@ def test_a_run_is_set_back_to_rounds_only(pool: Pool, tmp_path: Path) -> None:
     straight = run(pool, folder, text, **NO_SNAPSHOT)
     root = RunFolder(folder)
     assert survey(root).reach() == [(0, 0), (4, 4), (8, 8), (12, 12)]
-    assert lead_to(survey(root), 7) is None and lead_to(survey(root), 8) is not None
+    assert snapshot_for_step(survey(root), 7) is None and snapshot_for_step(survey(root), 8) is not None
     with pytest.raises(CheckpointError, match=r"(?s)step 0, or one that ends a round, up to 12"):
         roll_back(root, 7)
     roll_back(root, 8)

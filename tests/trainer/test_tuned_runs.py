@@ -84,7 +84,7 @@ class OneRankOnly:
     def choice(self) -> Choice:
         return Choice("odd", {"usual": lambda: 1, "other": lambda: 1}, usual="usual")
 
-    def worth_a_trial(self, run_s: float) -> bool:
+    def is_worth_benchmarking(self, run_s: float) -> bool:
         return self.first.session.rank == 0
 
     def pays(self, winner: Winner, run_s: float) -> bool:
@@ -106,7 +106,7 @@ def choose_unequally(context: Any, folder: str) -> list[str]:
         tuner, kind = Tuner(ChoiceCache(Path(folder) / f"cache-{context.rank}.json")), OneRankOnly(first)
         if known:
             tuner.keep(kind.choice(), Winner("odd", "other"))
-        choose._Chooser(first, tuner, ahead=False).choose("odd", kind)
+        choose._RunTuner(first, tuner, ahead=False).choose("odd", kind)
         taken.append(kind.taken)
     return taken
 
@@ -171,7 +171,7 @@ def test_compiled_blocks_pay_only_in_long_runs(tmp_path: Path) -> None:
     winner = Winner("torch.compile", compiled_blocks.COMPILED, speedup=1.25, first_s=60.0)
     assert [kind.pays(winner, run_s) for run_s in (100.0, 290.0, 310.0)] == [False, False, True]
     assert not kind.pays(dataclasses.replace(winner, first_s=0.0), 170.0)
-    assert not kind.worth_a_trial(600.0)
+    assert not kind.is_worth_benchmarking(600.0)
 
 
 def test_threads_are_measured_and_a_resumed_run_goes_on_with_them(
@@ -180,8 +180,8 @@ def test_threads_are_measured_and_a_resumed_run_goes_on_with_them(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(thread_choice, "usable_cores", lambda: 2)
     monkeypatch.setattr(cluster_threads, "physical_cores", lambda: 2)
-    monkeypatch.setattr(thread_choice, "LEAST_RUN_S", 0.0)
-    monkeypatch.setattr(compiled_blocks, "LEAST_TRIAL_RUN_S", 1e9)
+    monkeypatch.setattr(thread_choice, "MIN_RUN_S", 0.0)
+    monkeypatch.setattr(compiled_blocks, "MIN_TRIAL_RUN_S", 1e9)
     words = ("workers=1", "run.steps=4000", "run.threads=0", f"run.folder={tmp_path / 'run'}")
     kit, _ = Trainer(str(TINY), words).begin()
     kit.close()
@@ -245,7 +245,7 @@ def test_compiled_code_runs_only_where_it_was_compiled_for() -> None:
 def test_a_compiled_run_resumes_to_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(choose, "MIN_MICRO_BATCHES", 0)
-    monkeypatch.setattr(compiled_blocks, "LEAST_TRIAL_RUN_S", 0.0)
+    monkeypatch.setattr(compiled_blocks, "MIN_TRIAL_RUN_S", 0.0)
     monkeypatch.setattr(measuring, "quickest", lambda *_: compiled_blocks.COMPILED)
 
     def train(folder: Path) -> dict[int, float]:

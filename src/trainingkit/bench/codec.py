@@ -28,7 +28,7 @@ RESAMPLES = 2000
 WARM_ROUNDS = 2
 CHECKED_VALUES = 3 * 4096 + 1000
 
-Turn = Callable[[], object]
+Operation = Callable[[], object]
 
 
 def codecs() -> list[str]:
@@ -55,8 +55,8 @@ def run(size_bytes: int = 64 << 20, rounds: int = 15, *, kernel: str = "auto", s
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        turns = _turns(size_bytes // 4, kernel, seed)
-        seconds = _interleave(turns, rounds)
+        operations = _operations(size_bytes // 4, kernel, seed)
+        seconds = _interleave(operations, rounds)
     finally:
         torch.set_num_threads(threads)
     checks = [
@@ -64,32 +64,34 @@ def run(size_bytes: int = 64 << 20, rounds: int = 15, *, kernel: str = "auto", s
         for (verb, codec), taken in seconds.items()
         if verb != "copy"
     ]
-    checks += [_written(spec, kernel, seed) for spec in codecs()] + [_bits(SPARSEST, size_bytes // 4)]
+    checks += [_check_bytes_written(spec, kernel, seed) for spec in codecs()] + [
+        _check_bits_per_value(SPARSEST, size_bytes // 4)
+    ]
     rows = [_row(verb, codec, taken, size_bytes) for (verb, codec), taken in seconds.items()]
     return {"checks": checks, "rows": rows, "machine": _machine(size_bytes, rounds), "versions": _versions()}
 
 
-def _turns(n: int, kernel: str, seed: int) -> dict[tuple[str, str], Turn]:
+def _operations(n: int, kernel: str, seed: int) -> dict[tuple[str, str], Operation]:
     import torch
 
     generator = torch.Generator().manual_seed(seed)
     x, residual = torch.randn(n, generator=generator), torch.randn(n, generator=generator) * 0.3
     new_residual, out = torch.zeros(n), torch.zeros(n)
-    turns: dict[tuple[str, str], Turn] = {("copy", ""): lambda: out.copy_(x)}
+    operations: dict[tuple[str, str], Operation] = {("copy", ""): lambda: out.copy_(x)}
     for spec in codecs():
         codec = Codec(spec, kernel=kernel)
         message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
-        turns["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
-        turns["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
-    return turns
+        operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
+        operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
+    return operations
 
 
-def _interleave(turns: dict[tuple[str, str], Turn], rounds: int) -> dict[tuple[str, str], list[float]]:
-    seconds: dict[tuple[str, str], list[float]] = {key: [] for key in turns}
+def _interleave(operations: dict[tuple[str, str], Operation], rounds: int) -> dict[tuple[str, str], list[float]]:
+    seconds: dict[tuple[str, str], list[float]] = {key: [] for key in operations}
     for number in range(WARM_ROUNDS + rounds):
-        for key, turn in turns.items():
+        for key, operation in operations.items():
             before = time.thread_time()
-            turn()
+            operation()
             if number >= WARM_ROUNDS:
                 seconds[key].append(time.thread_time() - before)
     return seconds
@@ -101,15 +103,15 @@ def _ratios(copy_s: list[float], taken_s: list[float]) -> list[float]:
 
 def _check(name: str, codec: str, ratios: list[float], seed: int) -> dict[str, Any]:
     low, high = _bounds(ratios, seed)
-    return _claim(name, codec, Interval(statistics.median(ratios), low, high), "ratio")
+    return _check_against_goal(name, codec, Interval(statistics.median(ratios), low, high), "ratio")
 
 
-def _claim(name: str, codec: str, found: Interval, unit: str) -> dict[str, Any]:
-    check = {"name": name, "codec": codec, "value": found.value, "low": found.low, "high": found.high}
-    return check | {"unit": unit, "goal": GOALS[name], "holds": judge(GOALS[name], found.low, found.high)}
+def _check_against_goal(name: str, codec: str, interval: Interval, unit: str) -> dict[str, Any]:
+    check = {"name": name, "codec": codec, "value": interval.value, "low": interval.low, "high": interval.high}
+    return check | {"unit": unit, "goal": GOALS[name], "holds": judge(GOALS[name], interval.low, interval.high)}
 
 
-def _written(spec: str, kernel: str, seed: int) -> dict[str, Any]:
+def _check_bytes_written(spec: str, kernel: str, seed: int) -> dict[str, Any]:
     """Check that encoding overwrites every byte of the message buffer."""
     import torch
 
@@ -120,18 +122,18 @@ def _written(spec: str, kernel: str, seed: int) -> dict[str, Any]:
     for message in messages:
         codec.encode(x, None, message, None)
     share = (messages[0] == messages[1]).double().mean().item()
-    return _claim("bytes_written", spec, Interval(share, share, share), "ratio")
+    return _check_against_goal("bytes_written", spec, Interval(share, share, share), "ratio")
 
 
-def _bits(spec: str, n: int) -> dict[str, Any]:
+def _check_bits_per_value(spec: str, n: int) -> dict[str, Any]:
     bits = 8 * message_bytes(spec, n) / n
-    return _claim("bits_per_value", spec, Interval(bits, bits, bits), "bits")
+    return _check_against_goal("bits_per_value", spec, Interval(bits, bits, bits), "bits")
 
 
 def _bounds(samples: list[float], seed: int) -> tuple[float, float]:
     """Return the bootstrap interval of the median."""
-    draw = random.Random(seed)
-    medians = sorted(statistics.median(draw.choices(samples, k=len(samples))) for _ in range(RESAMPLES))
+    rng = random.Random(seed)
+    medians = sorted(statistics.median(rng.choices(samples, k=len(samples))) for _ in range(RESAMPLES))
     edge = round(RESAMPLES * (1 - CONFIDENCE) / 2)
     return medians[edge], medians[-1 - edge]
 
@@ -139,8 +141,8 @@ def _bounds(samples: list[float], seed: int) -> tuple[float, float]:
 def _row(verb: str, codec: str, taken_s: list[float], size_bytes: int) -> dict[str, Any]:
     median_s = statistics.median(taken_s)
     bits = 8 * message_bytes(codec, size_bytes // 4) / (size_bytes // 4) if codec else 32.0
-    found = {"verb": verb, "codec": codec, "median_s": median_s, "fp32_gb_per_s": size_bytes / median_s / 1e9}
-    return found | {"bits_per_value": bits}
+    row = {"verb": verb, "codec": codec, "median_s": median_s, "fp32_gb_per_s": size_bytes / median_s / 1e9}
+    return row | {"bits_per_value": bits}
 
 
 def _machine(size_bytes: int, rounds: int) -> dict[str, Any]:
@@ -153,10 +155,10 @@ def _machine(size_bytes: int, rounds: int) -> dict[str, Any]:
 def _versions() -> dict[str, str]:
     from importlib.metadata import PackageNotFoundError, version
 
-    found = {"python": platform.python_version()}
+    versions = {"python": platform.python_version()}
     for package in ("trainingkit", "torch", "numpy", "numba"):
         try:
-            found[package] = version(package)
+            versions[package] = version(package)
         except PackageNotFoundError:
             continue
-    return found
+    return versions

@@ -11,7 +11,7 @@ from trainingkit.bench.stats import Interval
 
 def result_of(measured: Mapping[str, Any], *, command: str) -> Result:
     """Build a `Result` from the output of `bench.codec.run`, with one check per codec and operation."""
-    checks = [_check(found) for found in measured["checks"]]
+    checks = [_check(entry) for entry in measured["checks"]]
     machine, versions = dict(measured["machine"]), dict(measured["versions"])
     facts = {name: machine.pop(name) for name in ("threads", "size_bytes", "rounds") if name in machine}
     rows = list(measured["rows"])
@@ -19,7 +19,7 @@ def result_of(measured: Mapping[str, Any], *, command: str) -> Result:
     return result.model_copy(update={"versions": result.versions | versions})
 
 
-def _check(found: Mapping[str, Any]) -> Check:
-    name = f"{found['name']} {found['codec']}" if "codec" in found else found["name"]
-    interval = Interval(found["value"], found["low"], found["high"])
-    return make_check(name, interval, found["goal"], unit=found["unit"])
+def _check(entry: Mapping[str, Any]) -> Check:
+    name = f"{entry['name']} {entry['codec']}" if "codec" in entry else entry["name"]
+    interval = Interval(entry["value"], entry["low"], entry["high"])
+    return make_check(name, interval, entry["goal"], unit=entry["unit"])

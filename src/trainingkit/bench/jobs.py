@@ -41,7 +41,7 @@ def run_in_lab(
         KeyboardInterrupt: On Ctrl-C before any measurement.
     """
 
-    def take(**line: str) -> None:
+    def handle_report(**line: str) -> None:
         if REQUEST not in line:
             on_report(**line)
             return
@@ -53,9 +53,9 @@ def run_in_lab(
     with ThreadPoolExecutor(1) as pool:
         job = pool.submit(lab.launch, argv, deadline_s=deadline_s, env=env)
         try:
-            folder.follow(take, job.done)
+            folder.follow(handle_report, job.done)
         except BaseException as error:
-            lab.close()  # otherwise leaving the pool would wait for the job
+            lab.close()  # Otherwise the executor's shutdown would wait for the job.
             if isinstance(error, KeyboardInterrupt) and folder.measured.exists():
                 return False
             raise
@@ -67,8 +67,8 @@ def run_here(module: str, folder: JobFolder, *, workers: int, on_report: OnRepor
     """Run `workers` single-threaded workers on this host, and wait for them.
 
     Raises:
-        ClusterError: a worker failed.
-        KeyboardInterrupt: a signal stopped them.
+        ClusterError: If a worker failed.
+        KeyboardInterrupt: If a signal stopped the workers.
     """
     with folder.followed(on_report):
         ended = launch(("-m", module, str(folder.path)), workers=workers, threads=1, grace_s=GRACE_S)

@@ -20,7 +20,7 @@ from trainingkit.core.section import Section, check
 from trainingkit.optim import OPTIMIZERS
 
 SEPARATOR = "+"
-OF_THE_WAY = ("normalised",)
+SYNC_SUFFIXES = ("normalised",)
 COMPUTES = ("bf16", "fp32")
 DEFAULT_OPTIMIZER = "adamw"
 BATCH = "batch"
@@ -47,7 +47,7 @@ class Named:
 class BatchPart(Section):
     """The arguments of "batch(...)"."""
 
-    samples: int = Field(ge=1, description="a step on each host")
+    samples: int = Field(ge=1, description="samples per step and host")
 
 
 def read_name(name: str, *, field: str = "--contenders") -> Named:
@@ -55,7 +55,7 @@ def read_name(name: str, *, field: str = "--contenders") -> Named:
     way, *others = (part.strip() for part in name.split(SEPARATOR))
     optimizers, compute, batch = [], None, None
     for part in others:
-        if part in OF_THE_WAY:
+        if part in SYNC_SUFFIXES:
             way += SEPARATOR + part
         elif part in COMPUTES:
             compute = part

@@ -107,26 +107,26 @@ def measure(
         The completed trials. A contender that raised `ContenderFailed` is listed in `failed`.
     """
     turns = Turns()
-    while goes_on(plan, turns):
-        late: set[str] = set()
-        for name in order(attending(plan, turns), turns.rounds, plan.seed):
+    while needs_another_round(plan, turns):
+        out_of_time: set[str] = set()
+        for name in order(next_contenders(plan, turns), turns.rounds, plan.seed):
             if not has_time(name) and (turns.rounds or name not in plan.core):
-                late.add(name)
+                out_of_time.add(name)
                 continue
             try:
                 turns.add(name, turns.rounds, take_turn(name))
             except ContenderFailed as error:
                 turns.failed[name] = str(error)
-        if late.issuperset(plan.core):
+        if out_of_time.issuperset(plan.core):
             break
         turns.rounds += 1
         after_round(turns)
-        if late & set(plan.core):
+        if out_of_time & set(plan.core):
             break
     return turns
 
 
-def attending(plan: Plan, turns: Turns) -> list[str]:
+def next_contenders(plan: Plan, turns: Turns) -> list[str]:
     """Return the next round's contenders: the core, and the guests that are within their time share."""
     core_s = sum(turns.spent_s(name) for name in plan.core)
     share_s = core_s / max(1, len(plan.guests))
@@ -145,7 +145,7 @@ def order(names: list[str], round_number: int, seed: int) -> list[str]:
     return shuffled
 
 
-def goes_on(plan: Plan, turns: Turns) -> bool:
+def needs_another_round(plan: Plan, turns: Turns) -> bool:
     """Return whether another round is needed."""
     if turns.rounds >= plan.most_rounds or {plan.reference, plan.twin} & set(turns.failed):
         return False

@@ -54,7 +54,7 @@ def run(file: Path, *, command: str, unseen: Path | None = None, show: Show = ig
     errors are reported separately.
 
     Raises:
-        DataError: the file cannot be used.
+        DataError: If the file is unreadable or invalid.
     """
     score = score_file(file, show=lambda done: show(Status("scoring", done)))
     seconds, plans = time_search()
@@ -102,8 +102,8 @@ def time_search() -> tuple[float, int]:
     cluster = cluster_of({"gpu": "a100-80g", "nodes": 128, "per_node": 8})
     job = Job(find_model("gpt3-175b"), 2048, 1536)
     begun = time.process_time()
-    found = search(job, cluster, Space(), top=10)
-    return time.process_time() - begun, found.considered
+    result = search(job, cluster, Space(), top=10)
+    return time.process_time() - begun, result.considered
 
 
 def source_rows(score: Score) -> list[dict[str, Any]]:

@@ -92,9 +92,9 @@ def make_check(name: str, interval: Interval, goal: str, *, unit: str = "ratio",
         ConfigError: If the value is not finite or the goal is malformed.
     """
     low, high = known(interval.low), known(interval.high)
-    found = {"name": name, "value": interval.value, "low": low, "high": high, "unit": unit, "goal": goal}
-    found["bounds"] = bounds
-    return check(Check, {**found, "holds": judge(goal, low, high)}, field=f"checks.{name}")
+    values = {"name": name, "value": interval.value, "low": low, "high": high, "unit": unit, "goal": goal}
+    values["bounds"] = bounds
+    return check(Check, {**values, "holds": judge(goal, low, high)}, field=f"checks.{name}")
 
 
 def make_result(bench: str, *, command: str, checks: list[Check], rows: list[dict[str, Any]], **more: Any) -> Result:
@@ -121,10 +121,10 @@ def known(value: float) -> float | None:
 
 
 def write(result: Result, path: Path) -> None:
-    """Write the JSON atomically, after checking that what is written can be read again.
+    """Write the result atomically, after checking that it can be parsed back.
 
     Raises:
-        ConfigError: a row that JSON cannot hold, or a path that cannot be written.
+        ConfigError: If a row cannot be serialized as JSON, or the path is not writable.
     """
     try:
         text = json.dumps(result.model_dump(), indent=1, allow_nan=False) + "\n"

@@ -1,6 +1,6 @@
 """Percentile bootstrap intervals for medians (Efron and Tibshirani, "An Introduction to the Bootstrap", 1993).
 
-An interval costs `RESAMPLES` medians, a few milliseconds. Resampling is seeded, so all ranks compute the same bounds
+An interval costs `RESAMPLES` medians, a few milliseconds. Resampling is seeded, so all ranks compute the same bounds.
 from the same values.
 """
 
@@ -58,7 +58,7 @@ def figure_interval(columns: Sequence[Sequence[float]], figure: Callable[..., An
     if count < FEWEST:
         return Interval(value, math.nan, math.nan)
     picks = np.random.default_rng(seed).integers(0, count, size=(RESAMPLES, count))
-    found = figure(*np.median(values[:, picks], axis=2))
+    estimates = figure(*np.median(values[:, picks], axis=2))
     tail = (1.0 - CONFIDENCE) / 2
-    low, high = np.quantile(found, [tail, 1.0 - tail])
+    low, high = np.quantile(estimates, [tail, 1.0 - tail])
     return Interval(value, float(low), float(high))

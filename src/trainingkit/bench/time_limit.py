@@ -28,11 +28,11 @@ class TimeLimit:
     """
 
     def __init__(self, given: float | None) -> None:
-        self._given = given
+        self._minutes = given
         self._end_s = math.inf if given is None else time.monotonic() + 60 * given
         self._timer: threading.Timer | None = None
-        self._before: object = None
-        self._up = False
+        self._previous_handler: object = None
+        self._expired = False
         self.left_out = False
         self.stopped = False
 
@@ -43,7 +43,7 @@ class TimeLimit:
 
     def seconds_until(self, share: float) -> float:
         """Return the seconds until only the fraction `share` of the limit remains."""
-        return self.left_s - share * 60 * (self._given or 0.0)
+        return self.left_s - share * 60 * (self._minutes or 0.0)
 
     def has(self, share: float) -> bool:
         """Return whether the fraction `share` of the limit remains. If not, mark the result as incomplete."""
@@ -55,15 +55,15 @@ class TimeLimit:
         """Return the result, adding a note that `what` may be missing if the benchmark ended early."""
         if not (self.left_out or self.stopped):
             return result
-        why = "The benchmark was stopped" if self.stopped else f"The limit of {self._given:g} minutes was reached"
+        why = "The benchmark was stopped" if self.stopped else f"The limit of {self._minutes:g} minutes was reached"
         facts = result.facts | ({STOPPED: True} if self.stopped else {})
         notes = [f"{why} before everything was measured: {what} may be missing.", *result.notes]
         return result.model_copy(update={"facts": facts, "notes": notes})
 
     def __enter__(self) -> Self:
         main = threading.main_thread()
-        if self._given is not None and threading.current_thread() is main:
-            self._before = signal.signal(signal.SIGUSR2, self._interrupt)
+        if self._minutes is not None and threading.current_thread() is main:
+            self._previous_handler = signal.signal(signal.SIGUSR2, self._interrupt)
             self._timer = threading.Timer(max(0.0, self.left_s), signal.pthread_kill, (main.ident, signal.SIGUSR2))
             self._timer.daemon = True
             self._timer.start()
@@ -73,13 +73,13 @@ class TimeLimit:
         if self._timer is not None:
             self._timer.cancel()
             self._timer.join()
-            signal.signal(signal.SIGUSR2, self._before or signal.SIG_DFL)  # pyright: ignore[reportArgumentType]
-        self.left_out |= self._up
+            signal.signal(signal.SIGUSR2, self._previous_handler or signal.SIG_DFL)  # pyright: ignore[reportArgumentType]
+        self.left_out |= self._expired
         if not isinstance(error, KeyboardInterrupt):
             return False
-        self.stopped = not self._up
+        self.stopped = not self._expired
         return True
 
     def _interrupt(self, number: int, frame: object) -> None:
-        self._up = True
+        self._expired = True
         raise KeyboardInterrupt

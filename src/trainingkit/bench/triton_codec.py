@@ -19,7 +19,7 @@ CODECS = ("all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4(block=64)|b
 GOAL = 0.7
 WARM_ROUNDS = 3
 
-Turn = tuple[Callable[[], object], int]
+Operation = tuple[Callable[[], object], int]
 """A function to time, and the number of bytes that it must read and write."""
 
 
@@ -47,8 +47,8 @@ def run(
             expected="a CUDA device",
             next_step="Run this on a machine with a GPU and PyTorch for CUDA, or choose --device cpu.",
         )
-    turns = _turns(size_bytes // 4, seed, codecs)
-    rates = _interleave(turns, rounds)
+    operations = _operations(size_bytes // 4, seed, codecs)
+    rates = _interleave(operations, rounds)
     checks = [
         make_check(f"{name}_of_copy", median_interval(_ratios(rate, rates["copy"]), seed=seed), f">= {GOAL}")
         for name, rate in rates.items()
@@ -59,41 +59,41 @@ def run(
     return make_result("codec", command=command, checks=checks, rows=rows, facts=facts)
 
 
-def _turns(n: int, seed: int, codecs: Sequence[str]) -> dict[str, Turn]:
+def _operations(n: int, seed: int, codecs: Sequence[str]) -> dict[str, Operation]:
     import torch
 
     generator = torch.Generator().manual_seed(seed)
     x, residual = (torch.randn(n, generator=generator).to("cuda") for _ in range(2))
     new_residual, out = torch.zeros_like(x), torch.zeros_like(x)
     flag = new_flag(x.device)
-    turns: dict[str, Turn] = {"copy": (lambda: out.copy_(x), 8 * n)}
+    operations: dict[str, Operation] = {"copy": (lambda: out.copy_(x), 8 * n)}
     for spec in codecs:
         codec = Codec(spec)
         message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
         encode = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)  # noqa: E731
         decode = lambda c=codec, m=message: c.decode_async(m, out)  # noqa: E731
-        turns[f"encode {spec}"] = (encode, 12 * n + message.numel())
-        turns[f"decode {spec}"] = (decode, 4 * n + message.numel())
-    return turns
+        operations[f"encode {spec}"] = (encode, 12 * n + message.numel())
+        operations[f"decode {spec}"] = (decode, 4 * n + message.numel())
+    return operations
 
 
-def _interleave(turns: dict[str, Turn], rounds: int) -> dict[str, list[float]]:
+def _interleave(operations: dict[str, Operation], rounds: int) -> dict[str, list[float]]:
     """Return each operation's bytes per second in each round."""
-    rates: dict[str, list[float]] = {name: [] for name in turns}
+    rates: dict[str, list[float]] = {name: [] for name in operations}
     for number in range(WARM_ROUNDS + rounds):
-        for name, (turn, n_bytes) in turns.items():
-            seconds = _seconds(turn)
+        for name, (operation, n_bytes) in operations.items():
+            seconds = _seconds(operation)
             if number >= WARM_ROUNDS:
                 rates[name].append(n_bytes / seconds)
     return rates
 
 
-def _seconds(turn: Callable[[], Any]) -> float:
+def _seconds(operation: Callable[[], Any]) -> float:
     import torch
 
     start, end = (torch.Event("cuda", enable_timing=True) for _ in range(2))
     start.record()
-    turn()
+    operation()
     end.record()
     end.synchronize()
     return start.elapsed_time(end) / 1e3

@@ -129,7 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # a terminal in ASCII still shows what it can
+            stream.reconfigure(errors="backslashreplace")  # Do not fail on an ASCII terminal.
     try:
         with exit_on_closed_pipe(), listen_for_readings(show_reading):
             code = make_app()(

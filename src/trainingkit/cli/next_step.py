@@ -37,5 +37,5 @@ def newest_step(run: RunFolder) -> int | None:
     from trainingkit.recovery.find_snapshots import judge
     from trainingkit.recovery.layout import places
 
-    whole = (place.step for place in places(run.snapshots) if judge(place, contents=False).problem is None)
-    return max(whole, default=None)
+    complete = (place.step for place in places(run.snapshots) if judge(place, contents=False).problem is None)
+    return max(complete, default=None)

@@ -23,9 +23,9 @@ def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
 
 def _convert(kind: Any, text: str) -> Any:
     if kind in (int, float, Path) or get_origin(kind) is Literal:
-        found = coerce(text, kind, name="")
-        if found is not text or get_origin(kind) is Literal:
-            return found
+        value = coerce(text, kind, name="")
+        if value is not text or get_origin(kind) is Literal:
+            return value
     if kind is int:
         try:
             return int(text, 0)  # 0xff

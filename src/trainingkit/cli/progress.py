@@ -1,4 +1,4 @@
-"""Progress of a long command on stderr: a bar on a terminal, elsewhere a plain line every few seconds."""
+"""Show a long command's progress on stderr: a bar on a terminal, and otherwise a line every few seconds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PATIENCE_S = 1.0
 @contextlib.contextmanager
 def progress() -> Iterator[Show]:
     """Yield a function that displays a benchmark's status. In this context, SIGTERM acts like Ctrl-C."""
-    with _terminable(), shown(patience_s=0.0) as show:
+    with _sigterm_as_interrupt(), shown(patience_s=0.0) as show:
         yield show
 
 
@@ -44,7 +44,7 @@ def shown(*, patience_s: float = PATIENCE_S) -> Iterator[Show]:
 
 
 @contextlib.contextmanager
-def _terminable() -> Iterator[None]:
+def _sigterm_as_interrupt() -> Iterator[None]:
     def interrupt(number: int, frame: object) -> None:
         raise KeyboardInterrupt
 

@@ -22,12 +22,12 @@ def run_folder(path: Path) -> RunFolder:
         field="RUN",
         found=str(run.root),
         expected="a folder that `trainingkit train` made",
-        next_step=_near(run.root),
+        next_step=_suggest_runs(run.root),
     )
 
 
-def _near(folder: Path) -> str:
-    runs = sorted(set(_runs(folder)), key=lambda run: run.stat().st_mtime, reverse=True)
+def _suggest_runs(folder: Path) -> str:
+    runs = sorted(set(_nearby_runs(folder)), key=lambda run: run.stat().st_mtime, reverse=True)
     if not runs:
         return (
             "Look where `trainingkit train` was started: runs are in runs/ there, or at run.folder. "
@@ -37,7 +37,7 @@ def _near(folder: Path) -> str:
     return f"Runs near it, newest first: {', '.join(str(run) for run in runs[:SHOWN])}{more}"
 
 
-def _runs(folder: Path) -> Iterator[Path]:
+def _nearby_runs(folder: Path) -> Iterator[Path]:
     """Yield the runs in the folder, next to it, in its runs/ subfolder, and in ./runs."""
     for parent in (folder, folder.parent, folder / "runs", Path.cwd() / "runs"):
         for recipe in parent.glob("*/recipe.toml"):

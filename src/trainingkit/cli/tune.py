@@ -64,9 +64,9 @@ def tune(
     from trainingkit.report.tables import tuning_table
     from trainingkit.trainer.config.recipe import source_overrides
 
-    asked = [*([f"workers={workers}"] if workers is not None else []), *(set_ or [])]
-    asked = [*source_overrides(recipe, model=model, data=data), *asked]
-    loaded = load_for_devices(recipe, asked)
+    overrides = [*([f"workers={workers}"] if workers is not None else []), *(set_ or [])]
+    overrides = [*source_overrides(recipe, model=model, data=data), *overrides]
+    loaded = load_for_devices(recipe, overrides)
     _check(loaded)
     with tempfile.TemporaryDirectory(prefix="trainingkit-tune-") as folder:
         run = RunFolder(Path(folder) / "run")

@@ -68,7 +68,7 @@ class Comparison:
     @staticmethod
     def of(link: str, facts: Facts, turns: Turns, said_bytes: dict[str, float]) -> Comparison:
         """Build a comparison from one rank's measurements."""
-        seconds = {name: list(of.values()) for name, of in turns.seconds.items()}
+        seconds = {name: list(by_round.values()) for name, by_round in turns.seconds.items()}
         return Comparison(link, facts.to_json(), seconds, said_bytes, dict(turns.failed))
 
     @property
@@ -90,7 +90,7 @@ def from_json(text: str) -> list[Comparison]:
 def summarise(spec: ComparisonSpec, comparisons: list[Comparison], *, command: str) -> Result:
     """Build the benchmark result. Raise `ClusterError` if a level has no trials."""
     for comparison in comparisons:
-        _check_turns(comparison)
+        _require_all_levels(comparison)
     notes = Facts.from_json(comparisons[0].facts).notes
     return make_result(
         "advise",
@@ -110,17 +110,17 @@ def check_of(comparison: Comparison) -> Check:
 
 def error_of(predicted_s: float, turns: list[float]) -> Interval:
     """Return |predicted / measured - 1|, with bounds from the median's confidence interval."""
-    found = median_interval(turns)
-    ends = [abs(predicted_s / bound - 1.0) for bound in (found.low, found.high)]
-    inside = found.low <= predicted_s <= found.high
-    return Interval(abs(predicted_s / found.value - 1.0), 0.0 if inside else min(ends), max(ends))
+    median = median_interval(turns)
+    ends = [abs(predicted_s / bound - 1.0) for bound in (median.low, median.high)]
+    inside = median.low <= predicted_s <= median.high
+    return Interval(abs(predicted_s / median.value - 1.0), 0.0 if inside else min(ends), max(ends))
 
 
 def rows_of(comparison: Comparison) -> list[dict[str, Any]]:
     """Return one row for the step without communication and one per level."""
     advice = comparison.advice
     none_s = median_interval(comparison.seconds[REFERENCE])
-    none = {"link": comparison.link, "rung": "no exchange", **_compared(advice.situation.none_s, none_s)}
+    none = {"link": comparison.link, "rung": "no exchange", **_timing_columns(advice.situation.none_s, none_s)}
     return [none, *(_row(comparison, row) for row in advice.rows)]
 
 
@@ -147,7 +147,7 @@ def _row(comparison: Comparison, row: Row) -> dict[str, Any]:
     return {
         "link": comparison.link,
         "rung": name,
-        **_compared(row.step_s, median_interval(comparison.seconds[name])),
+        **_timing_columns(row.step_s, median_interval(comparison.seconds[name])),
         "exposed_s": row.exposed_s,
         "code_s": row.code_s,
         "sent_mb": row.sent_bytes / 1e6,
@@ -156,7 +156,7 @@ def _row(comparison: Comparison, row: Row) -> dict[str, Any]:
     }
 
 
-def _compared(predicted_s: float, measured: Interval) -> dict[str, Any]:
+def _timing_columns(predicted_s: float, measured: Interval) -> dict[str, Any]:
     return {
         "predicted_s": predicted_s,
         "measured_s": measured.value,
@@ -166,14 +166,14 @@ def _compared(predicted_s: float, measured: Interval) -> dict[str, Any]:
     }
 
 
-def _check_turns(comparison: Comparison) -> None:
+def _require_all_levels(comparison: Comparison) -> None:
     if not comparison.failed:
         return
-    name, why = next(iter(comparison.failed.items()))
+    name, reason = next(iter(comparison.failed.items()))
     raise ClusterError(
         "A compression level could not be timed.",
         field=name,
-        found=why,
+        found=reason,
         expected=f"steps on a link of {comparison.link}",
         next_step="Fix that, or try a smaller --scale.",
     )

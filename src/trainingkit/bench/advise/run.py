@@ -1,4 +1,4 @@
-"""Runs `trainingkit bench advise`."""
+"""Run `trainingkit bench advise`."""
 
 from __future__ import annotations
 

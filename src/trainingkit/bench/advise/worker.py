@@ -41,16 +41,16 @@ class Worker:
         self._spec = spec
         self._rank = rank
         self._folder = folder
-        self._chief = rank.joined.rank == 0
+        self._is_rank_zero = rank.joined.rank == 0
         self._entrants: dict[str, Entrant] = {}
-        self._turns_left = len(spec.links) * spec.rounds * (1 + len(PROVED))
-        self._turns = self._turns_left
+        self._trials_left = len(spec.links) * spec.rounds * (1 + len(PROVED))
+        self._total_trials = self._trials_left
 
     def run(self) -> list[Comparison]:
         """Measure all links. Every rank returns the same comparisons."""
-        self._enter()
+        self._build_contenders()
         self.report("warm-up", 1.0)
-        watch = Stopwatch(self._work(), self._rank.joined.group)
+        watch = Stopwatch(self._describe_step(), self._rank.joined.group)
         watch.warm()
         comparisons = [self._compare(link, watch) for link in self._spec.links]
         for entrant in self._entrants.values():
@@ -59,10 +59,10 @@ class Worker:
 
     def report(self, part: str, done: float, contender: str = "") -> None:
         """Report progress from rank 0."""
-        if self._chief:
+        if self._is_rank_zero:
             self._folder.report(part=part, contender=contender, done=done)
 
-    def _enter(self) -> None:
+    def _build_contenders(self) -> None:
         builders = {REFERENCE: None} | {name_of(level): of_level(level) for level in PROVED}
         for name, build in builders.items():
             self.report("warm-up", len(self._entrants) / len(builders), name)
@@ -75,18 +75,18 @@ class Worker:
         self._rank.set_links(self._folder, link)
         ranks = self._rank.world_size
         costs = measure_costs(watch, group, PROVED, ranks=ranks, link=None, report=self.report)
-        turns, said, steps = Turns(), dict[str, float](), list[Timed]()
+        turns, reported_bytes, steps = Turns(), dict[str, float](), list[Timed]()
         for number in range(self._spec.rounds):
             steps.append(watch.step())
             for name in order([n for n in self._entrants if n not in turns.failed], number, self._spec.seed):
-                said[name] = self._turn(name, number, turns)
+                reported_bytes[name] = self._run_trial(name, number, turns)
         facts = facts_from(watch, steps, costs, PROVED, ranks=ranks)
-        return Comparison.of(link, facts, turns, said)
+        return Comparison.of(link, facts, turns, reported_bytes)
 
-    def _turn(self, name: str, number: int, turns: Turns) -> float:
+    def _run_trial(self, name: str, number: int, turns: Turns) -> float:
         """Run and record one trial, and return the bytes that this rank reported sending."""
-        self.report("timing", 1.0 - self._turns_left / self._turns, name)
-        self._turns_left -= 1
+        self.report("timing", 1.0 - self._trials_left / self._total_trials, name)
+        self._trials_left -= 1
         try:
             turn = self._rank.turn(self._entrants[name], 1)
         except ContenderFailed as error:
@@ -95,18 +95,18 @@ class Worker:
         turns.add(name, number, turn.seconds)
         return turn.said_bytes
 
-    def _work(self) -> Work:
+    def _describe_step(self) -> Work:
         """Describe the network benchmark's training step for the advisor."""
         rank = self._rank
         seed_all(self._spec.seed)
         model = choose(MODELS, rank.scale.model, field="model").build(rank.corpus.info)
         size = rank.scale.batch_size
         samples = SampleOrder(len(rank.corpus.train), self._spec.seed)
-        firsts = [(number * rank.world_size + rank.joined.rank) * size for number in range(BATCHES)]
+        offsets = [(number * rank.world_size + rank.joined.rank) * size for number in range(BATCHES)]
         return Work(
             model=model,
             optimizer=choose(OPTIMIZERS, {"kind": "adamw", "lr": PEAK_LR}, field="optimizer").build(model),
-            batches=[gather(rank.corpus.train, samples.indices(first, size)) for first in firsts],
+            batches=[gather(rank.corpus.train, samples.indices(first, size)) for first in offsets],
             wrap=lambda module, group: data_parallel(
                 module, group, bucket_cap_mb=bucket_size_mb(trainable(module)), gradient_as_bucket_view=True
             ),

@@ -1,10 +1,10 @@
-"""Runs the bench of changing links, and makes its result."""
+"""Run the benchmark with changing link rates and build its result."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from trainingkit.bench.changes.spec import ChangesSpec, Found, Phase
+from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Phase
 from trainingkit.bench.jobs import run_in_lab
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
@@ -37,24 +37,24 @@ def run(spec: ChangesSpec, *, command: str, show: Show = ignore) -> Result:
     deadline_s = START_S + STEP_S * spec.steps * len(spec.rates)
     with Lab(LabSpec(hosts=spec.hosts, link=UNSHAPED)) as lab, job_folder(spec.model_dump_json()) as folder:
         run_in_lab(lab, WORKER, folder, deadline_s=deadline_s, on_report=Pace(show))
-        found = Found.from_json(folder.measured.read_text(encoding="utf-8"))
-    return result_of(spec, found, command=command)
+        measured = ChangesMeasurements.from_json(folder.measured.read_text(encoding="utf-8"))
+    return result_of(spec, measured, command=command)
 
 
-def result_of(spec: ChangesSpec, found: Found, *, command: str) -> Result:
+def result_of(spec: ChangesSpec, measured: ChangesMeasurements, *, command: str) -> Result:
     """Build the checks and one row for each phase."""
-    checks = [check for phase in found.phases for check in _checks(phase)]
+    checks = [check for phase in measured.phases for check in _checks(phase)]
     checks += [
-        make_check("same_decisions", _exact(float(found.same_decisions)), ">= 1"),
-        make_check("replay_same_bits", _exact(float(found.same_bits)), ">= 1"),
+        make_check("same_decisions", _exact(float(measured.same_decisions)), ">= 1"),
+        make_check("replay_same_bits", _exact(float(measured.same_bits)), ">= 1"),
     ]
     return make_result(
         "changes",
         command=command,
         checks=checks,
-        rows=[_row(phase) for phase in found.phases],
+        rows=[_row(phase) for phase in measured.phases],
         aa={},
-        facts={"hosts": spec.hosts, "steps_per_rate": spec.steps, **found.facts},
+        facts={"hosts": spec.hosts, "steps_per_rate": spec.steps, **measured.facts},
         notes=[
             "The right level is the one that the cost model picks for the configured link rate. behind is the "
             "predicted step time of the chosen level divided by that of the right one. Counts and bitwise "

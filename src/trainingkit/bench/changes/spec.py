@@ -1,4 +1,4 @@
-"""Settings of the bench of changing links, and the findings of its workers."""
+"""Settings and measurements of the benchmark with changing link rates."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Phase:
 
 
 @dataclass
-class Found:
+class ChangesMeasurements:
     """The measurements of all ranks.
 
     Args:
@@ -76,7 +76,7 @@ class Found:
         return json.dumps(dataclasses.asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Found:
+    def from_json(text: str) -> ChangesMeasurements:
         """Parse the output of `to_json`."""
         values = json.loads(text)
-        return Found(**{**values, "phases": [Phase(**phase) for phase in values["phases"]]})
+        return ChangesMeasurements(**{**values, "phases": [Phase(**phase) for phase in values["phases"]]})

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from trainingkit.bench.changes.spec import ChangesSpec, Found, Phase
+from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Phase
 from trainingkit.bench.contenders.compressed import compressed
 from trainingkit.bench.network.open_rank import open_rank
 from trainingkit.bench.network.rank import Entrant, Rank
@@ -37,54 +37,54 @@ class Worker:
         self.rank = rank
         self.spec = spec
         self.folder = folder
-        self.chief = rank.joined.rank == 0
+        self.is_rank_zero = rank.joined.rank == 0
         self.moves_file = folder.path / "decisions.jsonl"
 
-    def run(self) -> Found:
+    def run(self) -> ChangesMeasurements:
         """Train, then replay the recorded decisions."""
         entrant = self.rank.enter("squeezed")
-        pilot = _pilot_of(entrant)
-        found = Found(facts=self.rank.facts(entrant))
+        policy = _auto_policy(entrant)
+        measured = ChangesMeasurements(facts=self.rank.facts(entrant))
         for rate in self.spec.rates:
-            found.phases.append(self._phase(entrant, pilot, rate))
-        moves = [[move.step, str(move.level)] for move in pilot.changes]
-        found.same_decisions = self._same(json.dumps(moves))
-        if self.chief:
-            for move in pilot.changes:
+            measured.phases.append(self._phase(entrant, policy, rate))
+        moves = [[move.step, str(move.level)] for move in policy.changes]
+        measured.same_decisions = self._equal_on_all_ranks(json.dumps(moves))
+        if self.is_rank_zero:
+            for move in policy.changes:
                 write_change(self.moves_file, move)
         self.rank.set_links(self.folder, UNSHAPED)
-        found.same_bits = self._replay(entrant)
-        return found
+        measured.same_bits = self._replay(entrant)
+        return measured
 
-    def _phase(self, entrant: Entrant, pilot: AutoPolicy, rate: str) -> Phase:
+    def _phase(self, entrant: Entrant, policy: AutoPolicy, rate: str) -> Phase:
         self.rank.set_links(self.folder, rate)
-        first, known = entrant.steps, len(pilot.changes)
+        first, earlier_changes = entrant.steps, len(policy.changes)
         for taken in range(self.spec.steps):
-            self._report(f"at {rate}", taken / self.spec.steps, pilot)
+            self._report(f"at {rate}", taken / self.spec.steps, policy)
             self.rank.turn(entrant, 1)
-        moves = [[move.step, str(move.level), move.reason] for move in pilot.changes[known:]]
-        level = str(pilot.changes[-1].level)
-        right, behind = _right(pilot, rate, level)
-        return Phase(rate, first, entrant.steps, level, right, behind, moves)
+        moves = [[move.step, str(move.level), move.reason] for move in policy.changes[earlier_changes:]]
+        level = str(policy.changes[-1].level)
+        best, behind = _best_level(policy, rate, level)
+        return Phase(rate, first, entrant.steps, level, best, behind, moves)
 
     def _replay(self, entrant: Entrant) -> bool:
         auto = AutoSettings(replay=self.moves_file)
-        again = self.rank.enter("replay", partial(compressed, codec="auto", normalise=False, auto=auto))
-        while again.steps < entrant.steps:
-            self._report("replay", again.steps / entrant.steps, None)
-            self.rank.turn(again, 1)
-        same = digest(again.model) == digest(entrant.model)
-        with again.contender.agreed():
-            return self._same(f"{same} {digest(again.model)}") and same
+        replayed = self.rank.enter("replay", partial(compressed, codec="auto", normalise=False, auto=auto))
+        while replayed.steps < entrant.steps:
+            self._report("replay", replayed.steps / entrant.steps, None)
+            self.rank.turn(replayed, 1)
+        same = digest(replayed.model) == digest(entrant.model)
+        with replayed.contender.agreed():
+            return self._equal_on_all_ranks(f"{same} {digest(replayed.model)}") and same
 
-    def _same(self, text: str) -> bool:
+    def _equal_on_all_ranks(self, text: str) -> bool:
         """Return whether all ranks pass the same text."""
         texts = all_gather_json(text, self.rank.joined.group)
         return len(set(texts)) == 1
 
-    def _report(self, part: str, done: float, pilot: AutoPolicy | None) -> None:
-        if self.chief:
-            figures = {"rung": str(pilot.changes[-1].level)} if pilot is not None else {}
+    def _report(self, part: str, done: float, policy: AutoPolicy | None) -> None:
+        if self.is_rank_zero:
+            figures = {"rung": str(policy.changes[-1].level)} if policy is not None else {}
             self.folder.report(part=part, done=done, **figures)
 
 
@@ -96,22 +96,22 @@ def digest(model: nn.Module) -> str:
     return total.hexdigest()
 
 
-def _pilot_of(entrant: Entrant) -> AutoPolicy:
+def _auto_policy(entrant: Entrant) -> AutoPolicy:
     sync = entrant.contender.sync
-    pilot = sync.policy if sync is not None else None
-    assert isinstance(pilot, AutoPolicy)
-    return pilot
+    policy = sync.policy if sync is not None else None
+    assert isinstance(policy, AutoPolicy)
+    return policy
 
 
-def _right(pilot: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
+def _best_level(policy: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
     """Return the best predicted level for the true rate, and the predicted slowdown of `level` relative to it."""
     rate_bps = parse_rate(rate, field="--rates")
-    times = pilot.seconds_on(Link((rate_bps or 1e11) / 8))
+    times = policy.seconds_on(Link((rate_bps or 1e11) / 8))
     if times is None:
         return "unknown", float("nan")
-    names = [str(each) for each in pilot.levels]
-    right = pilot.choose(times)
-    return names[right], times[names.index(level)] / times[right]
+    names = [str(each) for each in policy.levels]
+    best = policy.choose(times)
+    return names[best], times[names.index(level)] / times[best]
 
 
 def main(folder: str) -> None:
@@ -120,9 +120,9 @@ def main(folder: str) -> None:
     spec = check(ChangesSpec, json.loads(job.spec.read_text(encoding="utf-8")))
     with open_rank(spec.network(), command="trainingkit bench changes") as rank:
         worker = Worker(rank, spec, job)
-        found = worker.run()
-        if worker.chief:
-            job.keep(found.to_json())
+        measured = worker.run()
+        if worker.is_rank_zero:
+            job.keep(measured.to_json())
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from trainingkit.exchange.registry import Round
 
 STATUS = Path("/proc/self/status")
 CLEAR = Path("/proc/self/clear_refs")
-_PEAK_AGAIN = "5"
+_RESET_PEAK = "5"
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class PeakRam:
         return_free_pages()  # Reusing resident pages of the heap would not count as growth.
         self._resets = False
         with contextlib.suppress(OSError):
-            CLEAR.write_text(_PEAK_AGAIN, encoding="ascii")
+            CLEAR.write_text(_RESET_PEAK, encoding="ascii")
             self._resets = True
         self._before = _status_bytes("VmRSS")
 
@@ -49,7 +49,7 @@ class PeakRam:
 
 
 class Gradients:
-    """Buckets of random values, the same for the same seed; not part of the footprint."""
+    """Seeded random gradient buckets, which do not count toward the footprint."""
 
     def __init__(self, buckets: Sequence[int], padded: Sequence[int], seed: int) -> None:
         self.buckets = [torch.zeros(size) for size in padded]
@@ -69,13 +69,17 @@ def layouts(exchange: str, communicators: Sequence[Communicator], codec: Codec, 
 
 
 def build(
-    exchange: str, communicators: Sequence[Communicator], codec: Codec, cut: Sequence[Layout], gradients: Gradients
+    exchange: str,
+    communicators: Sequence[Communicator],
+    codec: Codec,
+    bucket_layouts: Sequence[Layout],
+    gradients: Gradients,
 ) -> list[Round]:
     """Create one exchange round per bucket."""
     make = EXCHANGES.get(exchange)
     clock = StageClock()
     rounds = []
-    for layout, values in zip(cut, gradients.buckets, strict=True):
+    for layout, values in zip(bucket_layouts, gradients.buckets, strict=True):
         part = Part(codec, layout, Values.of(values), Residuals.zeros(layout))
         rounds.append(make([part], communicators, lambda: 1.0, clock))
     return rounds

@@ -20,18 +20,20 @@ def real_footprint(task: Task, group: dist.ProcessGroup) -> Footprint:
     """Return the largest footprint of any rank. All ranks must call this."""
     exchange, codec = pick_exchange(task.ranks), Codec(task.codec)
     codec.warm()
-    communicators = [Communicator(_like(group)) for _ in EXCHANGES.get(exchange).groups(Islands.flat(task.ranks))]
-    cut = layouts(exchange, communicators, codec, task.buckets)
-    gradients = Gradients(task.buckets, [each.padded for each in cut], seed=dist.get_rank(group))
+    communicators = [
+        Communicator(_duplicate_group(group)) for _ in EXCHANGES.get(exchange).groups(Islands.flat(task.ranks))
+    ]
+    bucket_layouts = layouts(exchange, communicators, codec, task.buckets)
+    gradients = Gradients(task.buckets, [each.padded for each in bucket_layouts], seed=dist.get_rank(group))
     gradients.fill()
     ram = PeakRam()
-    rounds = build(exchange, communicators, codec, cut, gradients)
+    rounds = build(exchange, communicators, codec, bucket_layouts, gradients)
     for _ in range(task.steps):
         for each in rounds:
             for stage in each.stages:
                 stage()
         commit(rounds)
-    sent, grown = largest(group, _sent(communicators) // task.steps, ram.grown)
+    sent, grown = largest(group, _sent_bytes(communicators) // task.steps, ram.grown)
     return Footprint(round(sent), round(grown))
 
 
@@ -39,30 +41,31 @@ def simulated_footprint(task: Task) -> Footprint:
     """Simulate all ranks sequentially in this process, and return their mean footprint."""
     exchange, codec = pick_exchange(task.ranks), Codec(task.codec)
     codec.warm()
-    every = memory_communicators(exchange, Islands.flat(task.ranks))
-    cut = layouts(exchange, every[0], codec, task.buckets)
-    padded = [each.padded for each in cut]
+    rank_communicators = memory_communicators(exchange, Islands.flat(task.ranks))
+    bucket_layouts = layouts(exchange, rank_communicators[0], codec, task.buckets)
+    padded = [each.padded for each in bucket_layouts]
     gradients = [Gradients(task.buckets, padded, seed=rank) for rank in range(task.ranks)]
     for each in gradients:
         each.fill()
     ram = PeakRam()
     ranks = [
-        build(exchange, communicators, codec, cut, own) for communicators, own in zip(every, gradients, strict=True)
+        build(exchange, communicators, codec, bucket_layouts, rank_gradients)
+        for communicators, rank_gradients in zip(rank_communicators, gradients, strict=True)
     ]
     for _ in range(task.steps):
         for bucket in zip(*ranks, strict=True):
             drive(bucket)
         for rounds in ranks:
             commit(rounds)
-    sent = sum(_sent(communicators) for communicators in every)
+    sent = sum(_sent_bytes(communicators) for communicators in rank_communicators)
     return Footprint(sent // (task.steps * task.ranks), ram.grown // task.ranks)
 
 
-def _sent(communicators: Sequence[Communicator]) -> int:
+def _sent_bytes(communicators: Sequence[Communicator]) -> int:
     return sum(each.sent_bytes for each in communicators)
 
 
-def _like(group: dist.ProcessGroup) -> dist.ProcessGroup:
-    made = dist.new_group(dist.get_process_group_ranks(group), backend="gloo")
-    assert isinstance(made, dist.ProcessGroup)
-    return made
+def _duplicate_group(group: dist.ProcessGroup) -> dist.ProcessGroup:
+    duplicate = dist.new_group(dist.get_process_group_ranks(group), backend="gloo")
+    assert isinstance(duplicate, dist.ProcessGroup)
+    return duplicate

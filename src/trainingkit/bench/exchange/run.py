@@ -1,4 +1,4 @@
-"""Runs the exchange bench, one job after the other, and makes its result."""
+"""Run the exchange benchmark's jobs sequentially and build its result."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ START_S = 15.0
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ExchangeSpec:
     """Selects the measurements to run.
 
     Args:
-        real, simulated: numbers of ranks, one footprint each.
-        repeats: how often the two footprints that are compared are taken.
-        islands: hosts of each island in the lab; empty: no lab.
-        link, between: rates of the hosts' links, and of the islands' uplinks.
+        real, simulated: The rank counts at which to measure a footprint.
+        repeats: How often to measure each of the two footprints that are compared.
+        islands: The number of hosts in each island. If empty, no lab is started.
+        link, between: The rate of each host's link and of each island's uplink.
     """
 
     task: Task
@@ -51,7 +51,7 @@ class Wanted:
     between: str = "20mbit"
 
 
-def run(wanted: Wanted, *, minutes: float | None = None, command: str, show: Show = ignore) -> Result:
+def run(spec: ExchangeSpec, *, minutes: float | None = None, command: str, show: Show = ignore) -> Result:
     """Run the benchmark and return its result.
 
     Args:
@@ -64,92 +64,92 @@ def run(wanted: Wanted, *, minutes: float | None = None, command: str, show: Sho
         ClusterError: If a worker fails or the lab cannot be created.
         KeyboardInterrupt: If interrupted before the first measurement.
     """
-    _check(wanted)
+    _check(spec)
     footprints: dict[tuple[str, int], list[Footprint]] = {}
     turns: dict[str, Any] = {}
     with TimeLimit(minutes) as limit:
-        for task, text in _footprint_tasks(wanted):
-            if limit.has(LAB_SHARE if wanted.islands else 0.0):
+        for task, text in _footprint_tasks(spec):
+            if limit.has(LAB_SHARE if spec.islands else 0.0):
                 show(Status(text))
-                found = _real(task) if task.how == REAL else _simulated(task)
-                footprints.setdefault((task.how, task.ranks), []).append(found)
-        if wanted.islands:
-            show(Status(f"islands {'+'.join(map(str, wanted.islands))}, {wanted.between} between them"))
-            _take_turns(wanted, limit.left_s, turns)
+                footprint = _measure_real(task) if task.how == REAL else _measure_simulated(task)
+                footprints.setdefault((task.how, task.ranks), []).append(footprint)
+        if spec.islands:
+            show(Status(f"islands {'+'.join(map(str, spec.islands))}, {spec.between} between them"))
+            _time_islands(spec, limit.left_s, turns)
     if limit.stopped and not footprints and not turns:
         raise KeyboardInterrupt
-    result = summarise(wanted.task, Figures(footprints, turns or None), _facts(wanted), command=command)
+    result = summarise(spec.task, Figures(footprints, turns or None), _facts(spec), command=command)
     return limit.noted(result, "memory measurements and trials")
 
 
-def _footprint_tasks(wanted: Wanted) -> Iterator[tuple[Task, str]]:
+def _footprint_tasks(spec: ExchangeSpec) -> Iterator[tuple[Task, str]]:
     """Yield the footprint jobs and their descriptions, starting with those that the checks need."""
-    for number in range(wanted.repeats):
+    for number in range(spec.repeats):
         for ranks in (BASE_RANKS, MOST_RANKS):
-            yield _task(wanted, SIMULATED, ranks), f"{ranks} simulated ranks, {number + 1} of {wanted.repeats}"
-    for ranks in wanted.real:
-        yield _task(wanted, REAL, ranks), f"{ranks} real ranks"
-    for ranks in wanted.simulated:
+            yield _task(spec, SIMULATED, ranks), f"{ranks} simulated ranks, {number + 1} of {spec.repeats}"
+    for ranks in spec.real:
+        yield _task(spec, REAL, ranks), f"{ranks} real ranks"
+    for ranks in spec.simulated:
         if ranks not in (BASE_RANKS, MOST_RANKS):
-            yield _task(wanted, SIMULATED, ranks), f"{ranks} simulated ranks"
+            yield _task(spec, SIMULATED, ranks), f"{ranks} simulated ranks"
 
 
-def _check(wanted: Wanted) -> None:
-    parse(wanted.task.codec, field="--codec")
-    parse_rate(wanted.link, field="--link")
-    parse_rate(wanted.between, field="--between")
-    if len(set(wanted.islands)) > 1 or len(wanted.islands) == 1 or (wanted.islands and wanted.islands[0] < 2):
+def _check(spec: ExchangeSpec) -> None:
+    parse(spec.task.codec, field="--codec")
+    parse_rate(spec.link, field="--link")
+    parse_rate(spec.between, field="--between")
+    if len(set(spec.islands)) > 1 or len(spec.islands) == 1 or (spec.islands and spec.islands[0] < 2):
         raise ConfigError(
             "These islands leave nothing to compare.",
             field="--islands",
-            found="+".join(map(str, wanted.islands)),
+            found="+".join(map(str, spec.islands)),
             expected="two or more equal islands of at least two hosts, for example 2+2",
             next_step="Change the sizes, or leave the option out.",
         )
 
 
-def _task(wanted: Wanted, how: str, ranks: int) -> Task:
-    return wanted.task.model_copy(update={"how": how, "ranks": ranks})
+def _task(spec: ExchangeSpec, how: str, ranks: int) -> Task:
+    return spec.task.model_copy(update={"how": how, "ranks": ranks})
 
 
-def _facts(wanted: Wanted) -> dict[str, Any]:
-    task = wanted.task
+def _facts(spec: ExchangeSpec) -> dict[str, Any]:
+    task = spec.task
     facts: dict[str, Any] = {"codec": task.codec, "elements": task.elements, "bucket_elements": task.bucket_elements}
-    if wanted.islands:
-        facts |= {"islands": "+".join(map(str, wanted.islands)), "link": wanted.link, "between": wanted.between}
+    if spec.islands:
+        facts |= {"islands": "+".join(map(str, spec.islands)), "link": spec.link, "between": spec.between}
     return facts
 
 
-def _real(task: Task) -> Footprint:
+def _measure_real(task: Task) -> Footprint:
     with job_folder(task.model_dump_json()) as folder:
         run_here(WORKER, folder, workers=task.ranks)
         return Footprint(**json.loads(folder.measured.read_text(encoding="utf-8")))
 
 
-def _simulated(task: Task) -> Footprint:
+def _measure_simulated(task: Task) -> Footprint:
     with job_folder(task.model_dump_json()) as folder:
         argv = [sys.executable, "-m", WORKER, str(folder.path)]
-        ended = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
-        if ended.returncode != 0:
+        process = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+        if process.returncode != 0:
             raise ClusterError(
                 "The benchmark's simulation failed.",
                 field=f"{task.ranks} simulated ranks",
-                found=ended.stderr.strip()[-2000:],
+                found=process.stderr.strip()[-2000:],
                 next_step="Try a smaller --size.",
             )
         return Footprint(**json.loads(folder.measured.read_text(encoding="utf-8")))
 
 
-def _take_turns(wanted: Wanted, left_s: float, turns: dict[str, Any]) -> None:
+def _time_islands(spec: ExchangeSpec, left_s: float, turns: dict[str, Any]) -> None:
     """Time both exchanges and store the trials in `turns`. Raise KeyboardInterrupt if they end early."""
-    hosts = sum(wanted.islands)
-    starts = [sum(wanted.islands[:island]) for island in range(len(wanted.islands))]
-    islands = [list(range(start, start + size)) for start, size in zip(starts, wanted.islands, strict=True)]
-    most_s = max(1.0, min(wanted.task.most_s, left_s - START_S))
-    task = _task(wanted, ISLANDS, hosts).model_copy(update={"islands": islands, "most_s": most_s})
-    spec = LabSpec(hosts=hosts, islands=wanted.islands, link=wanted.link, between=wanted.between)
-    with Lab(spec) as lab, job_folder(task.model_dump_json()) as folder:
-        whole = run_in_lab(lab, WORKER, folder, deadline_s=DEADLINE_S + most_s, env={"OMP_NUM_THREADS": "1"})
+    hosts = sum(spec.islands)
+    starts = [sum(spec.islands[:island]) for island in range(len(spec.islands))]
+    islands = [list(range(start, start + size)) for start, size in zip(starts, spec.islands, strict=True)]
+    most_s = max(1.0, min(spec.task.most_s, left_s - START_S))
+    task = _task(spec, ISLANDS, hosts).model_copy(update={"islands": islands, "most_s": most_s})
+    lab_spec = LabSpec(hosts=hosts, islands=spec.islands, link=spec.link, between=spec.between)
+    with Lab(lab_spec) as lab, job_folder(task.model_dump_json()) as folder:
+        completed = run_in_lab(lab, WORKER, folder, deadline_s=DEADLINE_S + most_s, env={"OMP_NUM_THREADS": "1"})
         turns |= json.loads(folder.measured.read_text(encoding="utf-8"))
-    if not whole:
+    if not completed:
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""Settings of the exchange bench."""
+"""Settings of the exchange benchmark."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ class Task(Section):
     """One job for the worker.
 
     Args:
-        how: REAL (a process for each rank), SIMULATED (one process for all), ISLANDS (a host of a lab for each rank).
-        ranks: how many.
-        islands: ranks by island, for ISLANDS.
+        how: REAL for one process per rank, SIMULATED for all ranks in one process, or ISLANDS for one lab host per
+            rank.
+        ranks: The number of ranks.
+        islands: The ranks of each island, used with ISLANDS.
     """
 
     how: str
@@ -34,6 +35,6 @@ class Task(Section):
 
     @property
     def buckets(self) -> list[int]:
-        """Elements of each bucket."""
+        """The number of elements in each bucket."""
         whole, rest = divmod(self.elements, self.bucket_elements)
         return [self.bucket_elements] * whole + ([rest] if rest else [])

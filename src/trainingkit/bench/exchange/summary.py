@@ -39,8 +39,8 @@ class Figures:
     """The raw measurements of the exchange benchmark.
 
     Args:
-        footprints: (how, ranks) -> footprints.
-        turns: what `turns.take_turns` returns, by JSON; None without a lab.
+        footprints: The repeated measurements for each (`Task.how`, rank count).
+        turns: The JSON result of `turns.take_turns`, or None if no lab was started.
     """
 
     footprints: Mapping[tuple[str, int], Sequence[Footprint]]
@@ -49,22 +49,24 @@ class Figures:
 
 def summarise(task: Task, figures: Figures, facts: Mapping[str, Any], *, command: str) -> Result:
     """Build the benchmark result from the measurements."""
-    rows = [_footprint_row(task, how, ranks, found) for (how, ranks), found in sorted(figures.footprints.items())]
-    checks = [_flatness(task, figures)] if _both(figures) else []
+    rows = [
+        _footprint_row(task, how, ranks, footprints) for (how, ranks), footprints in sorted(figures.footprints.items())
+    ]
+    checks = [_flatness(task, figures)] if _has_both_sizes(figures) else []
     notes = [*NOTES, _padding_note(task)]
     if figures.turns is not None:
         turns = read_turns(figures.turns)
         checks.append(make_check("hierarchical_vs_flat", median_interval(gains(turns)), ISLANDS_GOAL))
         rows += [_turn_row(name, turns, figures.turns["sent_bytes"]) for name in (FLAT, TWIN, HIERARCHICAL)]
-        notes += [TURNS_NOTE, _twin_note(turns), _found_note(figures.turns)]
+        notes += [TURNS_NOTE, _twin_note(turns), _detected_islands_note(figures.turns)]
     return make_result("exchange", command=command, checks=checks, rows=rows, facts=dict(facts), notes=notes)
 
 
 def read_turns(measured: Mapping[str, Any]) -> Turns:
     """Parse trials from JSON, converting round numbers back to integers."""
-    found = measured["turns"]
-    seconds = {name: {int(number): s for number, s in of.items()} for name, of in found["seconds"].items()}
-    return Turns(seconds, dict(found["failed"]), found["rounds"])
+    stored = measured["turns"]
+    seconds = {name: {int(number): s for number, s in by_round.items()} for name, by_round in stored["seconds"].items()}
+    return Turns(seconds, dict(stored["failed"]), stored["rounds"])
 
 
 def gains(turns: Turns) -> list[float]:
@@ -79,12 +81,12 @@ def flatness_of(task: Task, few: Footprint, many: Footprint) -> float:
     return max(ram, of_ring(task, MOST_RANKS, many) / of_ring(task, BASE_RANKS, few))
 
 
-def of_ring(task: Task, ranks: int, found: Footprint) -> float:
+def of_ring(task: Task, ranks: int, footprint: Footprint) -> float:
     """Return a rank's traffic relative to an fp32 ring all-reduce."""
-    return found.sent_bytes / ring_bytes(4 * task.elements, ranks)
+    return footprint.sent_bytes / ring_bytes(4 * task.elements, ranks)
 
 
-def _both(figures: Figures) -> bool:
+def _has_both_sizes(figures: Figures) -> bool:
     return {(SIMULATED, BASE_RANKS), (SIMULATED, MOST_RANKS)} <= set(figures.footprints)
 
 
@@ -94,8 +96,8 @@ def _flatness(task: Task, figures: Figures) -> Check:
     return make_check("flatness", median_interval(samples), FLATNESS_GOAL)
 
 
-def _footprint_row(task: Task, how: str, ranks: int, found: Sequence[Footprint]) -> dict[str, Any]:
-    sent, ram = (statistics.median(getattr(each, name) for each in found) for name in ("sent_bytes", "ram_bytes"))
+def _footprint_row(task: Task, how: str, ranks: int, footprints: Sequence[Footprint]) -> dict[str, Any]:
+    sent, ram = (statistics.median(getattr(each, name) for each in footprints) for name in ("sent_bytes", "ram_bytes"))
     return {
         "ranks": ranks,
         "how": how,
@@ -103,7 +105,7 @@ def _footprint_row(task: Task, how: str, ranks: int, found: Sequence[Footprint])
         "of_ring": of_ring(task, ranks, Footprint(round(sent), 0)),
         "ram_mb": ram / 1e6,
         "ram_bytes_per_value": ram / task.elements,
-        "times": len(found),
+        "times": len(footprints),
     }
 
 
@@ -129,14 +131,14 @@ def _padding_note(task: Task) -> str:
 
 
 def _twin_note(turns: Turns) -> str:
-    found = turns.ratio(TWIN, FLAT)
+    ratio = turns.ratio(TWIN, FLAT)
     return (
-        f"The flat exchange against itself shows {found.value:.3f} ({found.low:.3f} to {found.high:.3f}), because "
+        f"The flat exchange against itself shows {ratio.value:.3f} ({ratio.low:.3f} to {ratio.high:.3f}), because "
         "times vary on a shared slow link. This benchmark therefore has no A/A gate; it counts the faster of the "
         "flat exchange's two trials in each round."
     )
 
 
-def _found_note(turns: Mapping[str, Any]) -> str:
+def _detected_islands_note(turns: Mapping[str, Any]) -> str:
     took = format_seconds(turns["probe_s"])
     return f"Measured in the lab within {took}: {turns['reason']}; islands found: {turns['found']}."

@@ -28,15 +28,15 @@ LEAD_S = 0.05
 
 
 class Contender:
-    """One exchange in this rank."""
+    """One exchange algorithm with its buffers on this rank."""
 
     def __init__(self, exchange: str, islands: Islands, task: Task, group: dist.ProcessGroup) -> None:
         self._group = group
         codec = Codec(task.codec)
         self._communicators = _communicators(exchange, islands, dist.get_rank(group))
-        cut = layouts(exchange, self._communicators, codec, task.buckets)
-        self._gradients = Gradients(task.buckets, [each.padded for each in cut], seed=dist.get_rank(group))
-        self._rounds = build(exchange, self._communicators, codec, cut, self._gradients)
+        bucket_layouts = layouts(exchange, self._communicators, codec, task.buckets)
+        self._gradients = Gradients(task.buckets, [each.padded for each in bucket_layouts], seed=dist.get_rank(group))
+        self._rounds = build(exchange, self._communicators, codec, bucket_layouts, self._gradients)
         self._queue = OrderedQueue(exchange, stages=len(self._communicators) + 1)
 
     def turn(self) -> float:
@@ -60,7 +60,7 @@ class Contender:
         return sum(each.sent_bytes for each in self._communicators)
 
     def close(self) -> None:
-        """End the threads."""
+        """Stop the exchange's threads."""
         self._queue.close()
 
 
@@ -71,7 +71,7 @@ def take_turns(task: Task, group: dist.ProcessGroup, keep: Callable[[dict[str, A
         keep: Receives the partial result after each round, in case the benchmark is interrupted.
     """
     before_s = time.monotonic()
-    found = probe_islands(group)
+    probed = probe_islands(group)
     probe_s = largest(group, time.monotonic() - before_s)[0]
     islands = Islands.of(task.islands)
     flat = Islands.flat(task.ranks)
@@ -85,7 +85,7 @@ def take_turns(task: Task, group: dist.ProcessGroup, keep: Callable[[dict[str, A
         each.turn()
     warm = {name: each.sent_bytes() for name, each in contenders.items()}
     plan = Plan(FLAT, TWIN, (HIERARCHICAL,), rounds=task.rounds, budget_s=task.most_s, guest_turns=0)
-    facts = {"found": [list(ranks) for ranks in found.islands.groups], "reason": found.reason, "probe_s": probe_s}
+    facts = {"found": [list(ranks) for ranks in probed.islands.groups], "reason": probed.reason, "probe_s": probe_s}
 
     def figures(turns: Turns) -> dict[str, Any]:
         return {"turns": asdict(turns), "sent_bytes": warm, **facts}
@@ -109,7 +109,7 @@ def _communicators(exchange: str, islands: Islands, rank: int) -> list[Communica
 
 
 def _own_group(grouping: Sequence[Sequence[int]], rank: int) -> dist.ProcessGroup:
-    made = [dist.new_group(list(ranks), backend="gloo") for ranks in grouping]
-    own = next(group for group, ranks in zip(made, grouping, strict=True) if rank in ranks)
+    groups = [dist.new_group(list(ranks), backend="gloo") for ranks in grouping]
+    own = next(group for group, ranks in zip(groups, grouping, strict=True) if rank in ranks)
     assert isinstance(own, dist.ProcessGroup)
     return own

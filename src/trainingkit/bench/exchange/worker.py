@@ -1,4 +1,4 @@
-"""One process of the exchange bench, `python -m trainingkit.bench.exchange.worker FOLDER`; rank 0 leaves JSON there."""
+"""The worker of the exchange benchmark: `python -m trainingkit.bench.exchange.worker FOLDER`."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def main(folder: Path) -> None:
     job = JobFolder(folder)
     task = check(Task, json.loads(job.spec.read_text(encoding="utf-8")))
 
-    def keep(found: dict[str, Any]) -> None:
+    def keep(measured: dict[str, Any]) -> None:
         if find_place().rank == 0:
-            job.keep(json.dumps(found))
+            job.keep(json.dumps(measured))
 
     keep(asdict(simulated_footprint(task)) if task.how == SIMULATED else _on_real_ranks(task, keep))
 

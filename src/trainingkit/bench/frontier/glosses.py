@@ -30,13 +30,13 @@ def read_glosses(folder: Path) -> list[Gloss]:
     """Return all glosses sorted by the SHA-256 of their text, so that any prefix is a stable held-out set.
 
     Raises:
-        DataError: a file is missing or is not WordNet's.
+        DataError: If a file is missing or not in WordNet's format.
     """
     labels: dict[str, set[int]] = {}
     for part in PARTS:
         for gloss in _lines(folder / part):
             labels.setdefault(gloss.text, set()).add(gloss.label)
-    single = [Gloss(text, next(iter(found))) for text, found in labels.items() if len(found) == 1]
+    single = [Gloss(text, next(iter(classes))) for text, classes in labels.items() if len(classes) == 1]
     return sorted(single, key=lambda gloss: hashlib.sha256(gloss.text.encode()).digest())
 
 

@@ -27,7 +27,7 @@ NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
 """Fields of a scheme that do not change what it computes."""
 
 
-class Kept(Section):
+class CachedRun(Section):
     """A cached run. `simulate.Outcome` describes the measurements."""
 
     task: str = Field(description="name of the task")
@@ -67,14 +67,14 @@ def path_of(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: int, 
     return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{digest[:16]}.json"
 
 
-def read_kept(path: Path) -> Kept | None:
+def read_kept(path: Path) -> CachedRun | None:
     """Return the cached run, or None if the file is missing or corrupt."""
-    return read_file(path, Kept)
+    return read_file(path, CachedRun)
 
 
-def write_kept(path: Path, kept: Kept) -> None:
+def write_kept(path: Path, run: CachedRun) -> None:
     """Write a run to the cache atomically. Raise ConfigError if that fails."""
-    keep(path, json.dumps(kept.model_dump(), allow_nan=False) + "\n")
+    keep(path, json.dumps(run.model_dump(), allow_nan=False) + "\n")
 
 
 def task_of(name: str, steps: int | None = None) -> Task:
@@ -82,23 +82,23 @@ def task_of(name: str, steps: int | None = None) -> Task:
     return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})
 
 
-def described(thing: Any) -> Any:
+def described(setting: Any) -> Any:
     """Convert settings to JSON for the cache key.
 
     A function is represented by its name, and an object by its type and initial attributes, so coders with equal
     settings have equal keys. A scheme's factories are replaced by the coders that they create.
     """
-    if thing is None or isinstance(thing, (bool, int, float, str)):
-        return thing
-    if isinstance(thing, dict):
-        return {str(key): described(value) for key, value in thing.items()}
-    if isinstance(thing, (list, tuple, set, frozenset)):
-        return [described(value) for value in thing]
-    if isinstance(thing, FunctionType):
-        return {"type": "function", "name": thing.__qualname__}
-    if isinstance(thing, Scheme):
-        values = {field.name: getattr(thing, field.name) for field in dataclasses.fields(thing)}
-        values["coder"] = thing.coder()
-        values["warmup"] = [(share, make()) for share, make in thing.warmup]
+    if setting is None or isinstance(setting, (bool, int, float, str)):
+        return setting
+    if isinstance(setting, dict):
+        return {str(key): described(value) for key, value in setting.items()}
+    if isinstance(setting, (list, tuple, set, frozenset)):
+        return [described(value) for value in setting]
+    if isinstance(setting, FunctionType):
+        return {"type": "function", "name": setting.__qualname__}
+    if isinstance(setting, Scheme):
+        values = {field.name: getattr(setting, field.name) for field in dataclasses.fields(setting)}
+        values["coder"] = setting.coder()
+        values["warmup"] = [(share, make()) for share, make in setting.warmup]
         return described(values)
-    return {"type": type(thing).__qualname__, **described(getattr(thing, "__dict__", {"text": repr(thing)}))}
+    return {"type": type(setting).__qualname__, **described(getattr(setting, "__dict__", {"text": repr(setting)}))}

@@ -24,11 +24,11 @@ def frontier(points: Sequence[Point]) -> list[Point]:
     >>> [p.scheme for p in frontier([Point("a", 1, 5.0), Point("b", 2, 6.0), Point("c", 4, 0.1), Point("d", 4, 0.3)])]
     ['a', 'c']
     """
-    found: list[Point] = []
+    optimal: list[Point] = []
     for point in sorted(points, key=lambda p: (p.bits, p.gap)):
-        if not found or point.gap < found[-1].gap:
-            found.append(point)
-    return found
+        if not optimal or point.gap < optimal[-1].gap:
+            optimal.append(point)
+    return optimal
 
 
 def near(points: Sequence[Point], margin: float) -> set[str]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from trainingkit.bench.frontier.optimizing import make_optimizing
+from trainingkit.bench.frontier.optimizing import make_scheduled_optimizers
 from trainingkit.bench.frontier.scheme import Scheme, Side
 from trainingkit.bench.frontier.task import Job, Task
 from trainingkit.bench.frontier.wire import Named, Wire
@@ -90,19 +90,19 @@ def trained(model: nn.Module) -> dict[str, nn.Parameter]:
     return {name: p for name, p in model.named_parameters() if p.requires_grad}
 
 
-def _gradient_side(run: Setup) -> Iterator[float]:
+def _train_averaging_gradients(run: Setup) -> Iterator[float]:
     """Train `run.model` by averaging gradients, and yield each step's loss."""
-    optimizing = make_optimizing(run.model, run.carried, run.task, run.scheme)
+    optimizing = make_scheduled_optimizers(run.model, run.carried, run.task, run.scheme)
     parameters = trained(run.model)
     corrected = run.scheme.momentum_correction > 0
     for step in range(run.task.steps):
-        losses, own = [], []
+        losses, gradients = [], []
         for worker in range(run.workers):
             losses.append(run.gradients(run.model, step, worker))
             if corrected:
                 _clip(run.model, run.task.clip_norm / math.sqrt(run.workers))
-            own.append({name: _grad(p) for name, p in parameters.items()})
-        for name, mean in run.wire.exchange(step, own).items():
+            gradients.append({name: _grad(p) for name, p in parameters.items()})
+        for name, mean in run.wire.exchange(step, gradients).items():
             parameters[name].grad = mean
         if not corrected:
             _clip(run.model, run.task.clip_norm)
@@ -110,11 +110,11 @@ def _gradient_side(run: Setup) -> Iterator[float]:
         yield sum(losses) / run.workers
 
 
-def _update_side(run: Setup) -> Iterator[float]:
+def _train_averaging_updates(run: Setup) -> Iterator[float]:
     """Train by averaging local updates into the global `run.model`, and yield each step's loss."""
-    agreed = trained(run.model)
+    global_parameters = trained(run.model)
     locals_ = [copy.deepcopy(run.model) for _ in range(run.workers)]
-    optimizers = [make_optimizing(model, run.carried, run.task, run.scheme) for model in locals_]
+    optimizers = [make_scheduled_optimizers(model, run.carried, run.task, run.scheme) for model in locals_]
     for step in range(run.task.steps):
         losses = []
         for worker, (model, optimizing) in enumerate(zip(locals_, optimizers, strict=True)):
@@ -122,18 +122,22 @@ def _update_side(run: Setup) -> Iterator[float]:
             _clip(model, run.task.clip_norm)
             optimizing.step(step)
         if (step + 1) % run.scheme.every == 0 or step + 1 == run.task.steps:
-            _average_models(run.wire, step, agreed, [trained(model) for model in locals_])
+            _average_models(run.wire, step, global_parameters, [trained(model) for model in locals_])
         yield sum(losses) / run.workers
 
 
 @torch.no_grad()
-def _average_models(wire: Wire, step: int, agreed: dict[str, nn.Parameter], own: list[dict[str, nn.Parameter]]) -> None:
+def _average_models(
+    wire: Wire, step: int, global_parameters: dict[str, nn.Parameter], replicas: list[dict[str, nn.Parameter]]
+) -> None:
     """Add the workers' mean parameter change to the global model, and reset all workers to it."""
-    moved: list[Named] = [{name: p - agreed[name] for name, p in parameters.items()} for parameters in own]
-    for name, mean in wire.exchange(step, moved).items():
-        agreed[name].add_(mean)
-        for parameters in own:
-            parameters[name].copy_(agreed[name])
+    updates: list[Named] = [
+        {name: p - global_parameters[name] for name, p in parameters.items()} for parameters in replicas
+    ]
+    for name, mean in wire.exchange(step, updates).items():
+        global_parameters[name].add_(mean)
+        for parameters in replicas:
+            parameters[name].copy_(global_parameters[name])
 
 
 def _outcome(
@@ -162,4 +166,7 @@ def _clip(model: nn.Module, norm: float) -> None:
     torch.nn.utils.clip_grad_norm_(model.parameters(), norm)
 
 
-_SIDES: dict[Side, Callable[[Setup], Iterator[float]]] = {"gradient": _gradient_side, "update": _update_side}
+_SIDES: dict[Side, Callable[[Setup], Iterator[float]]] = {
+    "gradient": _train_averaging_gradients,
+    "update": _train_averaging_updates,
+}

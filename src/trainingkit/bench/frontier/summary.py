@@ -10,7 +10,7 @@ from typing import Any
 
 from trainingkit.bench.frontier.coder import FP32_BITS
 from trainingkit.bench.frontier.gaps import UNITS, gap, mean_interval
-from trainingkit.bench.frontier.kept import Kept, task_of
+from trainingkit.bench.frontier.kept import CachedRun, task_of
 from trainingkit.bench.frontier.pareto import Point, frontier
 from trainingkit.bench.frontier.reference import reference_of
 from trainingkit.bench.frontier.scheme import Scheme
@@ -59,7 +59,7 @@ CLAIMS = (
 
 
 def summarise(
-    runs: Sequence[Kept], schemes: Mapping[str, Scheme], *, workers: int, command: str, settings: Mapping[str, Any]
+    runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], *, workers: int, command: str, settings: Mapping[str, Any]
 ) -> Result:
     """Build the result of a sweep.
 
@@ -75,7 +75,7 @@ def summarise(
     rows = [row for task in dict.fromkeys(run.task for run in runs) for row in _rows(task, runs, schemes)]
     checks, chosen, notes = [], {}, list(NOTES)
     for claim in CLAIMS:
-        check, scheme = _judged(claim, [row for row in rows if row["task"] == claim.task])
+        check, scheme = _check_claim(claim, [row for row in rows if row["task"] == claim.task])
         if check is None:
             notes.append(f"{claim.name} is not judged: no scheme in the sweep meets the bit budget on {claim.task}.")
         else:
@@ -85,7 +85,7 @@ def summarise(
     return make_result("frontier", command=command, checks=checks, rows=rows, facts=facts, notes=notes)
 
 
-def _check_data(runs: Sequence[Kept]) -> None:
+def _check_data(runs: Sequence[CachedRun]) -> None:
     """Refuse to compare runs of one task on different data."""
     for task in dict.fromkeys(run.task for run in runs):
         digests = {str(run.facts.get("sha256", "none")): run for run in runs if run.task == task}
@@ -100,10 +100,10 @@ def _check_data(runs: Sequence[Kept]) -> None:
             )
 
 
-def _rows(task: str, runs: Sequence[Kept], schemes: Mapping[str, Scheme]) -> list[dict[str, Any]]:
+def _rows(task: str, runs: Sequence[CachedRun], schemes: Mapping[str, Scheme]) -> list[dict[str, Any]]:
     """Return one row per scheme, sorted by decreasing bits."""
-    own = sorted((run for run in runs if run.task == task), key=lambda run: (run.scheme, run.seed))
-    groups = {name: list(group) for name, group in itertools.groupby(own, key=lambda run: run.scheme)}
+    task_runs = sorted((run for run in runs if run.task == task), key=lambda run: (run.scheme, run.seed))
+    groups = {name: list(group) for name, group in itertools.groupby(task_runs, key=lambda run: run.scheme)}
     rows = []
     for name, group in groups.items():
         dense = {run.seed: run.value for run in groups[reference_of(schemes[name]).name]}
@@ -117,10 +117,10 @@ def _rows(task: str, runs: Sequence[Kept], schemes: Mapping[str, Scheme]) -> lis
     return sorted(rows, key=lambda row: -row["bits"])
 
 
-def _row(task: str, group: Sequence[Kept], dense: Mapping[int, float | None], scheme: Scheme) -> dict[str, Any]:
+def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None], scheme: Scheme) -> dict[str, Any]:
     metric = task_of(task).metric
     gaps = [gap(metric, run.value, dense[run.seed]) for run in group]
-    finite = [found for found in gaps if found is not None]
+    finite = [seed_gap for seed_gap in gaps if seed_gap is not None]
     interval = mean_interval(finite) if len(finite) == len(gaps) else Interval(float("nan"), float("nan"), float("nan"))
     bits = statistics.fmean(run.bits for run in group)
     return {
@@ -147,23 +147,23 @@ def _row(task: str, group: Sequence[Kept], dense: Mapping[int, float | None], sc
     }
 
 
-def _judged(claim: Claim, rows: Sequence[Mapping[str, Any]]) -> tuple[Check | None, str]:
+def _check_claim(claim: Claim, rows: Sequence[Mapping[str, Any]]) -> tuple[Check | None, str]:
     """Return the check and label of the best scheme within the budget, among those with the most seeds."""
-    able = [row for row in rows if row["bits"] <= claim.most_bits and row["gap"] is not None]
-    if not able:
+    eligible = [row for row in rows if row["bits"] <= claim.most_bits and row["gap"] is not None]
+    if not eligible:
         return None, ""
-    seeds = max(len(row["gaps"]) for row in able)
-    best = min((row for row in able if len(row["gaps"]) == seeds), key=lambda row: row["gap"])
+    seeds = max(len(row["gaps"]) for row in eligible)
+    best = min((row for row in eligible if len(row["gaps"]) == seeds), key=lambda row: row["gap"])
     interval = mean_interval(_shares(best) if claim.kept else best["gaps"])
     return make_check(claim.name, interval, claim.goal, unit=claim.unit), best["label"]
 
 
 def _shares(row: Mapping[str, Any]) -> list[float]:
     """Return each seed's accuracy as a percentage of the baseline's."""
-    return [100 * value / (value + found) for value, found in zip(row["values"], row["gaps"], strict=True)]
+    return [100 * value / (value + seed_gap) for value, seed_gap in zip(row["values"], row["gaps"], strict=True)]
 
 
-def _facts(runs: Sequence[Kept]) -> dict[str, Any]:
+def _facts(runs: Sequence[CachedRun]) -> dict[str, Any]:
     """Describe each task's settings, model size and data."""
     first = {run.task: run for run in reversed(runs)}
     return {

@@ -20,7 +20,7 @@ from pathlib import Path
 from trainingkit.bench.cache import require_writable
 from trainingkit.bench.frontier.catalogue import catalogue, scheme_of
 from trainingkit.bench.frontier.gaps import gap
-from trainingkit.bench.frontier.kept import Kept, path_of, read_kept, task_of, write_kept
+from trainingkit.bench.frontier.kept import CachedRun, path_of, read_kept, task_of, write_kept
 from trainingkit.bench.frontier.pareto import Point, near
 from trainingkit.bench.frontier.reference import reference_of
 from trainingkit.bench.frontier.simulate import simulate
@@ -34,7 +34,7 @@ MARGIN = {"loss": 0.5, "accuracy": 0.5}
 
 
 @dataclass(frozen=True)
-class Wanted:
+class RunSpec:
     """The specification of one run.
 
     Attributes:
@@ -67,7 +67,7 @@ def sweep(
     steps: int | None = None,
     only_near: bool = False,
     show: Show = ignore,
-) -> list[Kept]:
+) -> list[CachedRun]:
     """Run the uncached configurations, and return all requested runs.
 
     Args:
@@ -84,12 +84,12 @@ def sweep(
         StepError: If a worker process was killed.
     """
     require_writable(cache)
-    every = list(dict.fromkeys([*((task, reference_of(scheme_of(name)).name) for task, name in pairs), *pairs]))
-    first = _done([Wanted(*pair, 0, workers, cache, steps) for pair in every], jobs, "first seed", show)
-    chosen = _near(first) if only_near else set(every)
-    left = [pair for pair in every if pair in chosen]
-    further = [Wanted(*pair, seed, workers, cache, steps) for seed in range(1, seeds) for pair in left]
-    return first + _done(further, jobs, "further seeds", show)
+    all_pairs = list(dict.fromkeys([*((task, reference_of(scheme_of(name)).name) for task, name in pairs), *pairs]))
+    first = _load_or_run([RunSpec(*pair, 0, workers, cache, steps) for pair in all_pairs], jobs, "first seed", show)
+    chosen = _near(first) if only_near else set(all_pairs)
+    remaining = [pair for pair in all_pairs if pair in chosen]
+    further = [RunSpec(*pair, seed, workers, cache, steps) for seed in range(1, seeds) for pair in remaining]
+    return first + _load_or_run(further, jobs, "further seeds", show)
 
 
 def chosen_pairs(tasks: Sequence[str], schemes: Sequence[str] | None) -> list[tuple[str, str]]:
@@ -105,59 +105,59 @@ def chosen_pairs(tasks: Sequence[str], schemes: Sequence[str] | None) -> list[tu
     return [(task, scheme_of(name).name) for task in tasks for name in schemes]
 
 
-def run_one(wanted: Wanted) -> Kept:
+def run_one(spec: RunSpec) -> CachedRun:
     """Execute one run in this process and cache it."""
-    task = task_of(wanted.task, wanted.steps)
-    job = _opened(wanted.task, wanted.cache, wanted.steps)
+    task = task_of(spec.task, spec.steps)
+    job = _open_task(spec.task, spec.cache, spec.steps)
     begin_s = time.process_time()
-    outcome = simulate(task, job, scheme_of(wanted.scheme), seed=wanted.seed, workers=wanted.workers)
-    about = {"task": wanted.task, "scheme": wanted.scheme, "seed": wanted.seed}
+    outcome = simulate(task, job, scheme_of(spec.scheme), seed=spec.seed, workers=spec.workers)
+    about = {"task": spec.task, "scheme": spec.scheme, "seed": spec.seed}
     data = {"settings": task.model_dump(), "facts": job.facts, "torch": version("torch")}
-    kept = Kept(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
-    write_kept(wanted.path, kept)
-    return kept
+    result = CachedRun(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
+    write_kept(spec.path, result)
+    return result
 
 
-def _done(runs: Sequence[Wanted], jobs: int, part: str, show: Show) -> list[Kept]:
+def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: Show) -> list[CachedRun]:
     """Return the results in order, computing uncached ones. Data is downloaded before the workers start."""
-    kept = {run: found for run in runs if (found := read_kept(run.path)) is not None}
-    left = [run for run in runs if run not in kept]
-    for task in dict.fromkeys(run.task for run in left):
+    results = {run: cached for run in runs if (cached := read_kept(run.path)) is not None}
+    remaining = [run for run in runs if run not in results]
+    for task in dict.fromkeys(run.task for run in remaining):
         task_of(task).open(runs[0].cache)
-    if left:
-        kept |= _in_processes(left, jobs, _Pace(part, len(left), show))
-    return [kept[run] for run in runs]
+    if remaining:
+        results |= _run_in_pool(remaining, jobs, _Progress(part, len(remaining), show))
+    return [results[run] for run in runs]
 
 
-def _in_processes(runs: Sequence[Wanted], jobs: int, pace: _Pace) -> dict[Wanted, Kept]:
+def _run_in_pool(runs: Sequence[RunSpec], jobs: int, progress: _Progress) -> dict[RunSpec, CachedRun]:
     """Execute runs in a process pool. An error or interrupt terminates the pool; finished runs stay cached."""
     others = set(multiprocessing.active_children())
     context = multiprocessing.get_context("spawn")
-    pool = ProcessPoolExecutor(max_workers=jobs, mp_context=context, initializer=_set_up, initargs=(os.getpid(),))
+    pool = ProcessPoolExecutor(max_workers=jobs, mp_context=context, initializer=_init_worker, initargs=(os.getpid(),))
     try:
-        return _collected({pool.submit(run_one, run): run for run in runs}, pace)
+        return _collect_results({pool.submit(run_one, run): run for run in runs}, progress)
     except BaseException as error:
         for process in set(multiprocessing.active_children()) - others:
             process.terminate()
         if isinstance(error, BrokenProcessPool):
-            raise _killed(error) from error
+            raise _killed_error(error) from error
         raise
     finally:
         pool.shutdown(cancel_futures=True)
 
 
-def _collected(pending: dict[Future[Kept], Wanted], pace: _Pace) -> dict[Wanted, Kept]:
+def _collect_results(pending: dict[Future[CachedRun], RunSpec], progress: _Progress) -> dict[RunSpec, CachedRun]:
     """Wait for all runs, reporting each as it finishes."""
-    kept: dict[Wanted, Kept] = {}
+    results: dict[RunSpec, CachedRun] = {}
     while pending:
         for future in wait(pending, return_when=FIRST_COMPLETED).done:
             run = pending.pop(future)
-            kept[run] = future.result()
-            pace.tell(kept[run])
-    return kept
+            results[run] = future.result()
+            progress.report(results[run])
+    return results
 
 
-def _killed(error: BrokenProcessPool) -> StepError:
+def _killed_error(error: BrokenProcessPool) -> StepError:
     return StepError(
         "A process of the sweep was killed.",
         found=str(error).splitlines()[0],
@@ -166,24 +166,24 @@ def _killed(error: BrokenProcessPool) -> StepError:
     )
 
 
-class _Pace:
+class _Progress:
     """Reports progress and remaining time from the number of finished runs."""
 
     def __init__(self, part: str, runs: int, show: Show) -> None:
         self._part, self._runs, self._show = part, runs, show
         self._begin_s = time.monotonic()
-        self._done = 0
+        self._finished = 0
         show(Status(part, 0.0, text=f"{runs} runs"))
 
-    def tell(self, kept: Kept) -> None:
-        self._done += 1
-        left_s = (time.monotonic() - self._begin_s) / self._done * (self._runs - self._done)
-        figure = "diverged" if kept.value is None else f"{kept.value:.4g}"
-        text = f"{kept.task} {kept.scheme} seed {kept.seed}: {figure} at {kept.bits:.3g} bits"
-        self._show(Status(self._part, self._done / self._runs, left_s, text))
+    def report(self, result: CachedRun) -> None:
+        self._finished += 1
+        left_s = (time.monotonic() - self._begin_s) / self._finished * (self._runs - self._finished)
+        figure = "diverged" if result.value is None else f"{result.value:.4g}"
+        text = f"{result.task} {result.scheme} seed {result.seed}: {figure} at {result.bits:.3g} bits"
+        self._show(Status(self._part, self._finished / self._runs, left_s, text))
 
 
-def _near(first: Sequence[Kept]) -> set[tuple[str, str]]:
+def _near(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
     """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
     names = {reference_of(scheme_of(run.scheme)).name for run in first}
     for task in {run.task for run in first}:
@@ -191,22 +191,22 @@ def _near(first: Sequence[Kept]) -> set[tuple[str, str]]:
     return {(run.task, run.scheme) for run in first if run.scheme in names}
 
 
-def points_of(runs: Sequence[Kept]) -> list[Point]:
+def points_of(runs: Sequence[CachedRun]) -> list[Point]:
     """Return the bits and gap of each non-diverged run of one task and seed."""
     values = {run.scheme: run.value for run in runs}
     points = []
     for run in runs:
-        found = gap(task_of(run.task).metric, run.value, values[reference_of(scheme_of(run.scheme)).name])
-        points += [] if found is None else [Point(run.scheme, run.bits, found)]
+        run_gap = gap(task_of(run.task).metric, run.value, values[reference_of(scheme_of(run.scheme)).name])
+        points += [] if run_gap is None else [Point(run.scheme, run.bits, run_gap)]
     return points
 
 
 @functools.cache
-def _opened(task: str, cache: Path, steps: int | None) -> Job:
+def _open_task(task: str, cache: Path, steps: int | None) -> Job:
     return task_of(task, steps).open(cache)
 
 
-def _set_up(parent: int) -> None:
+def _init_worker(parent: int) -> None:
     """Make a worker single-threaded and quiet, and make it exit with its parent."""
     die_with_parent()
     if os.getppid() != parent:

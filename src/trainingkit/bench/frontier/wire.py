@@ -83,30 +83,32 @@ class Wire:
             step: The zero-based step, which selects the coder during the warm-up.
             own: Each worker's fp32 gradients or updates by name.
         """
-        self._enter(next(coder for until, coder in self._stages if step < until))
-        means = {name: self._one(name, self._coder, [values[name] for values in own]) for name in self._shapes}
+        self._switch_coder(next(coder for until, coder in self._stages if step < until))
+        means = {
+            name: self._exchange_tensor(name, self._coder, [values[name] for values in own]) for name in self._shapes
+        }
         self._rounds += 1
         return means
 
-    def _enter(self, coder: Coder) -> None:
+    def _switch_coder(self, coder: Coder) -> None:
         """Switch to a coder, which inherits the owner's residuals from the previous one."""
         before, self._coder = self._coder, coder
         if coder is before or isinstance(before, Exact):
             return
-        assert isinstance(before, TwoSided) and isinstance(coder, TwoSided), "a warm-up loses what nobody takes over"
+        assert isinstance(before, TwoSided) and isinstance(coder, TwoSided), "cannot pass on the owner's residuals"
         coder.take_over(before)
 
-    def _one(self, name: str, coder: Coder, values: list[Tensor]) -> Tensor:
+    def _exchange_tensor(self, name: str, coder: Coder, values: list[Tensor]) -> Tensor:
         is_carried = name in self._carried
         chosen: Coder = coder if is_carried or isinstance(coder, Exact) else self._exempt_coder
         ys = [self._to_send(worker, name, value) for worker, value in enumerate(values)]
-        agreed = chosen.exchange(ys, name, self._rounds)
-        for worker, (y, decoded) in enumerate(zip(ys, agreed.decoded, strict=True)):
-            self._settle(worker, name, y, decoded)
+        exchanged = chosen.exchange(ys, name, self._rounds)
+        for worker, (y, decoded) in enumerate(zip(ys, exchanged.decoded, strict=True)):
+            self._store_residual(worker, name, y, decoded)
         bits = chosen.bits(tuple(self._shapes[name]))
         self.bits += bits
         self.carried_bits += bits if is_carried else 0.0
-        return agreed.mean
+        return exchanged.mean
 
     def _to_send(self, worker: int, name: str, value: Tensor) -> Tensor:
         """Return the worker's value, or its updated momentum, plus the residual."""
@@ -115,12 +117,12 @@ class Wire:
             value = momentum.mul_(self._scheme.momentum_correction).add_(value)
         return value + self.residuals[worker][name]
 
-    def _settle(self, worker: int, name: str, y: Tensor, decoded: Tensor) -> None:
+    def _store_residual(self, worker: int, name: str, y: Tensor, decoded: Tensor) -> None:
         """Store the new residual. The scheme's decay and format apply only to compressed tensors."""
-        left = y - decoded
+        residual = y - decoded
         if name in self._carried:
-            left = narrowed(left.mul_(self._scheme.decay), self._scheme.residual)
-        self.residuals[worker][name] = left
+            residual = narrowed(residual.mul_(self._scheme.decay), self._scheme.residual)
+        self.residuals[worker][name] = residual
         momentum = self._momenta[worker].get(name)
         if momentum is not None:
             momentum[decoded != 0] = 0.0

@@ -42,15 +42,15 @@ def run(names: list[str], path: Path, *, quick: bool, minutes: float, command: s
 
 
 def _count_gpus() -> int:
-    found = find_cuda()
-    if not found.count:
+    cuda = find_cuda()
+    if not cuda.count:
         raise ConfigError(
             "There is no GPU to check.",
             field="bench gpu",
-            found=found.problem or "no CUDA device that PyTorch can use",
+            found=cuda.problem or "no CUDA device that PyTorch can use",
             next_step="Run this on a machine with a GPU and a CUDA build of PyTorch, and check CUDA_VISIBLE_DEVICES.",
         )
-    return found.count
+    return cuda.count
 
 
 def _run_check(name: str, gpus: int, quick: bool, limit_s: float) -> CheckResult:

@@ -105,17 +105,17 @@ def make_recipe(name: str, folder: Path, more: tuple[str, ...] = ()) -> Recipe:
     return load_recipe("default", ["workers=1", *COMMON, *settings, *more])
 
 
-def found_name(rank: int) -> str:
+def result_file_name(rank: int) -> str:
     """Return the name of a rank's result file."""
     return f"found-{rank}.json"
 
 
 def images() -> tuple[list[dict[str, np.ndarray]], list[dict[str, np.ndarray]]]:
     """Generate random images, since memory use does not depend on their content."""
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     pictures = [
         {
-            "pixel_values": draw.standard_normal((3, SIDE, SIDE), dtype=np.float32),
+            "pixel_values": rng.standard_normal((3, SIDE, SIDE), dtype=np.float32),
             "labels": np.array(number % CLASSES),
         }
         for number in range(256)

@@ -18,7 +18,7 @@ from trainingkit.bench.memory.recipes import (
     WHOLE_RUN,
     WHOLE_RUN_BUDGET,
     WHOLE_RUNS,
-    found_name,
+    result_file_name,
 )
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
@@ -50,13 +50,13 @@ def run(
     """Run the benchmark. After Ctrl-C or the time limit, return a partial result.
 
     Args:
-        recipes: names from `recipes.NAMES`.
-        rounds: turns of steps with and without the budget.
-        minutes: how long it may take. None: no limit.
+        recipes: Names from `recipes.NAMES`.
+        rounds: The number of timed trials with and without the budget.
+        minutes: The time limit, or None for no limit.
 
     Raises:
-        ClusterError: a worker failed.
-        KeyboardInterrupt: before the first recipe was measured.
+        ClusterError: If a worker failed.
+        KeyboardInterrupt: If interrupted before the first recipe was measured.
     """
     pace = Pace(show)
     predicted: dict[str, dict[str, Any]] = {}
@@ -66,27 +66,31 @@ def run(
     alone = [name for name in recipes if _workers(name) == 1]
     with TimeLimit(minutes) as limit:
         pace("predictions", 0.0)
-        predicted = _each(recipes, predict=True)
+        predicted = _measure_separately(recipes, predict=True)
         pace("steps without a budget", PREDICTIONS)
-        peaks |= {name: found["peak"] for name, found in _each(alone, predict=False).items()}
+        peaks |= {name: measured["peak"] for name, measured in _measure_separately(alone, predict=False).items()}
         for name in (name for name in recipes if name not in alone):
             pace(f"without a budget: {name}", PREDICTIONS + (PEAKS - PREDICTIONS) * len(peaks) / len(recipes))
-            found = _together(name, budget=None)
-            peaks[name] = found["peak"]
+            measured = _measure_on_all_workers(name, budget=None)
+            peaks[name] = measured["peak"]
             if name in WHOLE_RUNS:
-                sizes.append(_size_check(name, found["peak"] / found["parameters"]))
+                sizes.append(_size_check(name, measured["peak"] / measured["parameters"]))
         for number, name in enumerate(recipes):
             pace(f"within a budget: {name}", PEAKS + (1 - PEAKS) * number / len(recipes))
             budget = round(BUDGETS.get(name, BUDGET) * peaks[name])
-            budgets[name] = {"budget": budget, **_together(name, budget=budget, rounds=rounds)}
+            budgets[name] = {"budget": budget, **_measure_on_all_workers(name, budget=budget, rounds=rounds)}
     if not peaks:
         raise KeyboardInterrupt
-    rows = [_row(name, predicted[name], peaks[name]) | _within(budgets.get(name)) for name in recipes if name in peaks]
-    turns = [turn for found in budgets.values() for turn in found.get("turns", ())]
+    rows = [
+        _row(name, predicted[name], peaks[name]) | _budget_columns(budgets.get(name))
+        for name in recipes
+        if name in peaks
+    ]
+    turns = [turn for measured in budgets.values() for turn in measured.get("turns", ())]
     result = make_result(
         "memory",
         command=command,
-        checks=sizes + _checks(rows, _ratios(turns), asked=len(recipes)),
+        checks=sizes + _checks(rows, _ratios(turns), recipe_count=len(recipes)),
         rows=rows,
         facts={"budget": {name: BUDGETS.get(name, BUDGET) for name in recipes}},
         notes=NOTES,
@@ -101,24 +105,24 @@ def _size_check(name: str, size: float) -> Check:
     )
 
 
-def _checks(rows: Sequence[dict[str, Any]], ratios: Sequence[float], *, asked: int) -> list[Check]:
+def _checks(rows: Sequence[dict[str, Any]], ratios: Sequence[float], *, recipe_count: int) -> list[Check]:
     """Build the checks. A budget that was not measured does not count as met."""
     errors = [abs(row["error"]) for row in rows]
     checks = [make_check("peak_error", Interval(max(errors), min(errors), max(errors)), "<= 0.1", bounds=EACH)]
-    share = sum(row.get("kept", 0) for row in rows) / asked
+    share = sum(row.get("kept", 0) for row in rows) / recipe_count
     checks.append(make_check("budget_kept", Interval(share, share, share), ">= 1", bounds="of all recipes"))
     if ratios:
         checks.append(make_check("budget_cost", median_interval(ratios), "<= 1.34"))
     return checks
 
 
-def _each(recipes: Sequence[str], *, predict: bool) -> dict[str, dict[str, Any]]:
+def _measure_separately(recipes: Sequence[str], *, predict: bool) -> dict[str, dict[str, Any]]:
     """Measure each recipe in its own process. They run concurrently, which does not affect their memory."""
     if not recipes:
         return {}
     with job_folder(json.dumps({"recipes": recipes, "predict": predict})) as folder:
         run_here(WORKER, folder, workers=len(recipes))
-        files = [folder.path / found_name(rank) for rank in range(len(recipes))]
+        files = [folder.path / result_file_name(rank) for rank in range(len(recipes))]
         return {name: json.loads(file.read_text("utf-8")) for name, file in zip(recipes, files, strict=True)}
 
 
@@ -129,15 +133,17 @@ def _workers(name: str) -> int:
 
 def _ratios(turns: Sequence[tuple[float, float]]) -> list[float]:
     """Return each round's step time under the budget, relative to that without activation checkpointing."""
-    return [within / everything for within, everything in turns]
+    return [within / unconstrained for within, unconstrained in turns]
 
 
-def _together(name: str, *, budget: int | None, rounds: int = 0) -> dict[str, Any]:
+def _measure_on_all_workers(name: str, *, budget: int | None, rounds: int = 0) -> dict[str, Any]:
     """Run one recipe on all its workers, and return the measurements of the one with the highest peak."""
     with job_folder(json.dumps({"recipe": name, "budget": budget, "rounds": rounds})) as folder:
         run_here(WORKER, folder, workers=_workers(name))
-        ranks = [json.loads((folder.path / found_name(rank)).read_text("utf-8")) for rank in range(_workers(name))]
-    return max(ranks, key=lambda found: found["peak"])
+        ranks = [
+            json.loads((folder.path / result_file_name(rank)).read_text("utf-8")) for rank in range(_workers(name))
+        ]
+    return max(ranks, key=lambda measured: measured["peak"])
 
 
 def _row(name: str, predicted: dict[str, Any], peak: int) -> dict[str, Any]:
@@ -151,17 +157,17 @@ def _row(name: str, predicted: dict[str, Any], peak: int) -> dict[str, Any]:
     }
 
 
-def _within(found: dict[str, Any] | None) -> dict[str, Any]:
+def _budget_columns(measured: dict[str, Any] | None) -> dict[str, Any]:
     """Return the columns that describe a recipe's run under a budget, if there was one."""
-    if found is None:
+    if measured is None:
         return {}
-    row = {"budget": format_bytes(found["budget"])}
-    if "refused" in found:
-        return row | {"peak_within_it": found["refused"], "kept": 0}
-    cost = statistics.median(_ratios(found["turns"])) if found.get("turns") else math.nan
+    row = {"budget": format_bytes(measured["budget"])}
+    if "refused" in measured:
+        return row | {"peak_within_it": measured["refused"], "kept": 0}
+    cost = statistics.median(_ratios(measured["turns"])) if measured.get("turns") else math.nan
     return row | {
-        "peak_within_it": format_bytes(found["peak"]),
-        "kept": int(found["peak"] <= found["budget"]),
-        "blocks_again": found["again"],
+        "peak_within_it": format_bytes(measured["peak"]),
+        "kept": int(measured["peak"] <= measured["budget"]),
+        "blocks_again": measured["again"],
         "cost": known(round(cost, 2)),
     }

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.bench.memory.recipes import WHOLE_RUNS, found_name, make_recipe
+from trainingkit.bench.memory.recipes import WHOLE_RUNS, make_recipe, result_file_name
 from trainingkit.bench.training import Training
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.peak_memory import lifetime_peak_bytes, process_bytes
@@ -42,25 +42,30 @@ def main(path: Path) -> None:
     rank = find_place().rank
     torch.set_num_threads(1)
     if "recipes" not in spec:
-        found = _trained(spec["recipe"], path, budget=spec["budget"], rounds=spec["rounds"])
-        write_atomic(path / found_name(rank), json.dumps(found))
+        measured = _measure_training(spec["recipe"], path, budget=spec["budget"], rounds=spec["rounds"])
+        write_atomic(path / result_file_name(rank), json.dumps(measured))
         return
-    for name in ("RANK", "WORLD_SIZE"):  # the others are no part of its training
+    for name in ("RANK", "WORLD_SIZE"):  # Each worker trains alone, not as a rank of the job.
         os.environ.pop(name, None)
-    own = path / str(rank)
-    own.mkdir()
-    measure = _predicted if spec["predict"] else _trained
-    write_atomic(path / found_name(rank), json.dumps(measure(spec["recipes"][rank], own)))
+    rank_folder = path / str(rank)
+    rank_folder.mkdir()
+    measure = _predict_peak if spec["predict"] else _measure_training
+    write_atomic(path / result_file_name(rank), json.dumps(measure(spec["recipes"][rank], rank_folder)))
 
 
-def _predicted(name: str, path: Path) -> dict[str, Any]:
+def _predict_peak(name: str, path: Path) -> dict[str, Any]:
     began_s = time.perf_counter()
     recipe = make_recipe(name, path)
-    found = predict(recipe, ranks=recipe.workers, device=CPU)
-    return {"peak": found.peak, "parts": dict(found.parts), "how": found.how, "s": time.perf_counter() - began_s}
+    prediction = predict(recipe, ranks=recipe.workers, device=CPU)
+    return {
+        "peak": prediction.peak,
+        "parts": dict(prediction.parts),
+        "how": prediction.how,
+        "s": time.perf_counter() - began_s,
+    }
 
 
-def _trained(name: str, path: Path, *, budget: int | None = None, rounds: int = 0) -> dict[str, Any]:
+def _measure_training(name: str, path: Path, *, budget: int | None = None, rounds: int = 0) -> dict[str, Any]:
     """Train and return peak memory above the level after imports. With a budget, also return step times."""
     begin = process_bytes()["VmRSS"]
     more = () if budget is None else (f"memory.budget='{begin + budget}B'",)
@@ -72,16 +77,16 @@ def _trained(name: str, path: Path, *, budget: int | None = None, rounds: int = 
             Trainer(recipe, run=run, callbacks=[facts]).fit()
             return {"peak": lifetime_peak_bytes() - begin, **facts.found}
         training = Training(open_session(recipe, run=run), recipe)
-        kept = training.kit._budget
-        for _ in range(STEPS if kept is None else BUDGET_STEPS):
+        memory_budget = training.kit._budget
+        for _ in range(STEPS if memory_budget is None else BUDGET_STEPS):
             training.take(0 if training.kit.stopped else 1)
     except StepError as error:
         return {"peak": lifetime_peak_bytes() - begin, "refused": f"refused: {error.found}"}
     peak = lifetime_peak_bytes() - begin
-    if kept is None:
+    if memory_budget is None:
         return {"peak": peak}
-    turns = [] if training.kit.stopped else _turns(training, kept, rounds)
-    return {"peak": peak, "again": len(kept.checkpointed), "turns": turns}
+    turns = [] if training.kit.stopped else _time_trials(training, memory_budget, rounds)
+    return {"peak": peak, "again": len(memory_budget.checkpointed), "turns": turns}
 
 
 class _ModelRecorder(Callback):
@@ -96,16 +101,16 @@ class _ModelRecorder(Callback):
         self.found = {"parameters": count_parameters(kit.local_model), "again": again}
 
 
-def _turns(training: Training, budget: MemoryBudget, rounds: int) -> list[tuple[float, float]]:
+def _time_trials(training: Training, budget: MemoryBudget, rounds: int) -> list[tuple[float, float]]:
     """Return each round's step time with and without the budget's activation checkpointing."""
     turns = []
     for number in range(rounds):
         seconds = {}
-        for everything in (False, True) if number % 2 else (True, False):
-            with budget.keeping_all(everything):
+        for keep_all in (False, True) if number % 2 else (True, False):
+            with budget.without_checkpointing(keep_all):
                 began_s = time.perf_counter()
                 training.take(1)
-                seconds[everything] = time.perf_counter() - began_s
+                seconds[keep_all] = time.perf_counter() - began_s
         turns.append((seconds[False], seconds[True]))
     return turns
 

@@ -12,9 +12,9 @@ def sent_bytes(text: str | None = None) -> int | None:
     """Return the bytes sent on all interfaces, or None if there is only loopback.
 
     Args:
-        text: content of /proc/net/dev; by default of the network namespace of this process.
+        text: The contents of /proc/net/dev. Defaults to those of this process's network namespace.
     """
     lines = (COUNTERS.read_text(encoding="utf-8") if text is None else text).splitlines()
-    found = [line.partition(":") for line in lines if ":" in line]
-    sent = [int(rest.split()[SENT_BYTES_COLUMN]) for name, _, rest in found if name.strip() != "lo"]
+    interfaces = [line.partition(":") for line in lines if ":" in line]
+    sent = [int(rest.split()[SENT_BYTES_COLUMN]) for name, _, rest in interfaces if name.strip() != "lo"]
     return sum(sent) if sent else None

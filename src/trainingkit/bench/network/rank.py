@@ -103,12 +103,12 @@ class Rank:
         rates: Mapping[str, float] | None = None,
         factor: Callable[[int], float] | None = None,
     ) -> Entrant:
-        """Build a contender from the same seed as all others; "X again" is a second copy of "X". Collective.
+        """Build a contender from the shared seed. "X again" is a second copy of "X". All ranks must call this.
 
         Args:
-            build: in place of the builder of that name.
-            rates: settings of its optimizer, where the name does not give them; default: `PEAK_LR`.
-            factor: share of the peak rate by the 0-based number of the step; default: a linear warm-up.
+            build: Overrides the builder that is registered for `name`.
+            rates: Optimizer settings that apply unless the name sets them. Defaults to a rate of `PEAK_LR`.
+            factor: Maps a 0-based step to its learning-rate multiplier. Defaults to a linear warm-up.
         """
         seed_all(self.spec.seed)
         named = read_name(name.removesuffix(AGAIN))
@@ -136,10 +136,10 @@ class Rank:
         batches = [self.batch(entrant, number) for number in range(steps)]
         start_s = self._common_start()
         before = sent_bytes()
-        said, problem = 0, ""
+        reported, problem = 0, ""
         try:
             for batch in batches:
-                said += self.step(entrant, batch)
+                reported += self.step(entrant, batch)
             if rests:
                 entrant.contender.rest()
         except RuntimeError as error:
@@ -150,10 +150,10 @@ class Rank:
         seconds, failed = largest(self.joined.group, own_s, 1.0 if problem else 0.0)
         if failed:
             raise ContenderFailed(self.joined.store.get(f"failed/{entrant.name}").decode())
-        entrant.said_bytes = said / steps
+        entrant.said_bytes = reported / steps
         after = sent_bytes()
         counted = None if before is None or after is None else (after - before) / steps
-        return Turn(seconds / steps, counted, said / steps)
+        return Turn(seconds / steps, counted, reported / steps)
 
     def look(self, entrant: Entrant, *, even_if_not_due: bool = False) -> None:
         """Record the validation loss if an evaluation is due. All ranks must call this."""

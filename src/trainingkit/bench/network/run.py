@@ -93,17 +93,17 @@ class _Crash:
 
 def _attempt(lab: Lab, spec: NetworkSpec, show: Show) -> Measured | _Crash:
     pace = Pace(show)
-    turn_of = ""
+    running = ""
 
     def note(part: str, contender: str, **figures: Any) -> None:
-        nonlocal turn_of
-        turn_of = contender or turn_of
+        nonlocal running
+        running = contender or running
         pace(part, contender=contender, **figures)
 
     with job_folder(spec.model_dump_json()) as folder:
         try:
-            whole = run_in_lab(lab, WORKER, folder, deadline_s=START_S + 2 * 60 * spec.minutes, on_report=note)
+            completed = run_in_lab(lab, WORKER, folder, deadline_s=START_S + 2 * 60 * spec.minutes, on_report=note)
         except ClusterError as error:
-            return _Crash(turn_of, error)
+            return _Crash(running, error)
         measured = Measured.from_json(folder.measured.read_text(encoding="utf-8"))
-    return measured if whole else replace(measured, facts={**measured.facts, STOPPED: True})
+    return measured if completed else replace(measured, facts={**measured.facts, STOPPED: True})

@@ -1,4 +1,4 @@
-"""Settings of the network bench: the lab's shape, the model's scale, the contenders, and how long."""
+"""Settings and measurements of the network benchmark."""
 
 from __future__ import annotations
 
@@ -141,8 +141,9 @@ class Measured:
     @staticmethod
     def from_json(text: str) -> Measured:
         """Parse the output of `to_json`, converting round numbers back to integers."""
-        found = Measured(**json.loads(text))
-        found.seconds = {
-            name: {int(number): seconds for number, seconds in of.items()} for name, of in found.seconds.items()
+        measured = Measured(**json.loads(text))
+        measured.seconds = {
+            name: {int(number): seconds for number, seconds in by_round.items()}
+            for name, by_round in measured.seconds.items()
         }
-        return found
+        return measured

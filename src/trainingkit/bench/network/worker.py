@@ -78,7 +78,7 @@ class Worker:
 
     def _warm_steps(self, entrant: Entrant, least: int) -> int:
         """Return the warm-up length: whole sync periods, plus the steps until no communication is pending."""
-        return _whole(least, entrant.contender.period) + entrant.contender.lead()
+        return _round_up(least, entrant.contender.period) + entrant.contender.lead()
 
     def _settle(self, *, searching: bool) -> None:
         """Train contenders until their compression settings are stable on all ranks.
@@ -136,7 +136,7 @@ class Worker:
     def _timed_turn(self, name: str) -> float:
         entrant = self.entrants[name]
         self._report("timing", name)
-        turn = self.rank.turn(entrant, _whole(self.spec.steps_per_turn, self._period(entrant)), rests=True)
+        turn = self.rank.turn(entrant, _round_up(self.spec.steps_per_turn, self._period(entrant)), rests=True)
         if turn.wire_bytes is not None:
             self.measured.wire_bytes.setdefault(name, []).append(turn.wire_bytes)
         self.measured.said_bytes.setdefault(name, []).append(turn.said_bytes)
@@ -187,7 +187,7 @@ class Worker:
             self.folder.report(part="timing", contender="", done=done, rounds=turns.rounds, kept_share=f"{kept:.3f}")
 
 
-def _whole(steps: int, period: int) -> int:
+def _round_up(steps: int, period: int) -> int:
     """Round `steps` up to a multiple of `period`."""
     return period * math.ceil(steps / period)
 

@@ -60,11 +60,11 @@ def _idle(loop: Loop, group: dist.ProcessGroup) -> tuple[float, list[float]]:
     assert isinstance(pipeline, Pipeline)
     pipeline.timer = timer
     loop.step()
-    found = all_gather_json(timer.pieces, group)
-    work = [float(sum(end - begin for begin, end in stage)) for stage in found]
-    every = [piece for stage in found for piece in stage]
-    span = max(end for _, end in every) - min(begin for begin, _ in every)
-    return 1.0 - sum(work) / span / len(found), work
+    stages = all_gather_json(timer.pieces, group)
+    work = [float(sum(end - begin for begin, end in stage)) for stage in stages]
+    intervals = [piece for stage in stages for piece in stage]
+    span = max(end for _, end in intervals) - min(begin for begin, _ in intervals)
+    return 1.0 - sum(work) / span / len(stages), work
 
 
 class Timer:

@@ -42,34 +42,34 @@ def measure(
     task: Task, folder: Path, group: dist.ProcessGroup, keep: Callable[[dict[str, Any]], None]
 ) -> dict[str, Any]:
     """Measure parity, traffic between replicas and each layout's step time. All ranks must call this."""
-    found: dict[str, Any] = {}
+    measured: dict[str, Any] = {}
     begun_s = time.monotonic()
     basis = recipe_for(folder, "basis", {"batch.size": SAMPLES // dist.get_world_size(group)}, model=DECODER)
-    found["parity"] = worst_differences(basis.data_section().open().info)
-    keep(found)
-    found["replicas"] = _sent_by_replicas(folder)
-    keep(found)
+    measured["parity"] = worst_differences(basis.data_section().open().info)
+    keep(measured)
+    measured["replicas"] = _sent_by_replicas(folder)
+    keep(measured)
     inventory = probe_cluster(dist.get_rank(group), group, budget_s=0.0).table()
     cluster = probed_cluster(inventory)
-    found["training"] = inventory["training"]
-    loops, found["predicted_s"] = {}, {}
+    measured["training"] = inventory["training"]
+    loops, measured["predicted_s"] = {}, {}
     for name, fixed in FIXED.items():
-        plan = broadcast_json(_planned(basis, cluster, fixed) if dist.get_rank(group) == 0 else None, group)
+        plan = broadcast_json(_plan_layout(basis, cluster, fixed) if dist.get_rank(group) == 0 else None, group)
         settings = dict(text.split("=", 1) for text in as_overrides(recipe_settings(plan)))
-        found["predicted_s"][name] = plan["predicted"]["step_s"]
+        measured["predicted_s"][name] = plan["predicted"]["step_s"]
         loops[name] = Loop(recipe_for(folder, name.replace(" ", ""), settings, model=DECODER))
         loops[name].step()
-    found["measured_s"] = {name: [] for name in loops}
+    measured["measured_s"] = {name: [] for name in loops}
     for number in range(ROUNDS):
         for name in order(list(loops), number, 0):
-            found["measured_s"][name].append(loops[name].turn(group))
-        keep(found)
+            measured["measured_s"][name].append(loops[name].turn(group))
+        keep(measured)
         if largest(group, time.monotonic() - begun_s)[0] > task.most_s:
             break
-    return found
+    return measured
 
 
-def _planned(basis: Any, cluster: Cluster, fixed: str) -> dict[str, Any]:
+def _plan_layout(basis: Any, cluster: Cluster, fixed: str) -> dict[str, Any]:
     """Return the contents of a layout's plan file."""
     return json.loads(json.dumps(plan_table(plan_recipe(basis, cluster, fix=f"{fixed},recompute=none", top=1).best)))
 

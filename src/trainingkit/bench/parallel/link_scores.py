@@ -54,12 +54,12 @@ def score_links(raw: Mapping[str, Any], *, command: str) -> Result:
     checks: list[Check] = []
     rows: list[dict[str, Any]] = []
     notes = list(NOTES)
-    for rate, found in raw.get("rates", {}).items():
-        tables = {name: {**raw["cases"][name], "measured_s": each} for name, each in found["measured_s"].items()}
+    for rate, measured in raw.get("rates", {}).items():
+        tables = {name: {**raw["cases"][name], "measured_s": each} for name, each in measured["measured_s"].items()}
         tables |= {FASTEST_ALONE: raw["alone"]} if "alone" in raw else {}
         cases = TypeAdapter(dict[str, _Case]).validate_python(tables)
-        run = TypeAdapter(ObservedRun).validate_python(found["calibration_run"])
-        probed = probed_cluster(found["probe"])
+        run = TypeAdapter(ObservedRun).validate_python(measured["calibration_run"])
+        probed = probed_cluster(measured["probe"])
         calibrated = calibrate(run, probed)
         error, uncalibrated, unprobed = (
             worst_error((case.plan(cluster).step_s, case.measured_s) for case in cases.values())

@@ -52,8 +52,8 @@ def measure(task: Task, folder: Path, group: dist.ProcessGroup, keep: Callable[[
     """Measure every rate, and pass the results so far to `keep`. All ranks must call this."""
     begun_s, rank = time.monotonic(), dist.get_rank(group)
     loops = {name: _loop(folder, name, layout, SAMPLES) for name, layout in LAYOUTS.items()}
-    short = {rate: _loop(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
-    found: dict[str, Any] = {"cases": {name: _case(loops[name], LAYOUTS[name]) for name in loops}, "rates": {}}
+    calibration = {rate: _loop(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
+    results: dict[str, Any] = {"cases": {name: _case(loops[name], LAYOUTS[name]) for name in loops}, "rates": {}}
     ready_s = time.monotonic()
     for rate, share in RATES.items():
         if rank == 0:
@@ -61,10 +61,10 @@ def measure(task: Task, folder: Path, group: dist.ProcessGroup, keep: Callable[[
             JobFolder(folder).report(text=f"{len(loops)} layouts at {rate}")
         dist.barrier(group=group)
         probe = probe_cluster(rank, group, budget_s=10.0, try_s=0.2).table()
-        measured = _rounds(loops, short[rate], group, ready_s + share * (task.most_s - (ready_s - begun_s)))
-        run = asdict(observe_run(short[rate].kit.session.run))
-        found["rates"][rate] = {"probe": probe, "calibration_run": run, "measured_s": measured}
-        keep(found)
+        measured = _rounds(loops, calibration[rate], group, ready_s + share * (task.most_s - (ready_s - begun_s)))
+        run = asdict(observe_run(calibration[rate].kit.session.run))
+        results["rates"][rate] = {"probe": probe, "calibration_run": run, "measured_s": measured}
+        keep(results)
 
 
 def measure_alone(folder: Path) -> dict[str, Any]:
@@ -77,13 +77,15 @@ def measure_alone(folder: Path) -> dict[str, Any]:
     return {**_case(loop, ALONE), "measured_s": measured}
 
 
-def _rounds(loops: dict[str, Loop], short: Loop, group: dist.ProcessGroup, end_s: float) -> dict[str, list[float]]:
+def _rounds(
+    loops: dict[str, Loop], calibration: Loop, group: dist.ProcessGroup, end_s: float
+) -> dict[str, list[float]]:
     """Alternate between the layouts and the calibration run, so that a drift in CPU speed affects all alike."""
     measured: dict[str, list[float]] = {name: [] for name in loops}
     for number in range(MAX_ROUNDS):
         began_s = time.monotonic()
         loops[LORA].turn(group)  # regrows the heap, which the meshes of the previous round have trimmed
-        short.turn(group, steps=2 if number else MIN_STEPS)
+        calibration.turn(group, steps=2 if number else MIN_STEPS)
         for name in sorted(order(list(loops), number, 0), key=lambda name: not LAYOUTS[name].is_plain):
             measured[name].append(loops[name].turn(group, steps=LAYOUTS[name].every))
         if largest(group, 2 * time.monotonic() - began_s - end_s)[0] > 0:

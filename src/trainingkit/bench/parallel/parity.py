@@ -29,14 +29,14 @@ def worst_differences(info: DataInfo) -> dict[str, float]:
 
     All ranks must call this.
     """
-    found = {}
-    for name, (degrees, pieces) in MESHES.items():
-        reference = _alone(info, degrees.data_ranks * pieces) if dist.get_rank() == 0 else {}
+    errors = {}
+    for name, (degrees, micro_batches) in MESHES.items():
+        reference = _train_reference(info, degrees.data_ranks * micro_batches) if dist.get_rank() == 0 else {}
         expected = safetensors.torch.load(broadcast_bytes(safetensors.torch.save(reference), dist.group.WORLD))
-        own = torch.tensor(_on_mesh(info, degrees, pieces, expected), dtype=torch.float64)
+        own = torch.tensor(_error_on_mesh(info, degrees, micro_batches, expected), dtype=torch.float64)
         dist.all_reduce(own, op=dist.ReduceOp.MAX)
-        found[name] = float(own)
-    return found
+        errors[name] = float(own)
+    return errors
 
 
 def _model(info: DataInfo) -> nn.Module:
@@ -50,19 +50,19 @@ def _batch(info: DataInfo) -> dict[str, torch.Tensor]:
     return {"input_ids": tokens, "labels": tokens.clone()}
 
 
-def _alone(info: DataInfo, pieces: int) -> dict[str, torch.Tensor]:
+def _train_reference(info: DataInfo, micro_batches: int) -> dict[str, torch.Tensor]:
     model = _model(info)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     for _ in range(STEPS):
         optimizer.zero_grad()
-        for number in range(pieces):
-            piece = {name: value.tensor_split(pieces)[number] for name, value in _batch(info).items()}
-            (model(**piece).loss / pieces).backward()
+        for number in range(micro_batches):
+            piece = {name: value.tensor_split(micro_batches)[number] for name, value in _batch(info).items()}
+            (model(**piece).loss / micro_batches).backward()
         optimizer.step()
     return {name: parameter.detach() for name, parameter in model.named_parameters()}
 
 
-def _on_mesh(info: DataInfo, degrees: Degrees, pieces: int, expected: dict[str, torch.Tensor]) -> float:
+def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expected: dict[str, torch.Tensor]) -> float:
     mesh = Mesh(degrees, "cpu")
     own = {name: value.tensor_split(degrees.data_ranks)[mesh.data_rank] for name, value in _batch(info).items()}
     placed = place(
@@ -71,7 +71,7 @@ def _on_mesh(info: DataInfo, degrees: Degrees, pieces: int, expected: dict[str, 
         loss=lambda output: output.loss,
         weigh=lambda piece: len(piece["labels"]),
         sample=own,
-        micro_batches=pieces,
+        micro_batches=micro_batches,
     )
     optimizer = torch.optim.SGD(placed.parts.parameters(), lr=RATE)
     for _ in range(STEPS):
@@ -83,7 +83,7 @@ def _on_mesh(info: DataInfo, degrees: Degrees, pieces: int, expected: dict[str, 
         placed.all_reduce_tied_gradients()
         optimizer.step()
     worst = 0.0
-    for name, part, spread in placed.parts.named_shards():
-        whole = (spread.full_tensor() if spread is not None else part).detach()
-        worst = max(worst, float((whole - expected[name]).abs().max() / expected[name].abs().max()))
+    for name, part, dtensor in placed.parts.named_shards():
+        full = (dtensor.full_tensor() if dtensor is not None else part).detach()
+        worst = max(worst, float((full - expected[name]).abs().max() / expected[name].abs().max()))
     return worst

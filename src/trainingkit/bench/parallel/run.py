@@ -1,4 +1,4 @@
-"""Runs the parallel bench, one job of workers after the other, and makes its result."""
+"""Run the parallelism benchmark's jobs sequentially and build its result."""
 
 from __future__ import annotations
 
@@ -35,30 +35,30 @@ def run(*, minutes: float | None = None, command: str, show: Show = ignore) -> R
     """Run the benchmark and return its result.
 
     Args:
-        minutes: how long it may take; what does not fit is left out. None: no limit.
-        command: what a person types to get it again.
-        show: called before each job.
+        minutes: The time limit, or None. Jobs that do not fit are skipped.
+        command: The command that reproduces the result.
+        show: Called before each job.
 
     Raises:
-        ClusterError: a worker failed.
-        KeyboardInterrupt: before anything was measured.
+        ClusterError: If a worker failed.
+        KeyboardInterrupt: If interrupted before the first measurement.
     """
-    found: dict[str, dict[str, Any]] = {}
+    measured: dict[str, dict[str, Any]] = {}
     with TimeLimit(minutes) as limit:
-        for name, workers, later, task, text in JOBS:
-            if not limit.has(later):
+        for name, workers, reserved, task, text in JOBS:
+            if not limit.has(reserved):
                 continue
             show(Status(text))
-            most_s = min(task.most_s, max(1.0, limit.seconds_until(later) - START_S))
+            most_s = min(task.most_s, max(1.0, limit.seconds_until(reserved) - START_S))
             with job_folder(task.model_copy(update={"most_s": most_s}).model_dump_json()) as folder:
                 try:
                     run_here(WORKER, folder, workers=workers)
                 finally:
                     if folder.measured.exists():
-                        found[name] = json.loads(folder.measured.read_text(encoding="utf-8"))
-    if limit.stopped and not found:
+                        measured[name] = json.loads(folder.measured.read_text(encoding="utf-8"))
+    if limit.stopped and not measured:
         raise KeyboardInterrupt
-    return limit.noted(summarise(found, command=command), "jobs and trials")
+    return limit.noted(summarise(measured, command=command), "jobs and trials")
 
 
 def run_links(*, minutes: float, command: str, show: Show = ignore) -> Result:

@@ -1,4 +1,4 @@
-"""Steps of `trainingkit train`, taken one at a time."""
+"""Run the steps of `trainingkit train` one at a time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Loop:
 
     def turn(self, group: dist.ProcessGroup, steps: int = 1) -> float:
         """Run some steps and return the slowest rank's time per step."""
-        if self.kit.session.mesh is None:  # as in a process of its own: the allocator is the whole process's
+        if self.kit.session.mesh is None:  # Allocator settings are process-wide, so restore this run's.
             keep_freed_memory()
         else:
             return_freed_memory()

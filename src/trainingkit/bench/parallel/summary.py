@@ -19,7 +19,7 @@ GOALS = {
     "plan_error": "<= 0.25",
     "replica_bytes": "<= 0.15",
 }
-AS_IT_IS = "the value itself"
+EXACT_BOUNDS = "the value itself"
 OVER_RANKS = "minimum and maximum over ranks"
 NOTES = [
     "parity: the largest parameter difference between a mesh and a single process after five fp32 SGD steps on the "
@@ -35,17 +35,17 @@ NOTES = [
 ]
 
 
-def summarise(found: Mapping[str, Mapping[str, Any]], *, command: str) -> Result:
+def summarise(jobs: Mapping[str, Mapping[str, Any]], *, command: str) -> Result:
     """Build the result from the completed jobs."""
-    layouts, bubble = found.get("layouts", {}), found.get("bubble", {})
-    checks = [*_parity(layouts), *_peak(found), *_bubble(bubble), *_plan(layouts), *_replicas(layouts)]
+    layouts, bubble = jobs.get("layouts", {}), jobs.get("bubble", {})
+    checks = [*_parity(layouts), *_peak(jobs), *_bubble(bubble), *_plan(layouts), *_replicas(layouts)]
     facts = {"timed_model": DECODER, "samples": SAMPLES, "sequence": SEQ, "memory_model": LARGE}
     facts |= {"training": layouts["training"]} if "training" in layouts else {}
     facts |= {"stage_work_s": bubble["work_s"]} if "work_s" in bubble else {}
     notes = (
         NOTES if bubble.get("own_core", True) else [*NOTES, "Both stages shared one core: bubble_error means nothing."]
     )
-    return make_result("parallel", command=command, checks=checks, rows=_rows(found), facts=facts, notes=notes)
+    return make_result("parallel", command=command, checks=checks, rows=_rows(jobs), facts=facts, notes=notes)
 
 
 def formula(micro_batches: int, stages: int = STAGES) -> float:
@@ -56,11 +56,11 @@ def formula(micro_batches: int, stages: int = STAGES) -> float:
 def _parity(layouts: Mapping[str, Any]) -> Iterator[Check]:
     if "parity" in layouts:
         worst = max(layouts["parity"].values())
-        yield make_check("parity", Interval(worst, worst, worst), GOALS["parity"], bounds=AS_IT_IS)
+        yield make_check("parity", Interval(worst, worst, worst), GOALS["parity"], bounds=EXACT_BOUNDS)
 
 
-def _peak(found: Mapping[str, Mapping[str, Any]]) -> Iterator[Check]:
-    sharded, replicated = (found.get(name, {}).get("peak_bytes") for name in ("4 x shard", "4 x replicate"))
+def _peak(jobs: Mapping[str, Mapping[str, Any]]) -> Iterator[Check]:
+    sharded, replicated = (jobs.get(name, {}).get("peak_bytes") for name in ("4 x shard", "4 x replicate"))
     if sharded and replicated:
         value = max(sharded) / max(replicated)
         bounds = Interval(value, min(sharded) / max(replicated), max(sharded) / min(replicated))
@@ -84,12 +84,12 @@ def _plan(layouts: Mapping[str, Any]) -> Iterator[Check]:
 def _replicas(layouts: Mapping[str, Any]) -> Iterator[Check]:
     if "replicas" in layouts:
         share = layouts["replicas"]["sent_bytes"] / layouts["replicas"]["fp32_bytes"]
-        yield make_check("replica_bytes", Interval(share, share, share), GOALS["replica_bytes"], bounds=AS_IT_IS)
+        yield make_check("replica_bytes", Interval(share, share, share), GOALS["replica_bytes"], bounds=EXACT_BOUNDS)
 
 
-def _rows(found: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
+def _rows(jobs: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return one row of measurements per mesh."""
-    layouts = found.get("layouts", {})
+    layouts = jobs.get("layouts", {})
     rows: dict[str, dict[str, Any]] = {}
     for name, turns in layouts.get("measured_s", {}).items():
         if turns:
@@ -97,10 +97,10 @@ def _rows(found: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
             rows[name] = {"step_s": step_s, "predicted_s": predicted_s, "of_measured": predicted_s / step_s}
     for name, difference in layouts.get("parity", {}).items():
         rows.setdefault(name, {})["parity"] = difference
-    for name, each in found.items():
+    for name, each in jobs.items():
         if "peak_bytes" in each:
             rows.setdefault(name, {})["peak_mb"] = max(each["peak_bytes"]) / 1e6
-    for count, idle in found.get("bubble", {}).get("idle", {}).items():
+    for count, idle in jobs.get("bubble", {}).get("idle", {}).items():
         name = f"2 x pipeline, {count} micro-batches"
         rows[name] = {"idle_share": statistics.median(idle), "formula": formula(int(count))}
     return [{"mesh": name, **row} for name, row in rows.items()]

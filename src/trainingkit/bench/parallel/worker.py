@@ -1,4 +1,4 @@
-"""One process of the parallel bench, `python -m trainingkit.bench.parallel.worker FOLDER`; rank 0 leaves JSON there."""
+"""The worker of the parallelism benchmark: `python -m trainingkit.bench.parallel.worker FOLDER`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JOIN_S = 120.0
 def main(folder: Path) -> None:
     """Run the task that the job folder describes."""
     faulthandler.enable()
-    signal.signal(signal.SIGINT, lambda *_: os._exit(INTERRUPTED))  # what was measured is kept
+    signal.signal(signal.SIGINT, lambda *_: os._exit(INTERRUPTED))  # Partial results are already saved.
     torch.set_num_threads(1)
     job = JobFolder(folder)
     task = check(Task, json.loads(job.spec.read_text(encoding="utf-8")))
@@ -44,11 +44,11 @@ def main(folder: Path) -> None:
             "The benchmark worker needs a launcher.", field="RANK", next_step="trainingkit bench parallel"
         )
 
-    def keep(found: dict[str, Any]) -> None:
+    def keep(measured: dict[str, Any]) -> None:
         if joined.rank == 0:
-            job.keep(json.dumps(found))
+            job.keep(json.dumps(measured))
 
-    with contextlib.redirect_stdout(io.StringIO()):  # the progress of its runs is nobody's concern
+    with contextlib.redirect_stdout(io.StringIO()):  # Hide the runs' progress lines.
         if task.part == "layouts":
             keep(layouts.measure(task, folder, joined.group, keep))
         elif task.part == "links":

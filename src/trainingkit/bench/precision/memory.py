@@ -1,4 +1,4 @@
-"""What a training step keeps in memory: activations for backward, and weights, gradients and optimizer state."""
+"""Measure a training step's memory: saved activations, weights, gradients and optimizer state."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def memory_of(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, 
     optimizer = SmallStates(optimizer) if small else optimizer
     names = {parameter: name for name, parameter in model.named_parameters()}
     updates = make_updates(optimizer, names, weights=section.weights, seed=0, notify=lambda _: None)
-    compute, kept, activations = compute_of(section, model), _Kept(model), 0
+    compute, counter, activations = compute_of(section, model), _SavedTensorCounter(model), 0
     for step in range(2):
         optimizer.zero_grad()
-        with torch.autograd.graph.saved_tensors_hooks(kept.add, lambda saved: saved):
+        with torch.autograd.graph.saved_tensors_hooks(counter.add, lambda saved: saved):
             with compute.forward():
                 loss = job.loss(model, job.batch(step, 0))
-            activations = kept.take()
+            activations = counter.take()
         loss.backward()
         updates.step()
     state = (value for held in optimizer.state.values() for value in held.values() if isinstance(value, torch.Tensor))
@@ -41,24 +41,24 @@ def memory_of(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, 
     }
 
 
-class _Kept:
+class _SavedTensorCounter:
     """Counts the memory saved for backward, without duplicates or parameters."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._own = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
-        self._pieces: dict[int, int] = {}
+        self._parameter_storages = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
+        self._storages: dict[int, int] = {}
 
     def add(self, saved: torch.Tensor) -> torch.Tensor:
         """Count a tensor that autograd saves for backward."""
-        piece = saved.untyped_storage()
-        if piece.data_ptr() not in self._own:
-            self._pieces[piece.data_ptr()] = piece.nbytes()
+        storage = saved.untyped_storage()
+        if storage.data_ptr() not in self._parameter_storages:
+            self._storages[storage.data_ptr()] = storage.nbytes()
         return saved
 
     def take(self) -> int:
         """Return the bytes counted since the previous call."""
-        pieces, self._pieces = self._pieces, {}
-        return sum(pieces.values())
+        storages, self._storages = self._storages, {}
+        return sum(storages.values())
 
 
 def _bytes(tensors: Iterable[torch.Tensor]) -> int:

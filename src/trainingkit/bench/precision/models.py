@@ -1,4 +1,4 @@
-"""The two models that the bench of precision trains, on the data of the frontier bench."""
+"""The two models of the precision benchmark, which train on the frontier benchmark's data."""
 
 from __future__ import annotations
 
@@ -33,9 +33,8 @@ def vit(scale: str, cache: Path) -> Job:
 class VitJob(ResnetJob):
     """Trains a transformers ViT with 0.2M parameters and 17 positions instead of the ResNet.
 
-    Weight initialization is scaled to the model's width. The default of 0.02 suits a width of 2500; with it, a 240-step
-    run would end while the loss is falling fastest and is noisiest. For one seed, fp8's gap to fp32 was then +2.1 %,
-    and +0.8 % after perturbing the weights by one part in a million.
+    Weight initialization is scaled to the model's width. The default of 0.02 suits a width of 2500. With it, a 240-step
+    run would end while the loss is still falling fast, where noise dominates the comparison.
     """
 
     def __init__(self, scale: str, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Runs the bench of precision, and turns what its workers found into checks."""
+"""Run the precision benchmark and build its checks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from trainingkit.bench.jobs import run_here
-from trainingkit.bench.precision.spec import BenchSpec, Found, Pair
+from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
 from trainingkit.bench.precision.turns import INSIDE, PLAIN, SAMPLED, WATCHED
 from trainingkit.bench.precision.useful_steps import UsefulSteps, useful_steps
 from trainingkit.bench.result import Check, Result, make_check, make_result
@@ -38,34 +38,34 @@ def run(spec: BenchSpec, *, command: str, show: Show = ignore) -> Result:
     """Run the benchmark and return its result.
 
     Raises:
-        ClusterError: a worker failed.
-        DataError: the images are not here and cannot be fetched.
+        ClusterError: If a worker failed.
+        DataError: If the images are missing and cannot be downloaded.
     """
     with job_folder(spec.model_dump_json()) as folder:
         run_here(WORKER, folder, workers=min(usable_cores(), len(spec.trainings)), on_report=Pace(show))
-        found = Found.from_json(folder.measured.read_text(encoding="utf-8"))
+        measured = PrecisionMeasurements.from_json(folder.measured.read_text(encoding="utf-8"))
     show(Status("fp16 on batches with injected overflows and NaNs"))
-    return result_of(found, useful_steps(), command=command)
+    return result_of(measured, useful_steps(), command=command)
 
 
-def result_of(found: Found, useful: UsefulSteps, *, command: str) -> Result:
+def result_of(measured: PrecisionMeasurements, useful: UsefulSteps, *, command: str) -> Result:
     """Build the checks and one row per pair of runs."""
-    few, all_bits = (sum(found.memory[name].values()) for name in ("few bits", "fp32"))
-    saving = 1.0 - few / all_bits
+    low_bytes, fp32_bytes = (sum(measured.memory[name].values()) for name in ("few bits", "fp32"))
+    saving = 1.0 - low_bytes / fp32_bytes
     checks = [
-        make_check("quality_gap", median_interval([pair.gap for pair in found.pairs]), "<= 0.003"),
-        make_check("low_share", median_interval([pair.low for pair in found.pairs]), ">= 0.8"),
+        make_check("quality_gap", median_interval([pair.gap for pair in measured.pairs]), "<= 0.003"),
+        make_check("low_share", median_interval([pair.low for pair in measured.pairs]), ">= 0.8"),
         make_check("ram_saving", Interval(saving, saving, saving), ">= 0.4", bounds=EXACT),
-        make_check("choosing_cost", _cost_of_steps(found.seconds), "<= 0.01"),
-        make_check("choosing_cost_inside", _cost_inside(found.seconds), "<= 0.01"),
+        make_check("choosing_cost", _cost_of_steps(measured.seconds), "<= 0.01"),
+        make_check("choosing_cost_inside", _cost_inside(measured.seconds), "<= 0.01"),
         make_check("useful_steps", Interval(useful.gain, useful.gain, useful.gain), ">= 1.28", bounds=EXACT),
-        *_speedup(found.bf16),
+        *_speedup(measured.bf16),
     ]
     planted = asdict(useful) | {name: getattr(useful, name) for name in ("ours", "plain", "steadier")}
-    facts = found.facts | {"memory_bytes": found.memory, "planted": planted}
-    if not found.bf16:
+    facts = measured.facts | {"memory_bytes": measured.memory, "planted": planted}
+    if not measured.bf16:
         facts["speedup"] = "not on this machine: its CPU has no bf16 matrix instructions"
-    rows = [_row(pair) for pair in found.pairs]
+    rows = [_row(pair) for pair in measured.pairs]
     return make_result("precision", command=command, checks=checks, rows=rows, facts=facts, notes=NOTES)
 
 

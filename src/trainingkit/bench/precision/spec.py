@@ -61,7 +61,7 @@ class Pair:
 
 
 @dataclass
-class Found:
+class PrecisionMeasurements:
     """The workers' measurements.
 
     Args:
@@ -81,7 +81,7 @@ class Found:
         return json.dumps(asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Found:
+    def from_json(text: str) -> PrecisionMeasurements:
         """Parse the output of `to_json`."""
         table = json.loads(text)
-        return Found(**{**table, "pairs": [Pair(**row) for row in table["pairs"]]})
+        return PrecisionMeasurements(**{**table, "pairs": [Pair(**row) for row in table["pairs"]]})

@@ -93,7 +93,7 @@ def take_turns(
 def cost_of_choosing(job: Job, rounds: int) -> dict[str, list[float]]:
     """Time steps with and without format selection. All compute in fp32 to isolate its overhead."""
     plain, watched, sampled = (Training(job, 0, FP32, rounds) for _ in range(3))
-    watches = {WATCHED: _choose(watched, always=False), SAMPLED: _choose(sampled, always=True)}
+    watches = {WATCHED: _enable_selection(watched, always=False), SAMPLED: _enable_selection(sampled, always=True)}
     steps = {PLAIN: plain.take, WATCHED: watched.take, SAMPLED: sampled.take}
 
     def take(name: str, number: int) -> None:
@@ -101,24 +101,24 @@ def cost_of_choosing(job: Job, rounds: int) -> dict[str, list[float]]:
         if name in watches:
             watches[name].lap()
 
-    found = take_turns({name: partial(take, name) for name in steps}, rounds, clock=time.process_time)
-    return found | {INSIDE.format(name): watch.laps[1:] for name, watch in watches.items()}
+    seconds = take_turns({name: partial(take, name) for name in steps}, rounds, clock=time.process_time)
+    return seconds | {INSIDE.format(name): watch.laps[1:] for name, watch in watches.items()}
 
 
 def speed_of_bf16(job: Job, rounds: int) -> dict[str, list[float]]:
     """Time alternating steps in fp32 and bf16."""
-    found = {name: Training(job, 0, PrecisionSection(compute=name), rounds) for name in ("fp32", "bf16")}
-    return take_turns({name: training.take for name, training in found.items()}, rounds)
+    trainings = {name: Training(job, 0, PrecisionSection(compute=name), rounds) for name in ("fp32", "bf16")}
+    return take_turns({name: training.take for name, training in trainings.items()}, rounds)
 
 
-def _choose(training: Training, *, always: bool) -> Stopwatch:
+def _enable_selection(training: Training, *, always: bool) -> Stopwatch:
     """Enable a format selection that always keeps fp32, and return its stopwatch."""
     watch = Stopwatch()
-    own = {name: FormatOverride(layer, CPU) for name, layer in hidden_linear_layers(training.model).items()}
-    ways = [FormatOption("fp8", FakeQuantized(FORMATS["fp8"])), FormatOption("fp32")]
+    overrides = {name: FormatOverride(layer, CPU) for name, layer in hidden_linear_layers(training.model).items()}
+    options = [FormatOption("fp8", FakeQuantized(FORMATS["fp8"])), FormatOption("fp32")]
     policy = MeasuredPolicy(
-        own, ways, "fp32", worst=list, least_db=1e9, due=lambda _: always, sampling=lambda: TimedSamples(watch)
+        overrides, options, "fp32", worst=list, least_db=1e9, due=lambda _: always, sampling=lambda: TimedSamples(watch)
     )
-    training.compute = compute = TimedCompute("fp32", CPU, training.model, own=own, policy=policy)
+    training.compute = compute = TimedCompute("fp32", CPU, training.model, own=overrides, policy=policy)
     compute.watch = watch
     return watch

@@ -75,20 +75,20 @@ class UsefulSteps:
 
 def useful_steps(steps: int = 200, seed: int = 0) -> UsefulSteps:
     """Train with both methods on the CPU. Takes about 30 seconds on a slow one."""
-    trouble = planted(steps, seed)
-    ours, passes, ours_loss = _with_kit(trouble, seed)
-    plain, plain_loss = _with_grad_scaler(trouble, seed)
+    faults = draw_faults(steps, seed)
+    ours, passes, ours_loss = _with_kit(faults, seed)
+    plain, plain_loss = _with_grad_scaler(faults, seed)
     return UsefulSteps(steps, dict(ours), dict(plain), passes, ours_loss, plain_loss)
 
 
-def planted(steps: int, seed: int) -> list[str]:
+def draw_faults(steps: int, seed: int) -> list[str]:
     """Return the fault to inject into each batch, or "" for none."""
     chances = torch.rand(steps, 3, generator=torch.Generator().manual_seed(seed)).tolist()
-    found = []
+    faults = []
     for step, (nothing, values, gradient) in enumerate(chances):
-        wrong = NOTHING if nothing < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
-        found.append(wrong or (GRADIENT if gradient < 1 / 20 else ""))
-    return found
+        fault = NOTHING if nothing < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
+        faults.append(fault or (GRADIENT if gradient < 1 / 20 else ""))
+    return faults
 
 
 class Outlier(nn.Module):
@@ -132,11 +132,11 @@ class Task:
         x = torch.randn(count, FEATURES, generator=self._generator)
         return x, (x @ self._teacher).argmax(dim=1)
 
-    def loss(self, model: Any, batch: tuple[torch.Tensor, torch.Tensor], wrong: str) -> torch.Tensor:
-        """Return a batch's loss with the fault `wrong` injected."""
+    def loss(self, model: Any, batch: tuple[torch.Tensor, torch.Tensor], fault: str) -> torch.Tensor:
+        """Return a batch's loss with the fault `fault` injected."""
         self.passes += 1
-        self.model.outlier.large = wrong == VALUES
-        return cross_entropy(model(batch[0]).float(), batch[1]) * FACTORS.get(wrong, 1.0)
+        self.model.outlier.large = fault == VALUES
+        return cross_entropy(model(batch[0]).float(), batch[1]) * FACTORS.get(fault, 1.0)
 
     def last_loss(self) -> float:
         """Return the fp32 loss on clean samples."""
@@ -144,43 +144,43 @@ class Task:
             return float(self.loss(self.model, self.batch(4096), ""))
 
 
-def _with_kit(trouble: list[str], seed: int) -> tuple[Counter[str], int, float]:
+def _with_kit(faults: list[str], seed: int) -> tuple[Counter[str], int, float]:
     task, lost = Task(seed), Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
         settings = load_kit_config(
             {
-                "run": {"steps": len(trouble), "log_every": 10 * len(trouble), "device": "cpu"},
-                "step": {"clip_norm": CLIP, "max_aborts": len(trouble)},
+                "run": {"steps": len(faults), "log_every": 10 * len(faults), "device": "cpu"},
+                "step": {"clip_norm": CLIP, "max_aborts": len(faults)},
                 "precision": {"compute": "fp16"},
                 "snapshot": {"every": 0},
             }
         )
         session = open_session(settings, run=RunFolder(Path(folder) / "run"))
         with Kit(session, task.model, task.optimizer, settings) as kit:
-            for wrong in trouble:
+            for fault in faults:
                 before = task.model.head.bias.detach().clone()
-                kit.step(lambda model, batch, wrong=wrong: task.loss(model, batch, wrong), task.batch())
-                lost[wrong or CLEAN] += not _moved(task.model, before)
+                kit.step(lambda model, batch, fault=fault: task.loss(model, batch, fault), task.batch())
+                lost[fault or CLEAN] += not _was_updated(task.model, before)
     passes = task.passes
     return +lost, passes, task.last_loss()
 
 
-def _with_grad_scaler(trouble: list[str], seed: int) -> tuple[Counter[str], float]:
+def _with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float]:
     task, scaler, lost = Task(seed), torch.amp.GradScaler("cpu"), Counter[str]()
-    for wrong in trouble:
+    for fault in faults:
         before = task.model.head.bias.detach().clone()
         task.optimizer.zero_grad()
         with torch.autocast("cpu", torch.float16):
-            loss = task.loss(task.model, task.batch(), wrong)
+            loss = task.loss(task.model, task.batch(), fault)
         scaler.scale(loss).backward()
         scaler.unscale_(task.optimizer)
         torch.nn.utils.clip_grad_norm_(task.model.parameters(), CLIP)
         scaler.step(task.optimizer)
         scaler.update()
-        lost[wrong or CLEAN] += not _moved(task.model, before)
+        lost[fault or CLEAN] += not _was_updated(task.model, before)
     return +lost, task.last_loss()
 
 
-def _moved(model: Network, before: torch.Tensor) -> bool:
+def _was_updated(model: Network, before: torch.Tensor) -> bool:
     now = model.head.bias.detach()
     return bool(now.isfinite().all()) and not torch.equal(now, before)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from trainingkit.bench.precision.memory import memory_of
 from trainingkit.bench.precision.models import MODELS
-from trainingkit.bench.precision.spec import BenchSpec, Found, Pair
+from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
 from trainingkit.bench.precision.trainings import train_pair
 from trainingkit.bench.precision.turns import cost_of_choosing, speed_of_bf16
 from trainingkit.cluster.jobfolder import JobFolder
@@ -32,13 +32,13 @@ def main(path: Path) -> None:
     folder, place = JobFolder(path), find_place()
     spec = check(BenchSpec, json.loads(folder.spec.read_text(encoding="utf-8")))
     jobs = {name: make(spec.scale, spec.cache) for name, make in MODELS.items()}
-    own = spec.trainings[place.rank :: place.world_size]
-    for number, (name, seed) in enumerate(own):
+    assigned = spec.trainings[place.rank :: place.world_size]
+    for number, (name, seed) in enumerate(assigned):
         steps = spec.steps_of(name)
 
         def report(step: int, number: int = number, steps: int = steps, what: str = f"{name}, seed {seed}") -> None:
             if place.rank == 0:
-                folder.report(part=f"training in fp32 and auto: {what}", done=(number + step / steps) / len(own))
+                folder.report(part=f"training in fp32 and auto: {what}", done=(number + step / steps) / len(assigned))
 
         pair = train_pair(name, jobs[name], seed, steps, report)
         write_atomic(path / f"pair-{name}-{seed}.json", json.dumps(vars(pair)))
@@ -46,19 +46,19 @@ def main(path: Path) -> None:
         return
     files = [path / f"pair-{name}-{seed}.json" for name, seed in spec.trainings]
     while not all(file.exists() for file in files):
-        time.sleep(POLL_S)  # a worker that fails ends this one, too
-    found = Found([Pair(**json.loads(file.read_text(encoding="utf-8"))) for file in files])
+        time.sleep(POLL_S)  # If another worker fails, the launcher stops this one.
+    measured = PrecisionMeasurements([Pair(**json.loads(file.read_text(encoding="utf-8"))) for file in files])
     folder.report(part="memory", done=0.0)
     decoder = jobs["decoder"]
-    found.memory = {name: memory_of(decoder, section, small=name != "fp32") for name, section in RECIPES.items()}
+    measured.memory = {name: memory_of(decoder, section, small=name != "fp32") for name, section in RECIPES.items()}
     folder.report(part="overhead of precision selection", done=0.0)
-    found.seconds = cost_of_choosing(decoder, spec.rounds)
+    measured.seconds = cost_of_choosing(decoder, spec.rounds)
     if has_fast_bf16():
         folder.report(part="bf16 against fp32", done=0.0)
-        found.bf16 = speed_of_bf16(decoder, spec.rounds)
-    found.facts = {"steps": spec.steps, "seeds": spec.seeds, "scale": spec.scale}
-    found.facts |= {name: job.facts for name, job in jobs.items()}
-    folder.keep(found.to_json())
+        measured.bf16 = speed_of_bf16(decoder, spec.rounds)
+    measured.facts = {"steps": spec.steps, "seeds": spec.seeds, "scale": spec.scale}
+    measured.facts |= {name: job.facts for name, job in jobs.items()}
+    folder.keep(measured.to_json())
 
 
 if __name__ == "__main__":

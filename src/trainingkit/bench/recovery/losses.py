@@ -21,10 +21,10 @@ from trainingkit.core.status import Show, Status
 
 STEPS = 60
 LOSS_SCALE = {"full": "small"}
-"""A smaller model, because there are ten whole runs."""
+"""The loss comparison uses a smaller model, because it needs ten complete runs."""
 SNAPSHOT_EVERY = 20
 KILL_BETWEEN = (22, 56)
-"""Steps between which a run is killed: after a snapshot, before the end."""
+"""The range of steps in which a run is killed, after the first snapshot and before the end."""
 DEADLINE_S = 900.0
 POLL_S = 0.02
 SOME_STEPS_S = 0.1
@@ -61,15 +61,15 @@ class Losses:
 
 def measure_losses(spec: RecoverySpec, folder: Path, *, show: Show) -> Losses:
     """Train each seed twice: uninterrupted, and killed once and resumed. Raise `StepError` on other failures."""
-    draw = random.Random(0)
+    rng = random.Random(0)
     plain, recovered, killed_after, replayed = [], [], [], []
     for seed in range(spec.seeds):
         show(Status("losses", seed / spec.seeds, text=f"seed {seed}: undisturbed, then killed and resumed"))
-        calm, run = RunFolder(folder / f"calm-{seed}"), RunFolder(folder / f"killed-{seed}")
-        _finish(_start(["train", "default", *_settings(spec, calm, seed)]))
-        killed_after.append(_kill_after(_start(["train", "default", *_settings(spec, run, seed)]), run, draw))
+        baseline, run = RunFolder(folder / f"calm-{seed}"), RunFolder(folder / f"killed-{seed}")
+        _finish(_start(["train", "default", *_settings(spec, baseline, seed)]))
+        killed_after.append(_kill_after(_start(["train", "default", *_settings(spec, run, seed)]), run, rng))
         _finish(_start(["resume", str(run.root)]))
-        plain.append(_last_loss(calm))
+        plain.append(_last_loss(baseline))
         recovered.append(_last_loss(run))
         replayed.append(_replay_text(run))
     return Losses(tuple(plain), tuple(recovered), tuple(killed_after), tuple(replayed))
@@ -101,12 +101,12 @@ def _finish(process: subprocess.Popen[str]) -> None:
         )
 
 
-def _kill_after(process: subprocess.Popen[str], run: RunFolder, draw: random.Random) -> int:
-    """Let a run get to a random step, and kill every process of it at once; returns the last recorded step."""
-    step, deadline = draw.randint(*KILL_BETWEEN), time.monotonic() + DEADLINE_S
+def _kill_after(process: subprocess.Popen[str], run: RunFolder, rng: random.Random) -> int:
+    """Kill all processes of a run after a random step, and return the last recorded step."""
+    step, deadline = rng.randint(*KILL_BETWEEN), time.monotonic() + DEADLINE_S
     while _last_step(run) < step and process.poll() is None and time.monotonic() < deadline:
         time.sleep(POLL_S)
-    time.sleep(draw.random() * SOME_STEPS_S)
+    time.sleep(rng.random() * SOME_STEPS_S)
     if process.poll() is not None:
         raise StepError(
             "A benchmark run exited before the step at which it was to be killed.",

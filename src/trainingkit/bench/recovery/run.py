@@ -1,4 +1,4 @@
-"""Runs the recovery bench, and turns what its workers found into checks."""
+"""Run the recovery benchmark and build its checks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from trainingkit.bench.jobs import run_here
 from trainingkit.bench.recovery.losses import Losses, measure_losses
-from trainingkit.bench.recovery.spec import Found, RecoverySpec, Round
+from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
 from trainingkit.cluster.jobfolder import job_folder
@@ -30,35 +30,35 @@ def run(spec: RecoverySpec, *, command: str, show: Show = ignore) -> Result:
     """Run the benchmark and return its result.
 
     Raises:
-        ClusterError: a worker failed.
-        StepError: a run that was to be killed and resumed failed by itself.
+        ClusterError: If a worker failed.
+        StepError: If a run of the loss comparison failed for a reason other than the injected kill.
     """
     with job_folder(spec.model_dump_json()) as folder:
         run_here(WORKER, folder, workers=spec.ranks, on_report=Pace(show))
-        found = Found.from_json(folder.measured.read_text(encoding="utf-8"))
+        measured = RecoveryMeasurements.from_json(folder.measured.read_text(encoding="utf-8"))
         losses = measure_losses(spec, folder.path / "losses", show=show) if spec.seeds else None
-    return result_of(spec, found, losses, command=command)
+    return result_of(spec, measured, losses, command=command)
 
 
-def result_of(spec: RecoverySpec, found: Found, losses: Losses | None, *, command: str) -> Result:
+def result_of(spec: RecoverySpec, measured: RecoveryMeasurements, losses: Losses | None, *, command: str) -> Result:
     """Build the checks and one row per snapshot interval and seed."""
     first = spec.intervals_s[0]
-    checks = [make_check("cpu_overhead", cpu_overhead(found.rounds, first), OVERHEAD_GOAL)]
+    checks = [make_check("cpu_overhead", cpu_overhead(measured.rounds, first), OVERHEAD_GOAL)]
     checks += [
-        make_check("replay_rate", _exact(found.replayed_per_s / found.trained_per_s), RATE_GOAL),
-        make_check("journal_vs_wire", _exact(found.journal_bytes / found.wire_bytes), BYTES_GOAL),
+        make_check("replay_rate", _exact(measured.replayed_per_s / measured.trained_per_s), RATE_GOAL),
+        make_check("journal_vs_wire", _exact(measured.journal_bytes / measured.wire_bytes), BYTES_GOAL),
     ]
-    rows = [_row(found.rounds, interval_s) for interval_s in spec.intervals_s]
+    rows = [_row(measured.rounds, interval_s) for interval_s in spec.intervals_s]
     if losses is not None:
         checks.append(_loss_check(losses))
         rows += losses.rows()
     facts = {
-        **found.facts,
-        "journal_bytes_per_step": round(found.journal_bytes),
-        "wire_bytes_per_step": round(found.wire_bytes),
-        "trained_steps_per_s": found.trained_per_s,
-        "replayed_steps_per_s": found.replayed_per_s,
-        "replayed_steps": found.replayed_steps,
+        **measured.facts,
+        "journal_bytes_per_step": round(measured.journal_bytes),
+        "wire_bytes_per_step": round(measured.wire_bytes),
+        "trained_steps_per_s": measured.trained_per_s,
+        "replayed_steps_per_s": measured.replayed_per_s,
+        "replayed_steps": measured.replayed_steps,
     }
     return make_result("recovery", command=command, checks=checks, rows=rows, facts=facts, notes=NOTES)
 

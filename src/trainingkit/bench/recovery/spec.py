@@ -1,4 +1,4 @@
-"""Settings of the recovery bench, and the findings of its workers."""
+"""Settings and measurements of the recovery benchmark."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Round:
 
 
 @dataclass
-class Found:
+class RecoveryMeasurements:
     """The workers' measurements.
 
     Args:
@@ -112,11 +112,11 @@ class Found:
         return json.dumps(asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Found:
+    def from_json(text: str) -> RecoveryMeasurements:
         """Parse the output of `to_json`."""
         table = json.loads(text)
         table["rounds"] = [_round(**row) for row in table["rounds"]]
-        return Found(**table)
+        return RecoveryMeasurements(**table)
 
 
 def _round(cpu: dict[str, list[float]], wall: dict[str, list[float]], waited_s: float) -> Round:

@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from trainingkit.bench.recovery.spec import Found, RecoverySpec, Round, Seconds
+from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, Seconds
 from trainingkit.bench.training import STEPS, Training
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
@@ -35,7 +35,7 @@ REPLAY_STEPS = 60
 
 
 class Contender(Training):
-    """A training that keeps a journal."""
+    """A training instance with a journal."""
 
     @property
     def journal(self) -> JournalRecorder:
@@ -45,34 +45,36 @@ class Contender(Training):
 
 
 class Worker:
-    """The bench on one rank."""
+    """Runs the benchmark on one rank."""
 
     def __init__(self, spec: RecoverySpec, folder: JobFolder) -> None:
         self._spec = spec
         self._folder = folder
         self._session = open_session(self._recipe("without"), run=RunFolder(folder.path / "without"))
 
-    def run(self) -> Found:
+    def run(self) -> RecoveryMeasurements:
         """Run all measurements. Ranks return the same values, except for wall-clock times."""
-        found = Found(facts={"ranks": self._spec.ranks, "scale": self._spec.scale, "codec": self._spec.codec})
+        measured = RecoveryMeasurements(
+            facts={"ranks": self._spec.ranks, "scale": self._spec.scale, "codec": self._spec.codec}
+        )
         cycle = 1 + KINDS * self._spec.steps
-        copies = [self._keeping(f"copy-{number}", every=cycle) for number in range(COPIES)]
+        copies = [self._create_instance(f"copy-{number}", every=cycle) for number in range(COPIES)]
         for each in copies:
-            each.take(2 * cycle - (KINDS - 1) * self._spec.steps - 2)  # so the next snapshot is due in the right turn
+            each.take(2 * cycle - (KINDS - 1) * self._spec.steps - 2)  # Aligns snapshots with the third trial.
         for number in range(self._spec.rounds):
             if self._session.rank == 0:
                 self._folder.report(part="rounds", done=number / self._spec.rounds)
-            found.rounds.append(self._round(copies))
+            measured.rounds.append(self._round(copies))
         for each in copies:
             each.journal.close()
-        self._replay(found)
-        return found
+        self._replay(measured)
+        return measured
 
     def _recipe(self, name: str, *more: str) -> Recipe:
         settings = [*self._spec.overrides(), f"run.steps={STEPS}", f"run.folder={str(self._folder.path / name)!r}"]
         return load_recipe("default", [*settings, "snapshot.every=0", "run.log_every=0", *more])
 
-    def _keeping(self, name: str, *, every: int) -> Contender:
+    def _create_instance(self, name: str, *, every: int) -> Contender:
         """Create a training instance with a journal and snapshots in its own folder."""
         run = RunFolder(self._folder.path / name)
         run.create()
@@ -80,22 +82,22 @@ class Worker:
         return Contender(session, self._recipe(name, f"snapshot.every={every}", "journal.steps=squeezed"))
 
     def _round(self, copies: Sequence[Contender]) -> Round:
-        waited_s = self._waited(copies)
-        turns = [self._turns(each) for each in copies]
+        waited_s = self._queue_wait_s(copies)
+        turns = [self._time_trials(each) for each in copies]
         cpu, wall = (
             Seconds(*zip(*([kind[clock] for kind in copy] for copy in turns), strict=True)) for clock in range(2)
         )
-        return Round(cpu, wall, waited_s=self._waited(copies) - waited_s)
+        return Round(cpu, wall, waited_s=self._queue_wait_s(copies) - waited_s)
 
-    def _turns(self, contender: Contender) -> list[tuple[float, float]]:
+    def _time_trials(self, contender: Contender) -> list[tuple[float, float]]:
         """After a warm-up step, time one trial without the journal, one with it, and one with a snapshot too."""
         contender.journal.write(False)
         contender.take(1)
-        plain = self._timed(contender)
+        plain = self._time_trial(contender)
         contender.journal.write(True)
-        return [plain, self._timed(contender), self._timed(contender)]
+        return [plain, self._time_trial(contender), self._time_trial(contender)]
 
-    def _timed(self, contender: Contender) -> tuple[float, float]:
+    def _time_trial(self, contender: Contender) -> tuple[float, float]:
         """Run a trial, and return the CPU time of all ranks and this rank's wall-clock time."""
         self.wait_for_all()
         cpu_began, began = time.process_time(), time.perf_counter()
@@ -103,26 +105,26 @@ class Worker:
         self.wait_for_all()
         return self._mean(time.process_time() - cpu_began) * self._spec.ranks, time.perf_counter() - began
 
-    def _waited(self, kept: Sequence[Contender]) -> float:
-        return sum(each.journal.waited_s for each in kept)
+    def _queue_wait_s(self, instances: Sequence[Contender]) -> float:
+        return sum(each.journal.waited_s for each in instances)
 
-    def _replay(self, found: Found) -> None:
+    def _replay(self, measured: RecoveryMeasurements) -> None:
         """Train past the initial snapshot, then time a second instance that replays those steps."""
-        kept = self._keeping("replayed", every=0)
+        original = self._create_instance("replayed", every=0)
         began = time.perf_counter()
-        kept.take(REPLAY_STEPS)
+        original.take(REPLAY_STEPS)
         seconds = self._mean(time.perf_counter() - began)
-        kept.journal.close()
-        found.journal_bytes = self._mean(kept.journal.written_bytes / REPLAY_STEPS)
-        found.wire_bytes = self._mean(_sent_bytes(kept.run, self._session.rank) / REPLAY_STEPS)
-        found.trained_per_s = REPLAY_STEPS / seconds
+        original.journal.close()
+        measured.journal_bytes = self._mean(original.journal.written_bytes / REPLAY_STEPS)
+        measured.wire_bytes = self._mean(_sent_bytes(original.run, self._session.rank) / REPLAY_STEPS)
+        measured.trained_per_s = REPLAY_STEPS / seconds
         self.wait_for_all()
-        again = self._keeping("replayed", every=0)
-        replayed = again.kit.replayed
+        resumed = self._create_instance("replayed", every=0)
+        replayed = resumed.kit.replayed
         assert replayed is not None and replayed.steps == REPLAY_STEPS
-        found.replayed_steps = replayed.steps
-        found.replayed_per_s = replayed.steps / self._mean(replayed.seconds)
-        again.journal.close()
+        measured.replayed_steps = replayed.steps
+        measured.replayed_per_s = replayed.steps / self._mean(replayed.seconds)
+        resumed.journal.close()
 
     def wait_for_all(self) -> None:
         """Wait for the other ranks."""
@@ -143,9 +145,9 @@ def main(folder: Path) -> None:
     """Run one rank. Rank 0 saves the measurements."""
     job = JobFolder(folder)
     worker = Worker(check(RecoverySpec, json.loads(job.spec.read_text(encoding="utf-8"))), job)
-    found = worker.run()
+    measured = worker.run()
     if find_place().rank == 0:
-        job.keep(found.to_json())
+        job.keep(measured.to_json())
     worker.wait_for_all()
 
 

@@ -21,7 +21,7 @@ from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.session import open_session
 
 PLAIN, TWIN, KIT = "plain loop", "plain loop again", "kit.step"
-WANTED_S = 0.030
+TARGET_STEP_S = 0.030
 MOST_SAMPLES = 256
 TURN_STEPS = 12
 SETTINGS = (
@@ -47,16 +47,16 @@ def measure(folder: Path, *, budget_s: float) -> tuple[Plan, Turns, dict[str, An
     session = open_session(recipe, run=RunFolder(folder / "step"))
     corpus = recipe.data_section().open()
 
-    def built() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    def build() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
         seed_all(0)
         model = recipe.model_section().build(corpus.info).to(session.device).train()
         return model, recipe.optimizer_section().build(model)
 
     batch = next(eval_batches(corpus.train, MOST_SAMPLES, limit=MOST_SAMPLES))
-    with Kit(session, *built(), recipe, data=corpus.info) as kit:
-        steps: dict[str, Step] = {PLAIN: _plain(*built()), TWIN: _plain(*built())}
+    with Kit(session, *build(), recipe, data=corpus.info) as kit:
+        steps: dict[str, Step] = {PLAIN: _plain(*build()), TWIN: _plain(*build())}
         steps[KIT] = lambda part: _discard(kit.step(call_model, part))
-        part = _of_30_ms(steps[PLAIN], batch)
+        part = _slice_for_target_time(steps[PLAIN], batch)
 
         def turn(name: str) -> float:
             step = steps[name]
@@ -81,7 +81,7 @@ def _plain(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> Step:
     return step
 
 
-def _of_30_ms(step: Step, batch: Batch) -> Batch:
+def _slice_for_target_time(step: Step, batch: Batch) -> Batch:
     """Return the slice of the batch whose step time is closest to 30 ms."""
     taken: dict[int, float] = {}
     for exponent in range(MOST_SAMPLES.bit_length()):
@@ -90,9 +90,9 @@ def _of_30_ms(step: Step, batch: Batch) -> Batch:
         began_s = time.perf_counter()
         step(part)
         taken[2**exponent] = time.perf_counter() - began_s
-        if taken[2**exponent] > WANTED_S:
+        if taken[2**exponent] > TARGET_STEP_S:
             break
-    samples = min(taken, key=lambda count: abs(taken[count] - WANTED_S))
+    samples = min(taken, key=lambda count: abs(taken[count] - TARGET_STEP_S))
     return {name: tensor[:samples] for name, tensor in batch.items()}
 
 

@@ -39,7 +39,7 @@ MODELS: dict[str, dict[str, Any]] = {
 
 
 @dataclass(frozen=True)
-class Found:
+class UpdateMeasurements:
     """The timings and the memory use for one model."""
 
     plan: Plan
@@ -64,7 +64,7 @@ def shapes(name: str) -> list[tuple[int, ...]]:
     return [tuple(parameter.shape) for parameter in model.parameters()]
 
 
-def measure(name: str, *, budget_s: float) -> Found:
+def measure(name: str, *, budget_s: float) -> UpdateMeasurements:
     """Time single updates of each contender in alternating trials."""
     device = torch.device("cuda" if find_cuda().count else "cpu")
     generator = torch.Generator(device).manual_seed(0)
@@ -73,7 +73,7 @@ def measure(name: str, *, budget_s: float) -> Found:
     )
     for parameter in model:
         parameter.grad = torch.randn(parameter.shape, device=device, generator=generator)
-    contenders, small = ways(model)
+    contenders, small = build_update_functions(model)
 
     def turn(contender: str) -> float:
         synchronize(device)
@@ -82,41 +82,41 @@ def measure(name: str, *, budget_s: float) -> Found:
         synchronize(device)
         return time.perf_counter() - began_s
 
-    for way in contenders.values():
-        way()
+    for update in contenders.values():
+        update()
     plan = Plan(FUSED, TWIN, (KIT,), (LOOP, SMALL), rounds=7, most_rounds=40, budget_s=budget_s)
     turns = take_turns(plan, turn)
     count = sum(parameter.numel() for parameter in model)
-    kept = [value for state in small.state.values() for value in state.values() if isinstance(value, torch.Tensor)]
-    held = sum(tensor.nbytes for tensor in [*model, *kept])
-    return Found(plan, turns, count, held / count)
+    states = [value for state in small.state.values() for value in state.values() if isinstance(value, torch.Tensor)]
+    total_bytes = sum(tensor.nbytes for tensor in [*model, *states])
+    return UpdateMeasurements(plan, turns, count, total_bytes / count)
 
 
-def checks(name: str, found: Found) -> list[Check]:
+def checks(name: str, measured: UpdateMeasurements) -> list[Check]:
     """Check the speedup over PyTorch's fused and for-loop AdamW, and the memory of weights plus 8-bit states."""
-    size = Interval(*[found.bytes_per_parameter] * 3)
+    size = Interval(*[measured.bytes_per_parameter] * 3)
     return [
-        make_check(f"vs_torch_fused[{name}]", found.turns.ratio(FUSED, KIT), ">= 1.0"),
-        make_check(f"vs_loop[{name}]", found.turns.ratio(LOOP, KIT), ">= 1.0"),
+        make_check(f"vs_torch_fused[{name}]", measured.turns.ratio(FUSED, KIT), ">= 1.0"),
+        make_check(f"vs_loop[{name}]", measured.turns.ratio(LOOP, KIT), ">= 1.0"),
         make_check(f"bytes_per_parameter[{name}]", size, "<= 7", unit="bytes", bounds="exact"),
     ]
 
 
-def rows(name: str, found: Found) -> list[dict[str, Any]]:
+def rows(name: str, measured: UpdateMeasurements) -> list[dict[str, Any]]:
     """Return one table row per contender."""
     return [
         {
             "part": name,
             "way": contender,
-            "median_s": found.turns.median_s(contender),
-            "ns_per_parameter": 1e9 * found.turns.median_s(contender) / found.parameters,
+            "median_s": measured.turns.median_s(contender),
+            "ns_per_parameter": 1e9 * measured.turns.median_s(contender) / measured.parameters,
             "turns": len(seconds),
         }
-        for contender, seconds in found.turns.seconds.items()
+        for contender, seconds in measured.turns.seconds.items()
     ]
 
 
-def ways(model: nn.ParameterList) -> tuple[dict[str, Callable[[], None]], torch.optim.Optimizer]:
+def build_update_functions(model: nn.ParameterList) -> tuple[dict[str, Callable[[], None]], torch.optim.Optimizer]:
     """Return each contender's update function, and the optimizer with 8-bit states."""
     own = choose(OPTIMIZERS, {"kind": "adamw"}, field="optimizer").build(model)
     small = choose(OPTIMIZERS, {"kind": "adamw", "states": "8bit"}, field="optimizer").build(model)
@@ -142,5 +142,5 @@ def ways(model: nn.ParameterList) -> tuple[dict[str, Callable[[], None]], torch.
 
         return update
 
-    found = {KIT: by_recipe(own), SMALL: by_recipe(small), LOOP: by_torch(loop, foreach=False)}
-    return found | dict.fromkeys((FUSED, TWIN), by_torch(fused, foreach=None)), small
+    updates = {KIT: by_recipe(own), SMALL: by_recipe(small), LOOP: by_torch(loop, foreach=False)}
+    return updates | dict.fromkeys((FUSED, TWIN), by_torch(fused, foreach=None)), small

@@ -33,9 +33,9 @@ def run(*, models: tuple[str, ...], minutes: float, seeds: int, command: str, sh
     rows: list[dict[str, Any]] = []
     for number, name in enumerate(models):
         pace(f"updates of {name}", 0.0)
-        found = large.measure(name, budget_s=60 * minutes * SHARES["large"] / len(models))
-        checks += large.checks(name, found)
-        rows += large.rows(name, found)
+        measured = large.measure(name, budget_s=60 * minutes * SHARES["large"] / len(models))
+        checks += large.checks(name, measured)
+        rows += large.rows(name, measured)
         pace(f"updates of {name}", (number + 1) / len(models))
     with tempfile.TemporaryDirectory() as folder:
         pace("steps of 30 ms", 0.0)

@@ -29,7 +29,7 @@ from trainingkit.trainer.setup.session import open_session
 
 FP32, AGAIN, SMALL = "fp32", "fp32_again", "8bit"
 STATES = (FP32, AGAIN, SMALL)
-NUDGE = 1e-6
+PERTURBATION = 1e-6
 STEPS = 160
 SAMPLES = 256
 SETTINGS = (
@@ -71,14 +71,14 @@ def noise(rows: list[dict[str, Any]]) -> float:
 
 
 def _loss(folder: Path, states: str, seed: int) -> float:
-    kept = SMALL if states == SMALL else FP32
-    recipe = load_recipe("default", [*SETTINGS, f"optimizer.states='{kept}'", f"run.seed={seed}"])
+    state_format = SMALL if states == SMALL else FP32
+    recipe = load_recipe("default", [*SETTINGS, f"optimizer.states='{state_format}'", f"run.seed={seed}"])
     session = open_session(recipe, run=RunFolder(folder))
     corpus = recipe.data_section().open()
     seed_all(seed)
     model = recipe.model_section().build(corpus.info).to(session.device).train()
     if states == AGAIN:
-        _nudge(model)
+        _perturb(model)
     optimizer = recipe.optimizer_section().build(model)
     rate = RecipeSchedule(optimizer, recipe.schedule_section(), STEPS)
     with Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info) as kit:
@@ -88,8 +88,8 @@ def _loss(folder: Path, states: str, seed: int) -> float:
 
 
 @torch.no_grad()
-def _nudge(model: nn.Module) -> None:
+def _perturb(model: nn.Module) -> None:
     generator = torch.Generator().manual_seed(0)
     for parameter in model.parameters():
         change = torch.randn(parameter.shape, generator=generator).to(parameter.device)
-        parameter.mul_(1 + NUDGE * change)
+        parameter.mul_(1 + PERTURBATION * change)

@@ -1,1 +1,1 @@
-"""Commands `bench ...`: one file per benchmark."""
+"""The `bench` subcommands, with one file per benchmark."""

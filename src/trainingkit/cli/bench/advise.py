@@ -41,7 +41,7 @@ def bench_advise(
     rounds
         Trials per compression level and link. Checks need at least five for a confidence interval.
     scale
-        "full" or "tiny": the job of `trainingkit bench network`.
+        Size of the model, "full" or "tiny", as in `trainingkit bench network`.
     seed
         Random seed for the weights, the data order and the order of trials.
     json_

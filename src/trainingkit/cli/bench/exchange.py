@@ -70,7 +70,7 @@ def bench_exchange(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.exchange.run import Wanted, run
+    from trainingkit.bench.exchange.run import ExchangeSpec, run
     from trainingkit.bench.exchange.spec import Task
     from trainingkit.cli.progress import progress
     from trainingkit.core.section import check
@@ -81,9 +81,9 @@ def bench_exchange(
     values["elements"] = parse_bytes(size, field="--size") // BYTES_PER_VALUE
     values["bucket_elements"] = parse_bytes(bucket, field="--bucket") // BYTES_PER_VALUE
     task = check(Task, values | ({"codec": codec} if codec is not None else {}))
-    wanted = Wanted(task, repeats=repeats, link=link, between=between, islands=parse_sizes(islands) if lab else ())
+    spec = ExchangeSpec(task, repeats=repeats, link=link, between=between, islands=parse_sizes(islands) if lab else ())
     if not footprints:
-        wanted = Wanted(task, (), (), 0, wanted.islands, link, between)
+        spec = ExchangeSpec(task, (), (), 0, spec.islands, link, between)
     with progress() as show:
-        result = run(wanted, minutes=minutes, command=command_typed(), show=show)
+        result = run(spec, minutes=minutes, command=command_typed(), show=show)
     return conclude(result, json_, page)

@@ -61,5 +61,5 @@ def bench_memory(
             next_step="For example: --recipe 'ResNet, SGD'",
         )
     with progress() as show:
-        made = run(recipes=names, rounds=rounds, minutes=minutes, command=command_typed(), show=show)
-    return conclude(made, json_, page)
+        result = run(recipes=names, rounds=rounds, minutes=minutes, command=command_typed(), show=show)
+    return conclude(result, json_, page)

@@ -1,4 +1,4 @@
-"""`trainingkit bench ...`: side-by-side measurements with bounds; each writes the shared JSON."""
+"""The commands `trainingkit bench network`, `bench codec` and `bench page`."""
 
 from __future__ import annotations
 
@@ -162,12 +162,12 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
     from trainingkit.core.errors import ConfigError
     from trainingkit.core.files import write_atomic
 
-    found = [read(path) for path in results]
+    loaded = [read(path) for path in results]
     if output.suffix == ".md":
         try:
-            for name, picture in pictures(found).items():
+            for name, picture in pictures(loaded).items():
                 write_atomic(output.with_name(name), picture)
-            write_atomic(output, render_markdown(title, found))
+            write_atomic(output, render_markdown(title, loaded))
         except OSError as error:
             raise ConfigError(
                 f"The report cannot be written: {error.strerror}.",
@@ -176,13 +176,13 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
                 expected="a path in a writable folder",
                 next_step="Create the folder, or choose another.",
             ) from error
-    elif output.suffix == ".html" and len(found) == 1:
-        write_bench_page(found[0], output)
+    elif output.suffix == ".html" and len(loaded) == 1:
+        write_bench_page(loaded[0], output)
     else:
         raise ConfigError(
             "These results cannot be rendered in this output format.",
             field="--output",
-            found=f"{output.name} from {len(found)} results",
+            found=f"{output.name} from {len(loaded)} results",
             expected="FILE.md from any number of results, or FILE.html from one",
             next_step="End --output with .md, or give one result for .html.",
         )

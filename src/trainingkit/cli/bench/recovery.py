@@ -38,7 +38,7 @@ def bench_recovery(
     scale
         "full": the default recipe's model. "small", "tiny": for a quick test.
     intervals
-        Seconds between snapshots, separated by commas; the goal is for the first.
+        Seconds between snapshots, separated by commas. The goal applies to the first value.
     rounds
         Trials per configuration.
     seeds
@@ -64,8 +64,8 @@ def bench_recovery(
             expected="seconds, separated by commas",
             next_step="For example: --intervals 30,10",
         ) from error
-    asked = {"ranks": ranks, "scale": scale, "intervals_s": seconds, "rounds": rounds, "seeds": seeds}
-    spec = check(RecoverySpec, asked)
+    values = {"ranks": ranks, "scale": scale, "intervals_s": seconds, "rounds": rounds, "seeds": seeds}
+    spec = check(RecoverySpec, values)
     with progress() as show:
         result = run(spec, command=command_typed(), show=show)
     return conclude(result, json_, page)

@@ -60,5 +60,5 @@ def bench_update(
             next_step="For example: --models vit-large",
         )
     with progress() as show:
-        made = run.run(models=names, minutes=minutes, seeds=seeds, command=command_typed(), show=show)
-    return conclude(made, json_, page)
+        result = run.run(models=names, minutes=minutes, seeds=seeds, command=command_typed(), show=show)
+    return conclude(result, json_, page)

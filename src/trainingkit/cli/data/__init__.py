@@ -1,1 +1,1 @@
-"""Command `data build`: tokenise text for training."""
+"""The `data build` command, which tokenizes text for training."""

@@ -1,4 +1,4 @@
-"""`trainingkit data build`: tokenise text once, train on it often."""
+"""`trainingkit data build`: tokenize text once for many training runs."""
 
 from __future__ import annotations
 
@@ -56,18 +56,18 @@ def data_build(
     options = BuildOptions(tokenizer, train_bpe, n_bytes, validation_share, separator, text_column)
     with shown() as show:
 
-        def share(stage: str, done: int, total: int) -> None:
+        def show_progress(stage: str, done: int, total: int) -> None:
             show(Status(stage, done / max(1, total), text=f"{format_bytes(done)} of {format_bytes(total)}"))
 
-        made = build_tokens(input_path, output, options, share)
-    text_bytes = made.train.text_bytes + made.validation.text_bytes
+        built = build_tokens(input_path, output, options, show_progress)
+    text_bytes = built.train.text_bytes + built.validation.text_bytes
     console = Console(highlight=False, soft_wrap=True)
     console.print(
-        f"{format_bytes(text_bytes)} of text became {format_count(made.train.tokens)} training and "
-        f"{format_count(made.validation.tokens)} validation tokens (vocabulary {made.vocab_size}).",
+        f"{format_bytes(text_bytes)} of text became {format_count(built.train.tokens)} training and "
+        f"{format_count(built.validation.tokens)} validation tokens (vocabulary {built.vocab_size}).",
         markup=False,
     )
-    for note in made.notes:
+    for note in built.notes:
         console.print(f"Note: {note}", markup=False)
     path = shlex.quote(f"data.path={json.dumps(str(output), ensure_ascii=False)}")
     console.print(f"Train on it: trainingkit train --set data.kind=tokens --set {path}", markup=False)

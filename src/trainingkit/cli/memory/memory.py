@@ -63,24 +63,24 @@ def memory(
     from trainingkit.cluster.threads import threads_per_worker
     from trainingkit.core.status import Status
     from trainingkit.device import find_cuda
-    from trainingkit.trainer import trainer  # noqa: F401  what a worker has imported before its model
+    from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
     from trainingkit.trainer.config.recipe import source_overrides
     from trainingkit.trainer.memory.fits import check_fit
 
-    asked = [*workers_overrides(workers), *(set_ or [])]
-    asked = [*source_overrides(recipe, model=model, data=data), *asked]
-    loaded = load_for_devices(recipe, asked)
+    overrides = [*workers_overrides(workers), *(set_ or [])]
+    overrides = [*source_overrides(recipe, model=model, data=data), *overrides]
+    loaded = load_for_devices(recipe, overrides)
     on_gpu = loaded.run.device != "cpu" and find_cuda().count >= loaded.workers
     torch.set_num_threads(threads_per_worker(loaded.workers, wanted=loaded.run.threads))
     with shown(patience_s=0.0) as show:
         show(Status("Tracing a few steps"))
-        found = check_fit(
+        fit = check_fit(
             loaded, ranks=loaded.workers * hosts, hosts=hosts, device=torch.device("cuda" if on_gpu else "cpu")
         )
     if json_ is not None:
-        _write(found, json_)
-    _show(found)
-    return 0 if found.fits and found.host_fits else 1
+        _write_json(fit, json_)
+    _print_fit(fit)
+    return 0 if fit.fits and fit.host_fits else 1
 
 
 def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
@@ -97,19 +97,19 @@ def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
     print_table(Table(title, ("", *phases), cells, ""))
 
 
-def _show(fit: MemoryFit) -> None:
+def _print_fit(fit: MemoryFit) -> None:
     from trainingkit.core.units import format_bytes
 
-    found = fit.prediction
-    _print_phases(f"Peak {'GPU ' if found.host else ''}memory per worker", found.phases, found.process)
-    if found.host:
-        _print_phases("Peak host memory per worker", found.host_phases)
-    lines = [f"Method: {found.how}.", _verdict(fit)]
-    if found.host:
+    prediction = fit.prediction
+    _print_phases(f"Peak {'GPU ' if prediction.host else ''}memory per worker", prediction.phases, prediction.process)
+    if prediction.host:
+        _print_phases("Peak host memory per worker", prediction.host_phases)
+    lines = [f"Method: {prediction.how}.", _verdict(fit)]
+    if prediction.host:
         free = f"{'' if fit.host_fits else 'but only '}{format_bytes(fit.host_limit)} is free"
-        lines.append(f"Each worker also needs {format_bytes(found.host)} of host memory; {free}.")
-    if fit.ways:
-        lines += ["Ways to reduce memory, cheapest first:", *(f"  {way.sentence}" for way in fit.ways)]
+        lines.append(f"Each worker also needs {format_bytes(prediction.host)} of host memory; {free}.")
+    if fit.remedies:
+        lines += ["Ways to reduce memory, cheapest first:", *(f"  {remedy.sentence}" for remedy in fit.remedies)]
     sys.stdout.write("\n".join(lines) + "\n")
 
 
@@ -127,23 +127,25 @@ def _verdict(fit: MemoryFit) -> str:
     return f"It does not fit into {limit}: even {least}."
 
 
-def _write(fit: MemoryFit, path: Path) -> None:
+def _write_json(fit: MemoryFit, path: Path) -> None:
     from trainingkit.cli.json_file import write_json_file
 
-    found = fit.prediction
+    prediction = fit.prediction
     table: dict[str, Any] = {
-        "parts": dict(found.parts),
-        "peak": found.peak,
-        "process": found.process,
-        "total": found.total,
-        "found_by": found.how,
+        "parts": dict(prediction.parts),
+        "peak": prediction.peak,
+        "process": prediction.process,
+        "total": prediction.total,
+        "found_by": prediction.how,
         "limit": fit.limit,
         "limited_by": fit.limited_by,
         "least": fit.least,
-        "host": found.host,
-        "phases": found.phases,
-        "host_phases": found.host_phases,
+        "host": prediction.host,
+        "phases": prediction.phases,
+        "host_phases": prediction.host_phases,
         "fits": fit.fits and fit.host_fits,
-        "ways_out": [{"set": list(way.settings), "saves": way.saves, "costs": way.costs} for way in fit.ways],
+        "ways_out": [
+            {"set": list(remedy.settings), "saves": remedy.saves, "costs": remedy.costs} for remedy in fit.remedies
+        ],
     }
     write_json_file(path, json.dumps(table, indent=1) + "\n")

@@ -1,1 +1,1 @@
-"""Commands `plan` and `plan score`: the best parallel layout of a model on a cluster."""
+"""The commands `plan`, which ranks a model's parallel layouts on a cluster, and `plan score`."""

@@ -1,4 +1,4 @@
-"""Resolve the options of `trainingkit plan` that say what is trained and on which machines."""
+"""Resolve the options of `trainingkit plan` that specify the model and the cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def bind_inputs(
     stack: Stack | None,
 ) -> Callable[..., Answer]:
     """Return the planning function with its model and cluster bound. PyTorch is imported only for recipes and runs."""
-    where = None if cluster is None else find_cluster(cluster)
+    resolved_cluster = None if cluster is None else find_cluster(cluster)
     if run_path is not None:
         run = RunFolder.existing(user_path(run_path))
         from trainingkit.trainer.config.recipe import as_saved, load_run_recipe
@@ -38,13 +38,13 @@ def bind_inputs(
         from trainingkit.trainer.setup.planning import trainer_stack
 
         observed = observe_run(run, stack)
-        where = calibrate(observed, where)
+        resolved_cluster = calibrate(observed, resolved_cluster)
         if model is None:
             model, overrides = str(run.recipe), [*as_saved(run), *overrides]
             precision = observed.job.precision if precision == "bf16" else precision
         elif not _is_recipe(model):  # the fitted speed is relative to the run's software
             stack = trainer_stack(load_run_recipe(run), stack)
-    if model is None or where is None:
+    if model is None or resolved_cluster is None:
         option = "--model" if model is None else "--cluster"
         raise ConfigError(
             f"`{option}` is required.",
@@ -58,7 +58,9 @@ def bind_inputs(
         from trainingkit.trainer.setup.planning import plan_recipe
 
         flags = ([] if lora is None else [f"lora.rank={lora}"]) + ["sync.embeddings=true"] * compress_embeddings
-        return partial(plan_recipe, load_recipe(model, [*overrides, *flags]), where, precision=precision, stack=stack)
+        return partial(
+            plan_recipe, load_recipe(model, [*overrides, *flags]), resolved_cluster, precision=precision, stack=stack
+        )
     if overrides:
         raise ConfigError(
             "`--set` applies only to a recipe.",
@@ -69,7 +71,13 @@ def bind_inputs(
         )
     shape = model if user_path(model).exists() else _preset_or_hub_model(model)
     return partial(
-        plan, shape, where, precision=precision, stack=stack, lora=lora or 0, compress_embeddings=compress_embeddings
+        plan,
+        shape,
+        resolved_cluster,
+        precision=precision,
+        stack=stack,
+        lora=lora or 0,
+        compress_embeddings=compress_embeddings,
     )
 
 

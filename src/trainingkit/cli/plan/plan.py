@@ -1,4 +1,4 @@
-"""`trainingkit plan`: the best layout of a model on a cluster, with its reasons."""
+"""`trainingkit plan`: rank a model's parallel layouts on a cluster, and explain the ranking."""
 
 from __future__ import annotations
 
@@ -80,11 +80,10 @@ def plan(
     fix
         Layout settings to hold fixed, for example tp=8,recompute=full.
     codecs
-        Gradient compression to try, separated by semicolons, such as "none;all|int4(block=64)". It changes the training
-        a little, so none is tried unless you name it or the recipe uses it.
+        Gradient compression to try, separated by semicolons, such as "none;all|int4(block=64)". Compression affects
+        convergence, so it is tried only if you or the recipe ask for it.
     every
-        Synchronization intervals to try, in steps, separated by commas, such as 1,8. More than 1 changes
-        the training.
+        Synchronization intervals to try, in steps, separated by commas, such as 1,8. Values above 1 affect convergence.
     top
         How many plans to show.
     explain
@@ -113,10 +112,10 @@ def plan(
     from trainingkit.core.status import Status
     from trainingkit.planner.answer_table import answer_table
 
-    tokens = _tokens(target_tokens)
+    tokens = _parse_target_tokens(target_tokens)
     with shown() as show:
         show(Status("reading the run" if calibrate else "reading the model"))
-        ask = bind_inputs(
+        make_plans = bind_inputs(
             model,
             cluster,
             calibrate,
@@ -126,14 +125,14 @@ def plan(
             precision=precision,
             stack=stack.build() if stack else None,
         )
-        answer = ask(
+        answer = make_plans(
             link=link,
             seq=seq,
             global_batch=global_batch,
             top=top,
             objective=objective,
             fix=fix,
-            space=_space(codecs, every),
+            space=_search_space(codecs, every),
             show=lambda done: show(Status("searching", done)),
         )
         show(Status("comparing alternatives"))
@@ -143,12 +142,12 @@ def plan(
             sys.stdout.write(json_module.dumps(answer_table(answer, tokens), indent=1) + "\n")
         else:
             print_answer(answer, tokens, explain=explain)
-    finally:  # the files are wanted even if the output was piped into `head`
-        _write(answer, tokens, page, output, quiet=json)
+    finally:  # Write the files even if the output was piped into `head`
+        _write_outputs(answer, tokens, page, output, quiet=json)
     return 0
 
 
-def _space(codecs: str, every: str) -> Space:
+def _search_space(codecs: str, every: str) -> Space:
     """Build the search space from `--codecs` and `--every`."""
     from trainingkit.core.errors import ConfigError
     from trainingkit.planner.search import Space
@@ -165,7 +164,7 @@ def _space(codecs: str, every: str) -> Space:
     return Space(codecs=specs, everys=tuple(int(part) for part in every.split(",")))
 
 
-def _tokens(text: str | None) -> float | None:
+def _parse_target_tokens(text: str | None) -> float | None:
     """Parse a positive count such as '1T', '300 billion' or '5e9'."""
     from trainingkit.core.errors import ConfigError
     from trainingkit.core.units import parse_count
@@ -182,21 +181,23 @@ def _tokens(text: str | None) -> float | None:
     return value
 
 
-def _write(answer: Answer, tokens: float | None, page: Path | None, output: Path | None, *, quiet: bool) -> None:
+def _write_outputs(
+    answer: Answer, tokens: float | None, page: Path | None, output: Path | None, *, quiet: bool
+) -> None:
     from trainingkit.core import toml
     from trainingkit.planner.planfile import plan_table, train_sentence
 
-    said = []
+    lines = []
     if output is not None:
         put_text(output, toml.dump(plan_table(answer.best)), "--output")
-        said += [f"Plan: {output}", train_sentence(answer.best)]
+        lines += [f"Plan: {output}", train_sentence(answer.best)]
     if page is not None:
         from trainingkit.report.planpage import render_plan
 
         put_text(page, render_plan(answer, tokens), "--page")
-        said.append(f"Page: {page}")
-    if said:
-        (sys.stderr if quiet else sys.stdout).write("\n".join(said) + "\n")
+        lines.append(f"Page: {page}")
+    if lines:
+        (sys.stderr if quiet else sys.stdout).write("\n".join(lines) + "\n")
 
 
 def put_text(path: Path, text: str, option: str) -> None:

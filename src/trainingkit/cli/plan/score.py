@@ -1,4 +1,4 @@
-"""`trainingkit plan score`: how well the planner predicts runs that were measured."""
+"""`trainingkit plan score`: compare the planner's predictions with measured runs."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def plan_score(
 ) -> int:
     """Compare the planner's predictions with measured training runs from a CSV file.
 
-    The file has the columns of benchmarks/data/published_runs.csv. Cells may be empty: all plausible values are tried
-    then. The software options apply to rows that leave the column of the same name empty.
+    The file has the columns of benchmarks/data/published_runs.csv. For an empty cell, all plausible values are tried.
+    The software options apply to rows that leave the column of the same name empty.
 
     `coverage` is the fraction of runs whose step time lies within the error bar. A run's own source is never used for
     its bar.
@@ -49,7 +49,7 @@ def plan_score(
         )
     try:
         _print(score, rows=rows)
-    finally:  # the file is wanted even if the output was piped into `head`
+    finally:  # Write the file even if the output was piped into `head`
         if json is not None:
             from trainingkit.cli.plan.plan import put_text
 
@@ -61,8 +61,8 @@ def plan_score(
 def score_table(score: Score) -> dict[str, Any]:
     """Convert a score to JSON-serializable values."""
     return {
-        "checks": {name: _known(value) for name, value in score.checks.items()},
-        "facts": {name: _known(value) for name, value in score.facts.items()},
+        "checks": {name: _nan_to_none(value) for name, value in score.checks.items()},
+        "facts": {name: _nan_to_none(value) for name, value in score.facts.items()},
         "sources": score.sources,
         "kinds": score.kinds,
         "excluded": [{"id": one.name, "source": one.source, "why": one.why} for one in score.excluded],
@@ -81,7 +81,7 @@ def score_table(score: Score) -> dict[str, Any]:
     }
 
 
-def _known(value: Any) -> Any:
+def _nan_to_none(value: Any) -> Any:
     """Replace NaN, which JSON cannot represent, with None."""
     return None if isinstance(value, float) and math.isnan(value) else value
 

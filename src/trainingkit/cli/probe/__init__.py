@@ -1,1 +1,1 @@
-"""Command `probe`: measure hosts and links, and write cluster.toml."""
+"""The `probe` command, which measures hosts and links and writes cluster.toml."""

@@ -38,13 +38,13 @@ def probe(
 
     place = find_place()
     if workers is not None and place.alone:
-        return _show(_launch(workers, seconds), output, json)
+        return _print_and_save(_launch(workers, seconds), output, json)
     from trainingkit.cluster.probe import probe as measure
     from trainingkit.cluster.rendezvous import leave
 
     table = measure(place, budget_s=seconds, join_s=60.0, timeout_s=120.0).table()
     leave()
-    return _show(table, output, json) if place.rank == 0 else 0
+    return _print_and_save(table, output, json) if place.rank == 0 else 0
 
 
 def _launch(workers: int, seconds: float) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def _launch(workers: int, seconds: float) -> dict[str, Any]:
         return json_module.loads(file.read_text(encoding="utf-8"))
 
 
-def _show(table: dict[str, Any], output: Path, json: Path | None) -> int:
+def _print_and_save(table: dict[str, Any], output: Path, json: Path | None) -> int:
     from trainingkit.cli.probe.output import print_inventory
     from trainingkit.core import toml
     from trainingkit.core.errors import ConfigError

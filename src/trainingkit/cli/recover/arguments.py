@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trainingkit.recovery.journal import Lead, Survey
     from trainingkit.trainer.loop.skipped_batches import Span
 
-LONGEST = 10_000
+MAX_SPAN_STEPS = 10_000
 """Maximum number of steps in one range. Skipped batches are still loaded, which takes time."""
 SHOWN = 6
 """How many ranges are printed at each end of a long list."""
@@ -46,13 +46,13 @@ class Skips:
 
         kept = tuple(span for span in before if span[0] <= step)
         later = to_original_spans(span for span in before if span[0] > step)
-        named = merge_spans(asked)
-        again = [old for old in later if any(first <= old[0] and old[1] <= last for first, last in named)]
-        dropped = tuple(old for old in later if old not in again)
-        return Skips(kept, tuple(named), tuple(to_relative_spans(named)), dropped)
+        merged = merge_spans(asked)
+        requested_again = [old for old in later if any(first <= old[0] and old[1] <= last for first, last in merged)]
+        dropped = tuple(old for old in later if old not in requested_again)
+        return Skips(kept, tuple(merged), tuple(to_relative_spans(merged)), dropped)
 
 
-def asked_span(text: str, to_step: int | None) -> Span:
+def parse_skip_span(text: str, to_step: int | None) -> Span:
     """Parse one `--skip-batches A..B`. Raise ConfigError if it is malformed, too long or not after `to_step`."""
     match = _SPAN.fullmatch(text)
     first, last = (int(match[1]), int(match[2])) if match else (0, -1)
@@ -64,31 +64,31 @@ def asked_span(text: str, to_step: int | None) -> Span:
             expected="A..B with --to-step < A <= B",
             next_step="For example: --to-step 57 --skip-batches 58..60",
         )
-    if last - first >= LONGEST:
+    if last - first >= MAX_SPAN_STEPS:
         raise ConfigError(
             "The range of batches to skip is too long.",
             field="--skip-batches",
             found=f"{text}, {last - first + 1} steps",
-            expected=f"at most {LONGEST} steps",
+            expected=f"at most {MAX_SPAN_STEPS} steps",
             next_step="Name the steps around the spike; to train on other data, begin a new run from an export.",
         )
     return first, last
 
 
-def lead_to(found: Survey, step: int) -> Lead | None:
+def snapshot_for_step(survey: Survey, step: int) -> Lead | None:
     """Return the newest intact snapshot from which `step` can be recovered, or None."""
-    good = (lead for lead in found.leads if lead.found.problem is None)
+    good = (lead for lead in survey.leads if lead.found.problem is None)
     return next((lead for lead in good if lead.reaches(step)), None)
 
 
-def out_of_reach(found: Survey, run: RunFolder, step: int) -> ConfigError:
+def unrecoverable_step_error(survey: Survey, run: RunFolder, step: int) -> ConfigError:
     """Return the error for a step that cannot be recovered."""
-    newest = found.newest
+    newest = survey.newest
     if newest is None:
-        expected, next_step = "a run with an intact snapshot", way_without_snapshot(found, run)
+        expected, next_step = "a run with an intact snapshot", advice_without_snapshot(survey, run)
     else:
         why = newest.covered.why if step > newest.end else None
-        expected = f"{in_words(found.reach())}{f' ({why})' if why else ''}"
+        expected = f"{format_step_ranges(survey.reach())}{f' ({why})' if why else ''}"
         next_step = f"Choose one of these. For details, run: trainingkit recover {shlex.quote(str(run.root))}"
     return ConfigError(
         "This step cannot be recovered from the snapshots and the journal.",
@@ -99,24 +99,24 @@ def out_of_reach(found: Survey, run: RunFolder, step: int) -> ConfigError:
     )
 
 
-def way_without_snapshot(found: Survey, run: RunFolder) -> str:
+def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
     """Return advice for a run that has no intact snapshot."""
     from trainingkit.trainer.config.next_steps import restart_advice
 
-    taken = any(not lead.found.unfinished for lead in found.leads)
+    taken = any(not lead.found.unfinished for lead in survey.leads)
     return f"{restart_advice(run, taken=taken)}{', or restore the folder from a backup' if taken else ''}."
 
 
-def in_words(ranges: Sequence[Span]) -> str:
+def format_step_ranges(ranges: Sequence[Span]) -> str:
     """Format step ranges, for example "steps 10 to 20, 30". A long list is abbreviated in the middle."""
     texts = [f"{first} to {last}" if first < last else str(first) for first, last in ranges]
     if len(texts) > 2 * SHOWN + 1:
         texts[SHOWN:-SHOWN] = [f"{len(texts) - 2 * SHOWN} others"]
-    alone = len(ranges) == 1 and ranges[0][0] == ranges[0][1]
-    return f"step {texts[0]} only" if alone else f"steps {', '.join(texts)}"
+    is_single_step = len(ranges) == 1 and ranges[0][0] == ranges[0][1]
+    return f"step {texts[0]} only" if is_single_step else f"steps {', '.join(texts)}"
 
 
-def length_of(run: RunFolder) -> int | None:
+def total_steps(run: RunFolder) -> int | None:
     """Return `run.steps` from the run's recipe, or None if it is unset or unreadable."""
     try:
         section = toml.load(run.recipe).get("run", {})
@@ -126,7 +126,7 @@ def length_of(run: RunFolder) -> int | None:
     return steps if isinstance(steps, int) else None
 
 
-def beyond(asked: Span, listed: Span, length: int | None) -> str | None:
+def past_end_notice(asked: Span, listed: Span, length: int | None) -> str | None:
     """Return a notice if a skipped range extends past the end of the run. See `Skips` for `asked` and `listed`."""
     if length is None or listed[1] <= length:
         return None

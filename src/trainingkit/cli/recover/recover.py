@@ -53,15 +53,15 @@ def recover(
         A copy of another host's run folder, whose shards are added to this run's snapshots. Use it to export a model
         that is sharded across hosts with separate disks. May be repeated.
     """
-    from trainingkit.cli.recover.arguments import asked_span
+    from trainingkit.cli.recover.arguments import parse_skip_span
     from trainingkit.cli.run_folder import run_folder
 
     folder = run_folder(run)
-    spans = [asked_span(text, to_step) for text in skip_batches or ()]
+    spans = [parse_skip_span(text, to_step) for text in skip_batches or ()]
     if collect:
         _collect(folder, collect, alone=to_step is None and not inspect)
     elif to_step is None or inspect:
-        _show(folder, to_step, spans)
+        _inspect(folder, to_step, spans)
     else:
         with folder.locked():
             _roll_back_and_skip(folder, to_step, spans)
@@ -86,25 +86,25 @@ def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
             sys.stdout.write(f"Snapshot of step {result.step}: added {format_bytes(result.added_bytes)}, {status}.\n")
 
 
-def _show(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
-    from trainingkit.cli.recover.arguments import Skips, lead_to, out_of_reach
-    from trainingkit.cli.recover.output import print_survey, print_would
+def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
+    from trainingkit.cli.recover.arguments import Skips, snapshot_for_step, unrecoverable_step_error
+    from trainingkit.cli.recover.output import print_rollback_preview, print_survey
     from trainingkit.recovery.journal import survey
     from trainingkit.trainer.loop.skipped_batches import read_skips
 
-    found = survey(folder)
-    print_survey(found, folder)
+    inventory = survey(folder)
+    print_survey(inventory, folder)
     if step is None:
         return
-    lead = lead_to(found, step)
+    lead = snapshot_for_step(inventory, step)
     if lead is None:
-        raise out_of_reach(found, folder, step)
-    print_would(found, lead, folder, step, Skips.at(step, read_skips(folder), spans))
+        raise unrecoverable_step_error(inventory, folder, step)
+    print_rollback_preview(inventory, lead, folder, step, Skips.at(step, read_skips(folder), spans))
 
 
 def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None:
     from trainingkit.cli.recover.arguments import Skips
-    from trainingkit.cli.recover.output import print_done
+    from trainingkit.cli.recover.output import print_rollback
     from trainingkit.trainer.loop.skipped_batches import read_skips, write_skips
 
     before = read_skips(folder)
@@ -113,12 +113,12 @@ def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None
     if skips.dropped or spans:
         write_skips(folder, [*skips.kept, *skips.listed])
     _record_decision(folder, step, skips)
-    print_done(done, folder, skips)
+    print_rollback(done, folder, skips)
 
 
 def _roll_back(folder: RunFolder, step: int, ready: Callable[[], object]) -> Rollback:
     """Roll the run back. If the step is not recoverable, raise a ConfigError that lists the steps that are."""
-    from trainingkit.cli.recover.arguments import out_of_reach
+    from trainingkit.cli.recover.arguments import unrecoverable_step_error
     from trainingkit.core.errors import CheckpointError
     from trainingkit.recovery.journal import roll_back, survey
 
@@ -127,14 +127,14 @@ def _roll_back(folder: RunFolder, step: int, ready: Callable[[], object]) -> Rol
     except CheckpointError as error:
         if error.field != "--to-step":
             raise
-        raise out_of_reach(survey(folder), folder, step) from error
+        raise unrecoverable_step_error(survey(folder), folder, step) from error
 
 
 def _record_decision(folder: RunFolder, step: int, skips: Skips) -> None:
-    from trainingkit.cli.recover.output import spans_in_words
+    from trainingkit.cli.recover.output import format_skip_spans
     from trainingkit.core import decisions
 
-    left_out = "".join(f"; batches of steps {first} to {last} are skipped" for first, last in skips.asked)
-    dropped = f"; no longer skipped: batches of {spans_in_words(skips.dropped)}" if skips.dropped else ""
-    reason = f"asked for with trainingkit recover{left_out}{dropped}"
+    skipped = "".join(f"; batches of steps {first} to {last} are skipped" for first, last in skips.asked)
+    dropped = f"; no longer skipped: batches of {format_skip_spans(skips.dropped)}" if skips.dropped else ""
+    reason = f"asked for with trainingkit recover{skipped}{dropped}"
     decisions.record(folder.decisions, step=step, choice="set back to step", value=step, reason=reason)

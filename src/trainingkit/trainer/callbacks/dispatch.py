@@ -25,12 +25,12 @@ from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, 
 def check_callbacks(callbacks: Iterable[Callback]) -> list[Callback]:
     """Return the callbacks as a list, or raise ConfigError if they are not instances of `Callback`."""
     listed = list(callbacks) if isinstance(callbacks, Iterable) else None
-    wrong = [callbacks] if listed is None else [each for each in listed if not isinstance(each, Callback)]
-    if listed is None or wrong:
+    invalid = [callbacks] if listed is None else [each for each in listed if not isinstance(each, Callback)]
+    if listed is None or invalid:
         raise ConfigError(
             "`callbacks` must be a list of trainingkit.Callback instances.",
             field="callbacks",
-            found=repr(wrong[0]),
+            found=repr(invalid[0]),
             expected="for example callbacks=[MyCallback()]",
             next_step="Subclass trainingkit.Callback, and pass instances in a list.",
         )
@@ -75,12 +75,12 @@ class Dispatcher:
 
     def log(self, values: Mapping[str, float]) -> None:
         """Report custom metrics."""
-        self._each(lambda callback: callback.on_log(self._kit, values))
+        self._call_all(lambda callback: callback.on_log(self._kit, values))
 
     def evaluation(self, metrics: dict[str, float], samples: int, seconds: float) -> None:
         """Report an evaluation at the current step."""
         record = EvalRecord(self._attempt, self._kit.step_number, time.time(), dict(metrics), samples, seconds)
-        self._each(lambda callback: callback.on_eval(self._kit, record))
+        self._call_all(lambda callback: callback.on_eval(self._kit, record))
 
     def snapshot(self, step: int, waited_s: float, *, durable: bool) -> None:
         """Report a snapshot that blocked training for `waited_s` seconds. If `durable`, it is already on disk."""
@@ -90,11 +90,11 @@ class Dispatcher:
             text = f"{what}: training waited {format_seconds(waited_s)} for it."
             detail = {"waited_s": waited_s} | ({} if size is None else {"bytes": size})
             self.event(step, "snapshot", text, show=False, detail=detail)
-        self._each(lambda callback: callback.on_checkpoint(self._kit, step))
+        self._call_all(lambda callback: callback.on_checkpoint(self._kit, step))
 
     def world_change(self) -> None:
         """Report that the runtime was rebuilt."""
-        self._each(lambda callback: callback.on_world_change(self._kit))
+        self._call_all(lambda callback: callback.on_world_change(self._kit))
 
     def end(self, status: EndStatus) -> None:
         """End all callbacks, even if one raises. The order is reversed, so that the records are closed last."""
@@ -110,7 +110,7 @@ class Dispatcher:
         LOG.info("%s", text)
         if show:
             self._show(text)
-        self._each(lambda callback: callback.on_event(self._kit, record))
+        self._call_all(lambda callback: callback.on_event(self._kit, record))
 
     def notify(self, event: str, text: str) -> None:
         """Report an event at the current step."""
@@ -155,7 +155,7 @@ class Dispatcher:
             with contextlib.suppress(OSError):
                 sys.stderr.write(text + "\n")
 
-    def _each(self, call: Callable[[Callback], None]) -> None:
+    def _call_all(self, call: Callable[[Callback], None]) -> None:
         with script_default_device():
             for callback in self._callbacks:
                 call(callback)

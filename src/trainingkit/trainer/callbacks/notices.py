@@ -1,4 +1,4 @@
-"""Turn what the synchronizer and the precision policy decide into events and lines of `decisions.jsonl`."""
+"""Record the decisions of the synchronizer and the precision policy as events and in `decisions.jsonl`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LARGE_EMBEDDINGS = 1_000_000
 
 
 def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
-    """Return a notice if the codec applies to no trainable parameter, or leaves out large embeddings."""
+    """Return a notice if the codec applies to no trainable parameter, or skips large embeddings."""
     if not sync.compresses:
         return None
     sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items() if parameter.requires_grad}
@@ -51,7 +51,7 @@ def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
 
     compressed = compressed_elements(sync.describe().get("embeddings", False))
     exempt = compressed_elements(True) - compressed
-    if exempt >= max(LARGE_EMBEDDINGS, compressed / 4):  # at least half of the traffic beside a 4-bit codec
+    if exempt >= max(LARGE_EMBEDDINGS, compressed / 4):  # With a 4-bit codec, they are half of the traffic.
         return (
             f"Codecs leave embeddings and the output head ({exempt / sum(sizes.values()):.0%} of the trainable "
             "parameters) in bf16. "
@@ -105,13 +105,13 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
     events.write_shared(write_first)
 
 
-def report_formats(moves: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
+def report_formats(changes: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
     """Report layers that change their number format, and update `precision.json`, from which another run can start."""
-    for move in moves:
+    for move in changes:
         events.decision(step, decisions.FORMAT_OF + (move.module or "the model"), move.new, move.reason)
     events.write_shared(lambda run: write_formats(run.formats, compute.formats()))
-    for (old, new), count in Counter((move.old, move.new) for move in moves).items():
-        first = next(move for move in moves if (move.old, move.new) == (old, new))
-        who = f"{count} layers switch" if count > 1 else f"{first.module or 'The model'} switches"
+    for (old, new), count in Counter((move.old, move.new) for move in changes).items():
+        first = next(move for move in changes if (move.old, move.new) == (old, new))
+        subject = f"{count} layers switch" if count > 1 else f"{first.module or 'The model'} switches"
         example = ". For example" if count > 1 else ""
-        events.event(step, "precision", f"{who} from {old} to {new}{example}: {first.reason}.")
+        events.event(step, "precision", f"{subject} from {old} to {new}{example}: {first.reason}.")

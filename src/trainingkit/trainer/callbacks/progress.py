@@ -43,12 +43,12 @@ class StepSummary:
     def text(self) -> str:
         """Format the last loss and the means of the other figures as one line."""
         sent = format_bytes(self.wire_bytes / self.steps) if self.wire_bytes else "0 B"
-        less = ""
+        ratio = ""
         if self.plain_bytes > 1.02 * self.wire_bytes > 0:
-            less = f" ({self.plain_bytes / self.wire_bytes:.1f}x less than fp32)"
+            ratio = f" ({self.plain_bytes / self.wire_bytes:.1f}x less than fp32)"
         return (
             f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} tokens/s  "
-            f"network wait {self.stall_s / self.seconds:.0%}  sent {sent}/step{less}"
+            f"network wait {self.stall_s / self.seconds:.0%}  sent {sent}/step{ratio}"
         )
 
 
@@ -124,18 +124,18 @@ class LineProgress:
         self._every = every
         self._started_s = time.monotonic()
         self._start_step = start_step
-        self._not_shown: StepSummary | None = None
+        self._pending: StepSummary | None = None
 
     def step(self, summary: StepSummary) -> None:
         """Add a step. Print a line for the first one, every `every`-th one and the last one."""
-        since = merge_summaries([self._not_shown, summary]) if self._not_shown else summary
+        merged = merge_summaries([self._pending, summary]) if self._pending else summary
         first = summary.step == self._start_step + 1
         if not (first or summary.step % self._every == 0 or summary.step == self._total):
-            self._not_shown = since
+            self._pending = merged
             return
-        self._not_shown = None
-        of = f"/{self._total}" if self._total else ""
-        self.message(f"step {summary.step}{of}  {since.text()}  {self._left(summary.step)}")
+        self._pending = None
+        out_of = f"/{self._total}" if self._total else ""
+        self.message(f"step {summary.step}{out_of}  {merged.text()}  {self._time_estimate(summary.step)}")
 
     def message(self, text: str) -> None:
         """Print one line. It is dropped if the output is a file on a full disk."""
@@ -146,7 +146,7 @@ class LineProgress:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
 
-    def _left(self, step: int) -> str:
+    def _time_estimate(self, step: int) -> str:
         done = step - self._start_step
         spent = time.monotonic() - self._started_s
         if not self._total or done < 1:

@@ -79,7 +79,7 @@ class Recorder(Callback):
                 self._writer = RecordWriter(self._path)
             self._writer.write(record)
         except OSError as error:
-            self._close()  # reopening ends a partly written line
+            self._close()  # Reopening the file terminates a partly written line.
             self._on_error(error)
 
     def _close(self) -> None:

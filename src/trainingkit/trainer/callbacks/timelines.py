@@ -52,9 +52,9 @@ class Timelines(Callback):
 
     def _write(self, rank: int, step: int, intervals: Iterable[tuple[str, float, float]]) -> None:
         offset = time.time() - time.perf_counter()
-        found = [("step" if name in PHASES else "stages", name, *times) for name, *times in self._clock.timeline]
-        found += [("exchange", name, *times) for name, *times in intervals]
-        spans = (Span(row, name, begin + offset, end - begin) for row, name, begin, end in found)
+        events = [("step" if name in PHASES else "stages", name, *times) for name, *times in self._clock.timeline]
+        events += [("exchange", name, *times) for name, *times in intervals]
+        spans = (Span(row, name, begin + offset, end - begin) for row, name, begin, end in events)
         parallel = self._state.parallel
         profile = Timeline(
             rank,
@@ -81,8 +81,8 @@ class Timelines(Callback):
             if device.type == "cuda"
             else resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         )
-        held = {"parameters": parameters, "gradients": gradients, "optimizer states": states}
-        return {name: own_bytes(tensors) for name, tensors in held.items()} | {"peak": peak}
+        categories = {"parameters": parameters, "gradients": gradients, "optimizer states": states}
+        return {name: own_bytes(tensors) for name, tensors in categories.items()} | {"peak": peak}
 
 
 def _tensors(state: Any) -> list[torch.Tensor]:

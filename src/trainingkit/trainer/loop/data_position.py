@@ -59,32 +59,32 @@ class DataPosition:
         self._ranks = ranks
         self._resumed = False
         self._epoch = 0
-        self._feed_state: dict[str, Any] | None = None
+        self._loader_state: dict[str, Any] | None = None
         self._generators = LoaderGenerators({})
         self._any_rank = any_rank
         self._clock = clock
         self._notify = notify
-        self._feed: ResumableLoader | None = None
+        self._loader: ResumableLoader | None = None
         self.in_epochs = False
         self._next_pass = 0
         self.ended = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the epoch, the position in it (None before its first batch) and the loader's random state."""
-        feed = self._feed.state_dict() if self._feed else self._feed_state
-        return {"epoch": self._epoch, "feed": feed, "loader_random": self._generators.state_dict()}
+        loader_state = self._loader.state_dict() if self._loader else self._loader_state
+        return {"epoch": self._epoch, "feed": loader_state, "loader_random": self._generators.state_dict()}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Resume at a saved position. Call it before the first batch."""
         self._resumed = True
         self._epoch = state_dict.get("epoch", 0)
-        self._feed_state = state_dict.get("feed")
+        self._loader_state = state_dict.get("feed")
         self._generators = LoaderGenerators(state_dict.get("loader_random") or {})
 
     def rewind(self, batches: int) -> None:
         """Move the count back by `batches`, which the loader is about to repeat."""
-        if self._feed is not None:
-            self._feed.rewind(batches)
+        if self._loader is not None:
+            self._loader.rewind(batches)
 
     def epochs(self, count: int, finished: Callable[[], bool]) -> Iterator[int]:
         """Yield the remaining epoch numbers until `finished()`. See `Kit.epochs`."""
@@ -96,7 +96,7 @@ class DataPosition:
                 yield self._epoch
                 if not finished():
                     self._epoch += 1
-                    self._feed = self._feed_state = None
+                    self._loader = self._loader_state = None
         finally:
             self.in_epochs = False
 
@@ -104,16 +104,16 @@ class DataPosition:
         """Yield batches from the saved position until `finished()`. See `Kit.batches`."""
         batches = iter(self._open(loader))
         self._clock.restart()
-        given, self.ended = 0, False
+        yielded, self.ended = 0, False
         while not finished():
             with self._clock.phase("input"):
                 batch = next(batches, _END)
-            if not self._all_have(batch):
+            if not self._all_ranks_have_batch(batch):
                 self.ended = True
                 break
-            given += 1
+            yielded += 1
             yield batch
-        if self._resumed and not (given or self.in_epochs or finished()):
+        if self._resumed and not (yielded or self.in_epochs or finished()):
             self._notify("resume", "Nothing left to do: the data had already ended when the run was saved.")
 
     @property
@@ -124,7 +124,7 @@ class DataPosition:
     def _open(self, loader: Iterable[Any]) -> ResumableLoader:
         """Start the next pass over the loader, or resume the interrupted one."""
         first = self._epoch if self.in_epochs else self._next_pass
-        self._feed = ResumableLoader(
+        self._loader = ResumableLoader(
             loader,
             passes=1 if self._single_pass else None,
             first=first,
@@ -132,20 +132,20 @@ class DataPosition:
             own=self._generators,
             notify=lambda text: self._notify("data", text),
         )
-        if self._feed_state is not None:
-            self._feed.load_state_dict(self._feed_state)
-            self._feed_state = None
-        self._next_pass = self._feed.first + 1
-        return self._feed
+        if self._loader_state is not None:
+            self._loader.load_state_dict(self._loader_state)
+            self._loader_state = None
+        self._next_pass = self._loader.first + 1
+        return self._loader
 
-    def _all_have(self, batch: Any) -> bool:
+    def _all_ranks_have_batch(self, batch: Any) -> bool:
         """Return whether every rank has a next batch."""
-        here = batch is not _END
+        has_batch = batch is not _END
         if not self._single_pass:
-            return here
+            return has_batch
         with self._clock.phase("stall"):
-            exhausted = self._any_rank(not here)
-        if here and exhausted:
+            exhausted = self._any_rank(not has_batch)
+        if has_batch and exhausted:
             self._notify("leftover", "Another rank's data ended; a batch here was not used.")
         return not exhausted
 
@@ -180,13 +180,13 @@ class ResumableLoader:
         self._pass = first
         self._batches = 0
         self._checksum: int | None = None
-        self._pass_random: dict[str, Any] | None = None
+        self._pass_rng_state: dict[str, Any] | None = None
         self._resume: dict[str, Any] | None = None
 
     def __iter__(self) -> Iterator[Any]:
         while self._passes is None or self._pass < self.first + self._passes:
             before = self._batches
-            yield from self._one_pass()
+            yield from self._iterate_pass()
             if self._batches == 0 and before == 0:
                 raise DataError(
                     "The loader gave no batch.",
@@ -205,7 +205,7 @@ class ResumableLoader:
         if isinstance(self._loader, Stateful):
             state["loader"] = plain(self._loader.state_dict())
         else:
-            state["pass_random"] = self._pass_random
+            state["pass_random"] = self._pass_rng_state
             state["mark"] = self._checksum
             state["batch_size"] = _batch_size(self._loader)
         return state
@@ -217,8 +217,8 @@ class ResumableLoader:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Resume at a position, which may have been saved with a different number of ranks."""
         if state_dict.get("ranks", self._ranks) != self._ranks:
-            state_dict = {**state_dict, "mark": None}  # each rank has other batches now
-        state_dict, text = _for_ranks(state_dict, self._loader, self._ranks)
+            state_dict = {**state_dict, "mark": None}  # Each rank now gets different batches.
+        state_dict, text = _convert_to_world_size(state_dict, self._loader, self._ranks)
         if text is not None:
             self._notify(text)
         self.first = state_dict.get("first", 0)
@@ -226,7 +226,7 @@ class ResumableLoader:
         self._batches = state_dict["batches"]
         self._resume = state_dict
 
-    def _one_pass(self) -> Iterator[Any]:
+    def _iterate_pass(self) -> Iterator[Any]:
         try:
             for batch in self._open():
                 self._batches += 1
@@ -244,7 +244,7 @@ class ResumableLoader:
             return self._open_stateful(self._loader, resume)
         if resume is None or resume["pass_random"] is None:
             self._generators.begin_pass(self._loader)
-            self._pass_random = random_state()
+            self._pass_rng_state = random_state()
             return iter(self._loader)
         return self._fast_forward(resume)
 
@@ -260,8 +260,8 @@ class ResumableLoader:
         return iterator
 
     def _fast_forward(self, resume: dict[str, Any]) -> Iterator[Any]:
-        now = random_state()
-        self._pass_random = resume["pass_random"]
+        current_rng_state = random_state()
+        self._pass_rng_state = resume["pass_random"]
         unknown = self._generators.repeat_pass(self._loader)
         set_random_state(resume["pass_random"])
         iterator = iter(self._loader)
@@ -276,51 +276,53 @@ class ResumableLoader:
                     expected=f"at least {resume['batches']}",
                     next_step="Resume with the same data and batch size.",
                 )
-        set_random_state(now)
+        set_random_state(current_rng_state)
         self._generators.resume_pass()
         if resume["batches"]:
             self._check_order(resume.get("mark"), batch_checksum(batch), unknown)
         return iterator
 
-    def _check_order(self, before: int | None, found: int | None, unknown: list[str]) -> None:
+    def _check_order(self, saved_checksum: int | None, checksum: int | None, unknown: list[str]) -> None:
         """Warn if the rest of the pass may differ from that of an uninterrupted run."""
-        self._checksum = found
+        self._checksum = checksum
         if unknown:
-            why = f"this snapshot does not hold the state of the loader's own random generator ({', '.join(unknown)})"
-        elif before is not None and before != found:
-            why = (
+            reason = (
+                f"this snapshot does not hold the state of the loader's own random generator ({', '.join(unknown)})"
+            )
+        elif saved_checksum is not None and saved_checksum != checksum:
+            reason = (
                 "the loader now yields a different batch at the saved position, so it is not reproducible or the "
                 "data have changed"
             )
         else:
             return
         self._notify(
-            f"Some samples of this epoch may be repeated or skipped: {why}. A shuffle by "
+            f"Some samples of this epoch may be repeated or skipped: {reason}. A shuffle by "
             "`DataLoader(..., shuffle=True, generator=torch.Generator().manual_seed(...))` can be continued exactly."
         )
 
 
-def _for_ranks(state: dict[str, Any], loader: Any, ranks: int) -> tuple[dict[str, Any], str | None]:
+def _convert_to_world_size(state: dict[str, Any], loader: Any, ranks: int) -> tuple[dict[str, Any], str | None]:
     """Convert a saved position to a new number of ranks. Also return a warning if the result is inexact.
 
     A loader whose state does not depend on the number of ranks declares `any_world_size = True`.
     """
-    before, done = state.get("ranks", ranks), state["batches"]
-    if before == ranks or done == 0 or getattr(loader, "any_world_size", False):
+    saved_ranks, consumed = state.get("ranks", ranks), state["batches"]
+    if saved_ranks == ranks or consumed == 0 or getattr(loader, "any_world_size", False):
         return state, None
     if isinstance(getattr(loader, "sampler", None), DistributedSampler) and "loader" not in state:
         old_size, size = state.get("batch_size"), _batch_size(loader)
         if old_size and size and old_size != size:
-            samples, total = done * before * old_size, len(loader.sampler) * ranks
-            share, rest = divmod(samples, ranks * size) if samples < total else (len(loader), 0)
-            text = f"Samples of this epoch that are repeated: {rest}; the global batch size has changed."
-            return {**state, "batches": share, "ranks": ranks}, text if rest else None
-        share, rest = divmod(done * before, ranks)
-        moved = {**state, "batches": share, "ranks": ranks}
-        why = f"{done} on each of {before} ranks do not divide by {ranks}"
-        return moved, f"Batches of this epoch that are repeated: {rest}; {why}." if rest else None
+            samples, total = consumed * saved_ranks * old_size, len(loader.sampler) * ranks
+            per_rank, repeated = divmod(samples, ranks * size) if samples < total else (len(loader), 0)
+            text = f"Samples of this epoch that are repeated: {repeated}; the global batch size has changed."
+            return {**state, "batches": per_rank, "ranks": ranks}, text if repeated else None
+        per_rank, repeated = divmod(consumed * saved_ranks, ranks)
+        converted = {**state, "batches": per_rank, "ranks": ranks}
+        reason = f"{consumed} on each of {saved_ranks} ranks do not divide by {ranks}"
+        return converted, f"Batches of this epoch that are repeated: {repeated}; {reason}." if repeated else None
     return {**state, "ranks": ranks}, (
-        f"The loader's position was saved by {before} ranks, and {ranks} continue: some samples of this epoch may "
+        f"The loader's position was saved by {saved_ranks} ranks, and {ranks} continue: some samples of this epoch may "
         "be repeated or skipped. trainingkit's Loader and a DistributedSampler can be continued exactly."
     )
 

@@ -46,11 +46,11 @@ class AllocationTracer(TorchDispatchMode):
         self._names: dict[int, str] = {}
         self._live: dict[int, tuple[int, weakref.ref[Any]]] = {}
         self._name = ACTIVATIONS
-        self._now = self._most = 0
+        self._live_bytes = self._peak_bytes = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run an operation and record the new storages among its outputs."""
-        if DeferredTensor in types:  # it has no storage, and calls back with the tensors that it reads
+        if DeferredTensor in types:  # It has no storage, and dispatches again with the tensors that it loads.
             return NotImplemented
         result = func(*args, **(kwargs or {}))
         for each in convolution_calls(func, args, result):
@@ -72,9 +72,9 @@ class AllocationTracer(TorchDispatchMode):
     def name(self, tensors: Iterable[torch.Tensor], name: str) -> None:
         """Move already allocated tensors to the category `name`."""
         for tensor in tensors:
-            found = self._live.get(tensor.untyped_storage()._cdata)
-            if found is not None:
-                self._names[found[0]] = name
+            entry = self._live.get(tensor.untyped_storage()._cdata)
+            if entry is not None:
+                self._names[entry[0]] = name
 
     @contextlib.contextmanager
     def scaled(self, scale: Scale | None) -> Iterator[None]:
@@ -89,30 +89,30 @@ class AllocationTracer(TorchDispatchMode):
         """Forget all allocations that have been freed."""
         freed = {number for number, size in self._events if size < 0}
         self._events = [event for event in self._events if event[0] not in freed]
-        self._most, self.heap.peak = self._now, 0
+        self._peak_bytes, self.heap.peak = self._live_bytes, 0
         self._sample_heap()
 
     def peak(self) -> dict[str, int]:
         """Return the bytes per category at the moment of the overall peak."""
         now: Counter[str] = Counter()
-        total = most = 0
-        worst: dict[str, int] = {}
+        total = highest = 0
+        at_peak: dict[str, int] = {}
         for number, size in self._events:
             now[self._names[number]] += size
             total += size
-            if total > most:
-                most, worst = total, dict(now)
-        return worst
+            if total > highest:
+                highest, at_peak = total, dict(now)
+        return at_peak
 
     def most(self) -> dict[str, int]:
         """Return the peak bytes of each category. These peaks need not coincide."""
         now: Counter[str] = Counter()
-        found: Counter[str] = Counter()
+        peaks: Counter[str] = Counter()
         for number, size in self._events:
             name = self._names[number]
             now[name] += size
-            found[name] = max(found[name], now[name])
-        return dict(found)
+            peaks[name] = max(peaks[name], now[name])
+        return dict(peaks)
 
     def set_gaps_resident(self, resident: bool) -> None:
         """Note that the heap's free pages were released to the kernel, or are in use again."""
@@ -123,13 +123,13 @@ class AllocationTracer(TorchDispatchMode):
         if self._gaps_resident:
             self.heap.update_peak()
 
-    def _record_convolution(self, each: ConvolutionCall) -> None:
+    def _record_convolution(self, call: ConvolutionCall) -> None:
         """Record a convolution's temporary copies in their real order, which affects memory reuse."""
-        inputs = [self._allocate(size, COPIES) for size in each.inputs]
-        computed = self._allocate(each.result.nbytes, COPIES)
+        inputs = [self._allocate(size, COPIES) for size in call.inputs]
+        computed = self._allocate(call.result.nbytes, COPIES)
         for block in inputs:
             self._free(*block)
-        self._record(each.result)
+        self._record(call.result)
         self._free(*computed)
 
     def _record(self, tensor: torch.Tensor, factor: float = 1.0) -> None:
@@ -151,13 +151,13 @@ class AllocationTracer(TorchDispatchMode):
         self._names[number] = name
         self._events.append((number, size))
         block = self.heap.allocate(size)
-        self._now += size
-        self._most = max(self._most, self._now)
-        if self._now >= NEAR_PEAK * self._most:
+        self._live_bytes += size
+        self._peak_bytes = max(self._peak_bytes, self._live_bytes)
+        if self._live_bytes >= NEAR_PEAK * self._peak_bytes:
             self._sample_heap()
         return number, size, block
 
     def _free(self, number: int, size: int, block: int) -> None:
         self._events.append((number, -size))
-        self._now -= size
+        self._live_bytes -= size
         self.heap.free(block, size)

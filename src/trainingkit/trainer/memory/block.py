@@ -47,55 +47,55 @@ class Block(CheckpointedBlock):
         """Measure the block during its next call."""
         self._measure_pending = True
 
-    def __call__(self, forward: Forward, /, *args: Any, **named: Any) -> Any:
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run `forward`, with checkpointing if it is enabled and safe."""
         if self._measure_pending and torch.is_grad_enabled():
             self._measure_pending = False
             # transformers collects router logits in a context variable, which must not see the extra passes.
-            contextvars.Context().run(self._measure, forward, args, named)
+            contextvars.Context().run(self._measure, forward, args, kwargs)
         if self.checkpointed and self.gradients_match:
-            return super().__call__(forward, *args, **named)
-        return forward(*args, **named)
+            return super().__call__(forward, *args, **kwargs)
+        return forward(*args, **kwargs)
 
     @never_compiled
-    def _measure(self, forward: Forward, args: tuple[Any, ...], named: dict[str, Any]) -> None:
-        saved = _SavedBytes(self._module, (args, named))
+    def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        saved = _SavedBytes(self._module, (args, kwargs))
         with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
-            self.seconds, gradients = self._run_isolated(forward, args, named)
-        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, named)
+            self.seconds, gradients = self._run_isolated(forward, args, kwargs)
+        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
         self.bytes = float(saved.bytes)
         self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
 
     def _run_isolated(
-        self, forward: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]
+        self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[float, list[Tensor | None]]:
         """Run the block without side effects. Return its forward time and its input and parameter gradients."""
-        leaves, form = tree_flatten((args, named))
+        leaves, structure = tree_flatten((args, kwargs))
         leaves = [_leaf(value) for value in leaves]
-        own = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
-        own += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
-        device = next((value.device for value in own), torch.device("cpu"))
+        inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
+        inputs += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
+        device = next((value.device for value in inputs), torch.device("cpu"))
         devices = [device] if device.type == "cuda" else []
         with torch.random.fork_rng(devices=devices), ModuleState(self._module):
-            args, named = tree_unflatten(leaves, form)
+            args, kwargs = tree_unflatten(leaves, structure)
             synchronize(device)
             began_s = time.perf_counter()
-            given = forward(*args, **named)
+            result = forward(*args, **kwargs)
             synchronize(device)
             seconds = time.perf_counter() - began_s
-            outputs = [value for value in tree_leaves(given) if isinstance(value, Tensor) and value.requires_grad]
-            if not outputs or not own:
+            outputs = [value for value in tree_leaves(result) if isinstance(value, Tensor) and value.requires_grad]
+            if not outputs or not inputs:
                 return seconds, []
             ones = [torch.ones_like(output) for output in outputs]
-            return seconds, list(torch.autograd.grad(outputs, own, ones, allow_unused=True))
+            return seconds, list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
 
 
 class _SavedBytes:
     """Counts the bytes saved for the backward pass, excluding inputs, parameters and buffers."""
 
     def __init__(self, module: nn.Module, inputs: Any) -> None:
-        there = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
-        self._seen = {_address(tensor) for tensor in [*there, *module.parameters(), *module.buffers()]}
+        tensors = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
+        self._seen = {_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
         self.bytes = 0
 
     def note(self, tensor: Tensor) -> Tensor:
@@ -117,7 +117,7 @@ def _leaf(value: Any) -> Any:
 
 
 def _tolerance(gradients: list[Tensor | None]) -> float:
-    """Allow one rounding error of a GPU's 16-bit format, because attention's backward adds in no fixed order there."""
+    """Allow one rounding error of a GPU's 16-bit format, because attention's backward is nondeterministic on GPUs."""
     dtypes = {each.dtype for each in gradients if each is not None and each.is_cuda}
     if dtypes and torch.is_autocast_enabled("cuda"):
         dtypes.add(torch.get_autocast_dtype("cuda"))
@@ -129,7 +129,7 @@ def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], toler
         if (first is None) != (second is None):
             return False
         if first is not None and second is not None:
-            apart = (first.double() - second.double()).norm()
-            if not apart <= tolerance * first.double().norm():
+            distance = (first.double() - second.double()).norm()
+            if not distance <= tolerance * first.double().norm():
                 return False
     return True

@@ -86,11 +86,11 @@ class MemoryBudget:
         self.peaks: dict[str, int] = {}
         self.overrun: Overrun | None = None
         self._stop = stop
-        self._unchecked = 0
+        self._pending_peak = 0
         self._suspended = False
         self._budget = budget
         self._device = device
-        self._held = held
+        self._accounting = held
         self._steps = 0
         self._blocks = [Block(module) for module in model_blocks(model, outline_model(model))]
         self._restore_kv_cache = disable_kv_cache(model)
@@ -105,18 +105,20 @@ class MemoryBudget:
         if self._suspended:
             return None
         self._steps += 1
-        peak, self._unchecked = max(self._unchecked, peak_bytes(self._device)), 0
-        keeping = [block for block in self._blocks if not block.checkpointed]
+        peak, self._pending_peak = max(self._pending_peak, peak_bytes(self._device)), 0
+        retained = [block for block in self._blocks if not block.checkpointed]
         # The first steps also measure the blocks, so later ones may need less.
-        self._record(STEP, peak, is_fatal=self._steps >= CHOOSE_STEP and not keeping)
+        self._record(STEP, peak, is_fatal=self._steps >= CHOOSE_STEP and not retained)
         if self._steps == MEASURE_STEP - 1:
             for block in self._blocks:
                 block.measure_next()
         if self._steps <= CHOOSE_STEP:
             reset_peak(self._device)
         if self._steps == CHOOSE_STEP and peak <= self._budget:
-            return self._choose(peak)
-        return self._correct(peak, keeping) if keeping and peak > USABLE_FRACTION * self._budget else None
+            return self._choose_blocks(peak)
+        return (
+            self._checkpoint_more_blocks(peak, retained) if retained and peak > USABLE_FRACTION * self._budget else None
+        )
 
     def end_phase(self, name: str) -> None:
         """Check the peak of a phase other than a step."""
@@ -126,18 +128,18 @@ class MemoryBudget:
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Measure an evaluation or a snapshot, after releasing the free memory that the CPU allocator has retained."""
-        self._unchecked = max(self._unchecked, peak_bytes(self._device))
+        self._pending_peak = max(self._pending_peak, peak_bytes(self._device))
         reset_peak(self._device)
         yield
         self.end_phase(name)
 
     def finish(self) -> Overrun | None:
         """Check what was allocated after the last step, and return the run's overrun."""
-        self._record(STEP, max(self._unchecked, peak_bytes(self._device)), is_fatal=False)
+        self._record(STEP, max(self._pending_peak, peak_bytes(self._device)), is_fatal=False)
         return self.overrun
 
     @contextlib.contextmanager
-    def keeping_all(self, on: bool = True) -> Iterator[None]:
+    def without_checkpointing(self, on: bool = True) -> Iterator[None]:
         """Suspend the checks and, if `on`, checkpointing, so that a benchmark can time steps."""
         before = [block.checkpointed for block in self._blocks]
         for block in self._blocks if on else ():
@@ -156,23 +158,25 @@ class MemoryBudget:
             block.remove()
         self._restore_kv_cache()
 
-    def _choose(self, least: int) -> str:
+    def _choose_blocks(self, least: int) -> str:
         """Use the memory between the minimum peak and the budget to keep activations."""
         self.least = least
-        reserved = 0 if SNAPSHOT in self.peaks else self._held.staging_bytes()
-        self._keep(self._blocks, USABLE_FRACTION * self._budget - least - reserved)
+        reserved = 0 if SNAPSHOT in self.peaks else self._accounting.staging_bytes()
+        self._keep_activations(self._blocks, USABLE_FRACTION * self._budget - least - reserved)
         expected = least + sum(block.bytes for block in self._blocks if not block.checkpointed)
         return f"{self._describe()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
 
-    def _correct(self, peak: int, keeping: Sequence[Block]) -> str:
+    def _checkpoint_more_blocks(self, peak: int, retained: Sequence[Block]) -> str:
         """Checkpoint more blocks after a step that came too close to the budget."""
-        over = peak - USABLE_FRACTION * self._budget
+        excess = peak - USABLE_FRACTION * self._budget
         reset_peak(self._device)
-        self._keep(keeping, sum(block.bytes for block in keeping) - over)
+        self._keep_activations(retained, sum(block.bytes for block in retained) - excess)
         return f"{self._describe()}: peak memory was {format_bytes(peak)} of {format_bytes(self._budget)}."
 
-    def _keep(self, blocks: Sequence[Block], room: float) -> None:
-        chosen = blocks_to_keep([block.seconds or 0.0 for block in blocks], [block.bytes for block in blocks], room)
+    def _keep_activations(self, blocks: Sequence[Block], available_bytes: float) -> None:
+        chosen = blocks_to_keep(
+            [block.seconds or 0.0 for block in blocks], [block.bytes for block in blocks], available_bytes
+        )
         for number, block in enumerate(blocks):
             block.checkpointed = number not in chosen
 
@@ -192,18 +196,18 @@ class MemoryBudget:
             return
         found = f"{format_bytes(peak)} in the {phase} phase"
         if is_fatal and phase == STEP:
-            found += f", even with activation checkpointing in all eligible blocks: {self._held.described(peak)}"
-        advice = self._held.advice(peak, missing=peak - self._budget)
+            found += f", even with activation checkpointing in all eligible blocks: {self._accounting.described(peak)}"
+        advice = self._accounting.advice(peak, missing=peak - self._budget)
         self.overrun = Overrun(found, format_bytes(self._budget), advice, is_fatal)
         if is_fatal:
             self._stop.request(BUDGET)
 
 
 def retains_freed_memory(config: KitConfig, model: nn.Module) -> bool:
-    """Return whether a CPU worker can afford to keep the memory that it frees, which saves page faults.
+    """Return whether a CPU worker's allocator can afford to retain freed memory, which saves page faults.
 
-    Checkpointing normally makes up for the resulting gaps. It cannot if the budget goes largely to the model's state,
-    or if the blocks have convolutions, whose temporary copies leave gaps whether they are checkpointed or not.
+    Activation checkpointing normally compensates for the resulting fragmentation. It cannot if the model's state takes
+    much of the budget, or if the blocks have convolutions, whose temporary copies fragment the heap either way.
     """
     if config.memory.budget is None:
         return True
@@ -215,7 +219,7 @@ def retains_freed_memory(config: KitConfig, model: nn.Module) -> bool:
 
 
 def begin_loading(config: KitConfig, device: torch.device) -> None:
-    """Forget the peak of whatever this process did before the run, if there is a budget."""
+    """Reset the peak memory statistic if there is a budget, so that earlier work in this process is not counted."""
     if config.memory.budget is not None:
         reset_peak(device)
 

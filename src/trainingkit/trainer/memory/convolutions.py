@@ -33,11 +33,11 @@ def convolution_calls(func: Any, args: Sequence[Any], result: Any) -> list[Convo
         gradient, image, weight = args[:3]
         if not _is_copied(image):
             return []
-        found = [
+        calls = [
             ConvolutionCall(_copies(gradient, weight), result[0]),
             ConvolutionCall(_copies(gradient, image), result[1]),
         ]
-        return [each for each in found if each.result is not None]
+        return [each for each in calls if each.result is not None]
     return []
 
 

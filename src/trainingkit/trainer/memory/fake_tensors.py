@@ -44,15 +44,15 @@ def materialize(model: nn.Module, device: torch.device) -> None:
     def on_device(tensor: torch.Tensor) -> torch.Tensor:
         if id(tensor) not in new:
             if tensor.is_meta:
-                own = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+                allocated = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
             else:
-                own = tensor.detach().to(device)  # keeps the existing storage
+                allocated = tensor.detach().to(device)  # keeps the existing storage
             is_parameter = isinstance(tensor, nn.Parameter)
-            new[id(tensor)] = nn.Parameter(own, tensor.requires_grad) if is_parameter else own
+            new[id(tensor)] = nn.Parameter(allocated, tensor.requires_grad) if is_parameter else allocated
         return new[id(tensor)]
 
     for module in modules_of(model):
-        for held in (module._parameters, module._buffers):
-            for name, tensor in held.items():
+        for tensors in (module._parameters, module._buffers):
+            for name, tensor in tensors.items():
                 if tensor is not None:
-                    held[name] = on_device(tensor)  # pyright: ignore[reportArgumentType]
+                    tensors[name] = on_device(tensor)  # pyright: ignore[reportArgumentType]

@@ -27,7 +27,7 @@ class MemoryFit:
         limit: Bytes available to one rank, including the process overhead.
         limited_by: A description of where the limit comes from.
         least: Peak bytes with all blocks checkpointed, or None if that was not predicted.
-        ways: Suggested remedies if the recipe does not fit.
+        remedies: Suggested remedies if the recipe does not fit.
         host_limit: Free host memory per rank, which limits the host tensors of a GPU run.
     """
 
@@ -35,7 +35,7 @@ class MemoryFit:
     limit: int
     limited_by: str
     least: int | None
-    ways: Sequence[Remedy]
+    remedies: Sequence[Remedy]
     host_limit: int = 0
 
     @property
@@ -53,34 +53,38 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
     """Predict peak memory and compare it with each rank's part of the free memory, or a smaller `memory.budget`.
 
     Raises:
-        ConfigError, DataError, ModelError: as `predict`.
+        ConfigError, DataError, ModelError: In the same cases as `predict`.
     """
     limit, limited_by = _limit(recipe, ranks // hosts, device)
-    found, least = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
-    if found.total > limit and limited_by == BUDGET and found.blocks:
+    prediction, least = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
+    if prediction.total > limit and limited_by == BUDGET and prediction.blocks:
         least = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
-    over = found.total - limit
-    blocks = 0 if least is not None else found.blocks
-    ways = find_remedies(found.parts, recipe, ranks=ranks, blocks=blocks, missing=over, limit=limit) if over > 0 else []
+    excess = prediction.total - limit
+    blocks = 0 if least is not None else prediction.blocks
+    remedies = (
+        find_remedies(prediction.parts, recipe, ranks=ranks, blocks=blocks, missing=excess, limit=limit)
+        if excess > 0
+        else []
+    )
     return MemoryFit(
-        found,
+        prediction,
         limit,
         limited_by,
         least,
-        ways if least is None or least > USABLE_FRACTION * limit else [],
+        remedies if least is None or least > USABLE_FRACTION * limit else [],
         available_memory() * hosts // ranks,
     )
 
 
 def _limit(recipe: Recipe, ranks: int, device: torch.device) -> tuple[int, str]:
     """Return the smaller of the free memory and the budget, with its description."""
-    free = _free(ranks, device)
+    free = _free_memory(ranks, device)
     if recipe.memory.budget is None:
         return free
     return min((parse_bytes(recipe.memory.budget, field=BUDGET), BUDGET), free, key=lambda limit: limit[0])
 
 
-def _free(ranks: int, device: torch.device) -> tuple[int, str]:
+def _free_memory(ranks: int, device: torch.device) -> tuple[int, str]:
     if device.type == "cuda":
         free = unreserved_bytes(device)  # excludes the CUDA context, which a worker needs too
         return int(GPU_SHARE * free), f"{GPU_SHARE:.0%} of the GPU's free memory"

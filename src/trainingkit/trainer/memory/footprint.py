@@ -1,6 +1,7 @@
-"""Count the memory of a rank that does not depend on its batches, by phase, for its device and its host.
+"""Count a rank's batch-independent memory in each phase, on its device and on its host.
 
-This needs only the shapes of the model's parameters. The launch check uses it as it is, and `trainer.memory.predict`
+This needs only the shapes of the model's parameters. The launch check uses this count directly, and
+`trainer.memory.predict`
 adds the activations.
 """
 
@@ -38,7 +39,7 @@ PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
 FULL_MODEL, READING = "initial fp32 model", "weights being read"
 STAGING, IN_FLIGHT, GATHERED = "copy for snapshots", "exchange in flight", "gathered shards"
 UPPER_BOUNDS = (READING, STAGING, IN_FLIGHT, GATHERED)
-"""Categories of which a run may need less, depending on its files, free memory and links."""
+"""Categories whose size is an upper bound. A run may need less, depending on its files, free memory and links."""
 
 Phases = Mapping[str, Counter[str]]
 """Bytes by phase and category."""
@@ -65,7 +66,7 @@ class Footprint:
 
 
 def lower_bound(phases: Phases, *, without: Iterable[str] = ()) -> int:
-    """Return the bytes that the largest phase needs in any case, not counting the categories `without`."""
+    """Return the minimum bytes of the largest phase, excluding `UPPER_BOUNDS` and the categories in `without`."""
     omitted = {*UPPER_BOUNDS, *without}
     return max(sum(size for name, size in parts.items() if name not in omitted) for parts in phases.values())
 
@@ -81,7 +82,7 @@ def footprints(
     """
     cast_weights(model, recipe.precision.weights)
     shares = rank_shares(model, recipe, degrees, info.seq_len or 0)
-    return [_Count(model, recipe, share, on_gpu=on_gpu, hosts=hosts).footprint() for share in shares]
+    return [_FootprintCounter(model, recipe, share, on_gpu=on_gpu, hosts=hosts).footprint() for share in shares]
 
 
 def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
@@ -93,7 +94,7 @@ def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
     return Level(section.codec, section.normalise)
 
 
-class _Count:
+class _FootprintCounter:
     """Adds up one rank's footprint."""
 
     def __init__(self, model: nn.Module, recipe: Recipe, share: RankShare, *, on_gpu: bool, hosts: int) -> None:
@@ -150,8 +151,12 @@ class _Count:
         if not trainable:
             return SyncFootprint()
         level = initial_codec(section, on_gpu=self._on_gpu)
-        ends = section.embeddings or (takes_local_steps(section.codec) and parse_every(section.codec).every.embeddings)
-        compressed = sum(trainable.get(name, 0) for name in compressed_names(self._model, with_embeddings=ends))
+        with_embeddings = section.embeddings or (
+            takes_local_steps(section.codec) and parse_every(section.codec).every.embeddings
+        )
+        compressed = sum(
+            trainable.get(name, 0) for name in compressed_names(self._model, with_embeddings=with_embeddings)
+        )
         width = min(self._parameters[name].element_size() for name in trainable)
         return sync_footprint(
             level.codec,
@@ -205,7 +210,7 @@ class _Count:
 
 
 def _count_moments(model: nn.Module, recipe: Recipe) -> dict[nn.Parameter, int]:
-    """Return how many states of its own size each parameter gets, by stepping a tiny matrix in each group."""
+    """Count each parameter's full-size optimizer states, by running a step on a tiny matrix in each group."""
     optimizer = recipe.optimizer_section().model_copy(update={"states": "fp32"}).build(model)
     members = {}
     for group in optimizer.param_groups:

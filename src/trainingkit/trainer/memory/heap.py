@@ -89,7 +89,7 @@ class GlibcHeap:
         keep_freed_memory()
         return_free_pages()
         self._mmapped = self.peak = 0
-        self._before = self._heap_bytes() - self._libc.mallinfo2().fordblks  # a worker's heap begins without these
+        self._baseline = self._heap_bytes() - self._libc.mallinfo2().fordblks  # A new worker has no free blocks.
 
     def allocate(self, size: int) -> int:
         """Allocate a block. If an address space limit prevents that, count it as mmapped."""
@@ -109,7 +109,7 @@ class GlibcHeap:
 
     def update_peak(self) -> None:
         """Update `peak` with the current heap size."""
-        self.peak = max(self.peak, self._heap_bytes() + self._mmapped - self._before)
+        self.peak = max(self.peak, self._heap_bytes() + self._mmapped - self._baseline)
 
     def _heap_bytes(self) -> int:
         figures = self._libc.mallinfo2()

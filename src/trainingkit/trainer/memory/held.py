@@ -19,7 +19,7 @@ from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.memory.remedies import GRADIENTS, PARAMETERS, PROCESS, STATES, advice, find_remedies
 
-SMALLER_PART = (
+BALANCE_ADVICE = (
     "If other ranks have free memory, balance = 'auto' gives this rank a smaller part of each batch. This needs "
     "trainingkit's Loader, or a DataLoader with a DistributedSampler."
 )
@@ -56,11 +56,11 @@ class MemoryAccounting:
 
     def parts(self, peak: int) -> dict[str, int]:
         """Return bytes per category, largest first. Unexplained memory counts as activations."""
-        found = self._tensors() | {PROCESS: self._process}
-        if self._config.frees_gradients_early and found[STATES] and not found[GRADIENTS]:
-            found[GRADIENTS] = own_bytes(each for each in self._parameters if each.requires_grad)
-        found[ACTIVATIONS] = max(0, peak - sum(found.values()))
-        return dict(sorted(found.items(), key=lambda part: -part[1]))
+        sizes = self._tensors() | {PROCESS: self._process}
+        if self._config.frees_gradients_early and sizes[STATES] and not sizes[GRADIENTS]:
+            sizes[GRADIENTS] = own_bytes(each for each in self._parameters if each.requires_grad)
+        sizes[ACTIVATIONS] = max(0, peak - sum(sizes.values()))
+        return dict(sorted(sizes.items(), key=lambda part: -part[1]))
 
     def _tensors(self) -> dict[str, int]:
         """Return the bytes of parameters, gradients and optimizer states."""
@@ -86,7 +86,7 @@ class MemoryAccounting:
     def advice(self, peak: int, *, missing: int = 0) -> str:
         """Describe the three cheapest remedies."""
         parts = self.parts(peak)
-        parts[GRADIENTS] = parts[GRADIENTS] or parts[PARAMETERS]  # the first step may have ended before it had any
+        parts[GRADIENTS] = parts[GRADIENTS] or parts[PARAMETERS]  # The first step may have failed before backward.
         if not parts[STATES] and type(self._optimizer).__name__ in ("AdamW", "Adam"):
             parts[STATES] = 2 * parts[PARAMETERS]
         blocks = len(model_blocks(self._model, outline_model(self._model)))
@@ -104,19 +104,19 @@ class MemoryAccounting:
         if isinstance(error, TrainingKitError) or not is_out_of_memory(error):
             return error
         peak = peak_bytes(self._device)
-        said = (str(error).strip() or "no memory left").splitlines()[0]
-        told = OutOfMemory(
+        first_line = (str(error).strip() or "no memory left").splitlines()[0]
+        explanation = OutOfMemory(
             "A worker ran out of memory.",
             field="memory",
-            found=f"{format_bytes(peak)} in use: {self.described(peak)} ({said})",
+            found=f"{format_bytes(peak)} in use: {self.described(peak)} ({first_line})",
             expected="enough memory for these and for the next operation",
-            next_step=self.advice(peak) + (f"\n             {SMALLER_PART}" if self._may_be_balanced() else ""),
+            next_step=self.advice(peak) + (f"\n             {BALANCE_ADVICE}" if self._may_be_balanced() else ""),
         )
-        error.add_note(str(told))
-        told.__cause__ = error  # a log shows where it happened
-        return told
+        error.add_note(str(explanation))
+        explanation.__cause__ = error  # Keep the original traceback for the log.
+        return explanation
 
     def _may_be_balanced(self) -> bool:
         """Return whether enabling `balance` could move samples from this rank to others."""
-        spread = isinstance(self._config, Recipe) and self._config.parallel.spreads
-        return self._ranks > 1 and self._config.balance == NO_BALANCE and not spread
+        is_model_parallel = isinstance(self._config, Recipe) and self._config.parallel.spreads
+        return self._ranks > 1 and self._config.balance == NO_BALANCE and not is_model_parallel

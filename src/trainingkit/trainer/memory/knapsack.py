@@ -25,14 +25,14 @@ def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float
     best = [0.0] * (CELLS + 1)
     taken: list[list[bool]] = []
     for gain, width in zip(seconds, cells, strict=True):
-        line = [False] * (CELLS + 1)
+        row = [False] * (CELLS + 1)
         for cell in range(CELLS, width - 1, -1):
             if best[cell - width] + gain > best[cell]:
-                best[cell], line[cell] = best[cell - width] + gain, True
-        taken.append(line)
-    found, cell = set(), CELLS
+                best[cell], row[cell] = best[cell - width] + gain, True
+        taken.append(row)
+    chosen, cell = set(), CELLS
     for number in reversed(range(len(cells))):
         if taken[number][cell]:
-            found.add(number)
+            chosen.add(number)
             cell -= cells[number]
-    return found
+    return chosen

@@ -1,7 +1,8 @@
-"""Find the moment at which a CPU worker should release the heap pages that its activations occupied.
+"""Release a CPU worker's free heap pages before backward allocates a large embedding gradient.
 
 Backward ends with the embedding's dense gradient and its messages. For a large vocabulary these are too large for the
-heap, so they would be mapped on top of the free memory that it retains. Releasing that first costs one page fault per
+heap, so they would be mmapped in addition to the free pages that the heap retains. Releasing those pages first costs
+one page fault per
 page and micro-batch.
 """
 

@@ -1,4 +1,4 @@
-"""Convert the allocations of a whole model into those of one rank of a mesh.
+"""Scale the traced allocations of a full model to those of one model-parallel rank.
 
 A pipeline stage keeps the activations of its own blocks for each micro-batch in flight. Tensor parallelism is assumed
 to split every tensor that is not as wide as the hidden states or the vocabulary, which slightly overestimates
@@ -19,7 +19,7 @@ from trainingkit.trainer.memory.footprint import Footprint
 
 
 class MeshScale:
-    """Follows a model's forward and backward passes, and returns the rank's part of each new tensor."""
+    """Follows a model's forward and backward passes, and returns the rank's fraction of each new tensor."""
 
     def __init__(self, model: nn.Module, footprint: Footprint) -> None:
         self._share = share = footprint.share

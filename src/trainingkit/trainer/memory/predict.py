@@ -112,19 +112,19 @@ def predict(
     """
     check_compatibility(recipe, world_size=ranks)
     degrees, on_gpu = recipe.degrees(ranks), device.type != "cpu"
-    process = _resident()
+    process = _resident_bytes()
     small = recipe.optimizer.get("states") == "8bit"
     make_codec = partial(_make_codec, recipe.sync, degrees.replicate)
     measured = Counter({PROCESS: process} if on_gpu else {LIBRARIES: _library_overhead(make_codec, small_states=small)})
-    before = _resident()
+    before = _resident_bytes()
     corpus: Corpus = open_data(recipe, fixed_length=True)
-    measured[DATA] = max(0, _resident() - before)
-    tracing = _Tracing(recipe, corpus, device, "full" if checkpointed else checkpointing_mode(recipe))
+    measured[DATA] = max(0, _resident_bytes() - before)
+    tracing = _RecipeTracer(recipe, corpus, device, "full" if checkpointed else checkpointing_mode(recipe))
     count = partial(footprints, recipe=recipe, info=corpus.info, degrees=degrees, on_gpu=on_gpu, hosts=hosts)
     try:
-        before = _resident()
+        before = _resident_bytes()
         shares = count(build_on_meta(tracing.build))
-        measured[LIBRARIES] += max(0, _resident() - before)
+        measured[LIBRARIES] += max(0, _resident_bytes() - before)
         traces, how = [tracing.on_fake_tensors(each) for each in shares], FAKE_TENSOR_METHOD
     except TrainingKitError:
         raise
@@ -151,7 +151,7 @@ def _largest(ranks: list[Phases]) -> Phases:
     return max(ranks, key=lambda phases: max(map(Counter.total, phases.values())))
 
 
-class _Tracing:
+class _RecipeTracer:
     """Traces a recipe on its first batch."""
 
     def __init__(self, recipe: Recipe, corpus: Corpus, device: torch.device, checkpointing: str) -> None:
@@ -178,17 +178,17 @@ class _Tracing:
         """Measure real micro-batches of two and four samples and extrapolate, ignoring fragmentation."""
         parallel = self._recipe.parallel
         low, high = (size * (parallel.micro_batches if parallel.pipeline > 1 else 1) for size in FALLBACK_BATCH_SIZES)
-        few, more = self._on_samples(footprint, low), self._on_samples(footprint, high)
+        small_batch, large_batch = self._on_samples(footprint, low), self._on_samples(footprint, high)
         rows = (self._recipe.batch.size - low) / (high - low)
         return {
             phase: +Counter(
-                {name: round(parts[name] + rows * (size - parts[name])) for name, size in more[phase].items()}
+                {name: round(parts[name] + rows * (size - parts[name])) for name, size in large_batch[phase].items()}
             )
-            for phase, parts in few.items()
+            for phase, parts in small_batch.items()
         }
 
     def _on_samples(self, footprint: Footprint, count: int) -> Phases:
-        model, sample = self.build(), {name: _first(value, count) for name, value in self._sample.items()}
+        model, sample = self.build(), {name: _first_samples(value, count) for name, value in self._sample.items()}
         with AllocationTracer(on_gpu=self._on_gpu) as log:
             run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(sample, 2, separate_peaks=True)  # the whole batch may peak at another moment
@@ -224,7 +224,7 @@ def _check_free_memory(recipe: Recipe, corpus: Corpus) -> None:
         )
 
 
-def _first(tensor: torch.Tensor, count: int) -> torch.Tensor:
+def _first_samples(tensor: torch.Tensor, count: int) -> torch.Tensor:
     """Return the first `count` samples, repeating them if there are fewer."""
     return tensor[torch.arange(count) % len(tensor)]
 
@@ -237,7 +237,7 @@ def _make_codec(section: SyncSection, replicas: int) -> Codec | None:
     return Codec((parse_every(codec).codec or DENSE_CODEC) if takes_local_steps(codec) else codec)
 
 
-def _library_overhead(make: Callable[[], Codec | None], *, small_states: bool) -> int:
+def _library_overhead(make_codec: Callable[[], Codec | None], *, small_states: bool) -> int:
     """Measure the one-time memory of a first matmul, backward pass and update: threads, workspaces and code.
 
     The tensors have the size of a typical layer, beyond which workspaces stop growing.
@@ -246,23 +246,23 @@ def _library_overhead(make: Callable[[], Codec | None], *, small_states: bool) -
         make: Creates the codec, whose kernels load a compiler.
         small_states: Whether 8-bit optimizer states are used. Their kernels load the compiler too.
     """
-    before = _resident()
+    before = _resident_bytes()
     weight = torch.zeros(1024, 1024, requires_grad=True)
     (torch.zeros(2048, 1024) @ weight).sum().backward()
     torch.optim.AdamW([weight], fused=True).step()
     if small_states:
         optimizer = SmallStates(torch.optim.AdamW([weight]))
-        optimizer.step()  # makes the states
-        optimizer.step()  # in compiled code
-    codec = make()
+        optimizer.step()  # Allocates the states.
+        optimizer.step()  # Runs the compiled kernels.
+    codec = make_codec()
     if codec is not None:
         codec.warm()
     convolution = torch.nn.Conv2d(3, 64, 3)
     convolution(torch.zeros(4, 3, 32, 32)).sum().backward()
     del weight, convolution
-    return max(0, _resident() - before)
+    return max(0, _resident_bytes() - before)
 
 
-def _resident() -> int:
+def _resident_bytes() -> int:
     return_free_pages()
     return process_bytes().get("VmRSS", 0)

@@ -36,12 +36,12 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
     """Return the share of each pipeline position, assuming equal speeds unless `balance` lists them."""
     outline = outline_model(model)
     blocks = model_blocks(model, outline)
-    whole = parameter_ids(embeddings(model)) - parameter_ids(head(model))  # tensor parallelism does not split these
+    unsplit = parameter_ids(embeddings(model)) - parameter_ids(head(model))  # tensor parallelism does not split these
 
     def local(modules: list[nn.Module]) -> dict[str, int]:
         own = {id(parameter) for module in modules for parameter in module.parameters()}
         return {
-            name: -(-p.numel() // (degrees.shard * (degrees.tensor if p.dim() > 1 and id(p) not in whole else 1)))
+            name: -(-p.numel() // (degrees.shard * (degrees.tensor if p.dim() > 1 and id(p) not in unsplit else 1)))
             for name, p in model.named_parameters()
             if id(p) in own
         }

@@ -19,9 +19,9 @@ PROCESS = "the process itself"
 SHOWN = 3
 MIN_SAVING = 0.03
 """Remedies that save less than this fraction of all memory are listed last."""
-SMALL_KINDS = ("adamw", "sgd")
-"""Optimizers whose states can be in 8 bits."""
-SMALL_STATES = 0.26
+QUANTIZABLE_OPTIMIZERS = ("adamw", "sgd")
+"""Optimizers that support 8-bit states."""
+QUANTIZED_STATE_RATIO = 0.26
 """Size of an 8-bit state, including its scales, relative to fp32."""
 
 
@@ -44,8 +44,8 @@ class Remedy:
     @property
     def sentence(self) -> str:
         """The suggestion as shown to the user."""
-        typed = self.in_script or " ".join(f"--set {setting}" for setting in self.settings)
-        return f"{typed} saves about {format_bytes(self.saves)}: {self.costs}."
+        change = self.in_script or " ".join(f"--set {setting}" for setting in self.settings)
+        return f"{change} saves about {format_bytes(self.saves)}: {self.costs}."
 
 
 def find_remedies(
@@ -68,25 +68,25 @@ def find_remedies(
         small_states: Whether the optimizer of a user's own loop supports 8-bit states.
     """
     if isinstance(config, Recipe) and config.parallel.spreads:
-        found = _model_parallel_remedies(held, config, ranks, blocks)
+        candidates = _model_parallel_remedies(held, config, ranks, blocks)
     else:
-        found = _replicated_remedies(held, config, ranks, blocks, limit, small_states)
-    every = [remedy for remedy in found if remedy.saves > 0]
-    worth = [remedy for remedy in every if remedy.saves >= MIN_SAVING * sum(held.values())]
-    enough = [remedy for remedy in worth if remedy.saves >= missing]
-    ordered = [*enough, *worth, *every]
+        candidates = _replicated_remedies(held, config, ranks, blocks, limit, small_states)
+    useful = [remedy for remedy in candidates if remedy.saves > 0]
+    significant = [remedy for remedy in useful if remedy.saves >= MIN_SAVING * sum(held.values())]
+    sufficient = [remedy for remedy in significant if remedy.saves >= missing]
+    ordered = [*sufficient, *significant, *useful]
     shown = list(dict.fromkeys(ordered))[:SHOWN]
-    largest = max(every, key=lambda remedy: remedy.saves, default=None)
+    largest = max(useful, key=lambda remedy: remedy.saves, default=None)
     if not missing and largest is not None and largest not in shown:
         shown[-1] = largest  # the shortfall is unknown, so the cheap remedies may all be too small
     return shown
 
 
-def advice(ways: Sequence[Remedy]) -> str:
+def advice(remedies: Sequence[Remedy]) -> str:
     """Format remedies as the "next step" of an error message."""
-    if not ways:
+    if not remedies:
         return "Choose a smaller model, or a machine with more memory."
-    return "\n             ".join(remedy.sentence for remedy in ways)
+    return "\n             ".join(remedy.sentence for remedy in remedies)
 
 
 def _model_parallel_remedies(held: Mapping[str, int], recipe: Recipe, ranks: int, blocks: int) -> Iterator[Remedy]:
@@ -101,7 +101,7 @@ def _model_parallel_remedies(held: Mapping[str, int], recipe: Recipe, ranks: int
     if degrees.replicate > 1 and _can_be_sharded(recipe):
         settings = (f"parallel.shard={degrees.shard * degrees.replicate}",)
         settings += ("parallel.replicate=1",) if parallel.replicate else ()
-        yield _sharded(held, settings, degrees.replicate)
+        yield _sharding_remedy(held, settings, degrees.replicate)
     if _can_quantize_states(recipe):
         yield _quantized_states(held)
     if recipe.precision.weights != "bf16":
@@ -127,9 +127,11 @@ def _replicated_remedies(
         small_states = _can_quantize_states(recipe)
     if small_states:
         yield _quantized_states(held, "" if recipe else "trainingkit.small_states(optimizer)")
-    present = config.memory.budget
-    too_large = present is not None and limit is not None and limit < parse_bytes(present, field="memory.budget")
-    if blocks > 1 and (present is None or too_large):
+    current_budget = config.memory.budget
+    too_large = (
+        current_budget is not None and limit is not None and limit < parse_bytes(current_budget, field="memory.budget")
+    )
+    if blocks > 1 and (current_budget is None or too_large):
         saved = round(activations * (1 - 1 / blocks))
         budget = limit if limit is not None else sum(held.values()) - saved // 2
         yield Remedy(
@@ -141,7 +143,7 @@ def _replicated_remedies(
     if config.precision.weights != "bf16":
         yield _bf16_weights(held, "" if recipe else "model.bfloat16() and precision.weights = 'bf16'")
     if ranks > 1 and recipe is not None and _can_be_sharded(recipe):
-        yield _sharded(held, (f"parallel.shard={ranks}",), ranks)
+        yield _sharding_remedy(held, (f"parallel.shard={ranks}",), ranks)
 
 
 def _half_batch(held: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
@@ -153,11 +155,11 @@ def _half_batch(held: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
 
 
 def _can_quantize_states(recipe: Recipe) -> bool:
-    return recipe.optimizer.get("kind") in SMALL_KINDS and recipe.optimizer.get("states") != "8bit"
+    return recipe.optimizer.get("kind") in QUANTIZABLE_OPTIMIZERS and recipe.optimizer.get("states") != "8bit"
 
 
 def _quantized_states(held: Mapping[str, int], in_script: str = "") -> Remedy:
-    saved = round((1 - SMALL_STATES) * held.get(STATES, 0))
+    saved = round((1 - QUANTIZED_STATE_RATIO) * held.get(STATES, 0))
     costs = "8-bit optimizer states, with almost no effect on the loss"
     return Remedy(("optimizer.states=8bit",), saved, costs, in_script)
 
@@ -171,8 +173,10 @@ def _can_be_sharded(recipe: Recipe) -> bool:
     return allows_layout(recipe, {"shard": 2})
 
 
-def _sharded(held: Mapping[str, int], settings: tuple[str, ...], parts: int) -> Remedy:
-    kept = sum(held.get(name, 0) for name in (PARAMETERS, GRADIENTS, STATES, EXCHANGE))
+def _sharding_remedy(held: Mapping[str, int], settings: tuple[str, ...], parts: int) -> Remedy:
+    sharded_bytes = sum(held.get(name, 0) for name in (PARAMETERS, GRADIENTS, STATES, EXCHANGE))
     return Remedy(
-        settings, round(kept * (1 - 1 / parts)), "each worker holds one shard, at the cost of more communication"
+        settings,
+        round(sharded_bytes * (1 - 1 / parts)),
+        "each worker holds one shard, at the cost of more communication",
     )

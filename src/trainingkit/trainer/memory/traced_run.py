@@ -28,7 +28,7 @@ GAPS, UPDATE = "gaps on the heap", "optimizer temporaries"
 
 
 class TracedRun:
-    """One rank's training. Construct and run it inside `log`.
+    """Simulates one rank's training steps. Construct and run it while the tracer `log` is active.
 
     Args:
         model: The full model. It is modified.
@@ -52,9 +52,11 @@ class TracedRun:
             materialize(model.train(), device)
             self._compute = prepare_local_model(model, _traceable(recipe), device, checkpointing=checkpointing)
         self._trainable = {p: name for name, p in model.named_parameters() if p.requires_grad}
-        self._small = recipe.optimizer.get("states") == "8bit"  # its kernels cannot run on fake tensors
+        self._quantized_states = recipe.optimizer.get("states") == "8bit"  # its kernels cannot run on fake tensors
         self._optimizer = (
-            torch.optim.SGD(list(self._trainable)) if self._small else recipe.optimizer_section().build(model)
+            torch.optim.SGD(list(self._trainable))
+            if self._quantized_states
+            else recipe.optimizer_section().build(model)
         )
         self._updates = make_updates(
             self._optimizer, parameter_names(model), weights=recipe.precision.weights, seed=0, notify=lambda _text: None
@@ -86,7 +88,7 @@ class TracedRun:
             log.reset_peak()
 
         with log.named(BATCHES):
-            ahead = [value.clone() for value in sample.values() for _ in range(self._recipe.batch.depth)]
+            prefetched = [value.clone() for value in sample.values() for _ in range(self._recipe.batch.depth)]
         for step in range(steps):
             self._step(sample)
             if step == 0:
@@ -97,7 +99,7 @@ class TracedRun:
         with log.scaled(self._scale), torch.no_grad(), self._compute.forward():
             call_model(self._model.eval(), batch)
         end_phase(EVALUATION)
-        del ahead
+        del prefetched
         return phases
 
     def _load(self, sample: Mapping[str, Tensor], *, parts: int) -> dict[str, Tensor]:
@@ -121,14 +123,14 @@ class TracedRun:
         frees_early = self._recipe.frees_gradients_early and takes_local_steps(self._recipe.sync.codec)
         if not frees_early:
             self._allocate(self._footprint.after_backward, IN_FLIGHT)
-        with log.scaled(lambda *_: 0.0):  # `_gradients` stands for these
+        with log.scaled(lambda *_: 0.0):  # These are already counted in `_gradients`.
             for parameter in self._gradients:
                 parameter.grad = torch.zeros_like(parameter)
         with log.named(UPDATE), log.scaled(lambda *_: 1 / (parallel.shard * parallel.tensor)):
             self._updates.step()
         states = (value for state in self._optimizer.state.values() for value in state.values())
         log.name((value for value in states if isinstance(value, Tensor)), STATES)
-        if self._small and not self._states:
+        if self._quantized_states and not self._states:
             self._states = [self._allocate(size, STATES) for size in self._footprint.states.values()]
         if frees_early:
             self._optimizer.zero_grad(set_to_none=True)
@@ -147,7 +149,7 @@ class TracedRun:
 
 
 def _traceable(recipe: Recipe) -> Recipe:
-    """Return the settings with which one process runs the model as the ranks will."""
+    """Adapt the recipe so that a single traced process allocates like the real ranks."""
     memory = recipe.memory.model_copy(update={"chunked_loss": "off"} if recipe.parallel.tensor > 1 else {})
     model = {key: value for key, value in recipe.model.items() if key != "quantization"}
     return recipe.model_copy(update={"memory": memory, "model": model})
@@ -167,7 +169,7 @@ class _PackedLinear(nn.Module):
 
 
 class _DequantizedMatmul(torch.autograd.Function):
-    """Creates its weight in each direction, and saves no tensor."""
+    """Allocates a temporary weight in forward and again in backward, and saves no tensor."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, width: int) -> Tensor:

@@ -57,20 +57,20 @@ def choose_for_run(
     model.train()
     batch = next(eval_batches(corpus.train, recipe.batch.size, limit=recipe.batch.size))
     first = (FirstBatch if session.mesh is None else FirstBlock)(recipe, session, model, batch)
-    chooser = _Chooser(first, session.tuner, ahead=ahead)
+    run_tuner = _RunTuner(first, session.tuner, ahead=ahead)
     for name in RUN_CHOICES.names():
-        chooser.choose(name, RUN_CHOICES.get(name)(chooser.first))
+        run_tuner.choose(name, RUN_CHOICES.get(name)(run_tuner.first))
     return dataclasses.replace(session, threads=torch.get_num_threads())
 
 
-class _Chooser:
+class _RunTuner:
     def __init__(self, first: FirstBatch, tuner: Tuner, *, ahead: bool) -> None:
         self.first = first
         self._session = first.session
         self._tuner = tuner
         self._ahead = ahead
         self._run_s: float | None = math.inf if ahead else None
-        self._kept = ChoiceCache(first.session.run.choices)
+        self._run_choices = ChoiceCache(first.session.run.choices)
 
     def choose(self, name: str, kind: RunChoice) -> None:
         """Tune one option. Every branch depends on gathered values, so all ranks take the same path."""
@@ -83,26 +83,26 @@ class _Chooser:
             return
         choice = kind.choice()
         if self._session.attempt > 1:
-            winner = self._host_winner(self._kept.find(self._cache_key(choice)))
-            self._take(kind, choice, winner)
+            winner = self._host_winner(self._run_choices.find(self._cache_key(choice)))
+            self._apply(kind, choice, winner)
             return
         winner = self._host_winner(self._tuner.find(choice))
         if winner is None:
             run_s = self._run_seconds()
-            if not self._all_agree(self._ahead or (run_s > 0 and kind.worth_a_trial(run_s))):
+            if not self._all_agree(self._ahead or (run_s > 0 and kind.is_worth_benchmarking(run_s))):
                 self._record_default(name, "the run is too short to repay the time for tuning")
                 return
-            self._take(kind, choice, self._benchmark(choice))
-        elif self._all_agree(self._ahead or kind.pays(winner, self._seconds_without(winner))):
+            self._apply(kind, choice, self._benchmark(choice))
+        elif self._all_agree(self._ahead or kind.pays(winner, self._untuned_run_seconds(winner))):
             begin_s = time.perf_counter()
-            self._take(kind, choice, winner)
+            self._apply(kind, choice, winner)
             self._update_startup_time(choice, winner, time.perf_counter() - begin_s)
         else:
             self._record_default(
                 name, f"{winner.taken} would be {winner.speedup:.3g} times as fast, but the run is too short"
             )
 
-    def _take(self, kind: RunChoice, choice: Choice, winner: Winner | None) -> None:
+    def _apply(self, kind: RunChoice, choice: Choice, winner: Winner | None) -> None:
         """Apply the winner, or the default if there is none, and record it in the run folder."""
         name = winner.taken if winner is not None else choice.usual
         taken: list[str] = []
@@ -117,16 +117,16 @@ class _Chooser:
             return
         self._tuner.take(winner)
         if self._session.place.local_rank == 0 and self._session.attempt == 1:
-            with self._kept.measurement_lock():
-                self._kept.keep(self._cache_key(choice), winner)
+            with self._run_choices.measurement_lock():
+                self._run_choices.keep(self._cache_key(choice), winner)
 
     def _warn_of_change(self, choice: Choice, obstacle: str) -> None:
         """Warn if a resumed run can no longer use the candidate that it started with."""
-        began = self._kept.find(self._cache_key(choice))
-        if began is not None and began.taken != choice.usual:
+        original = self._run_choices.find(self._cache_key(choice))
+        if original is not None and original.taken != choice.usual:
             LOG.warning(
                 "the run began with %s: %s. It resumes with %s, and sums may be rounded differently: %s",
-                *(choice.name, began.taken, choice.usual, obstacle),
+                *(choice.name, original.taken, choice.usual, obstacle),
             )
 
     def _update_startup_time(self, choice: Choice, winner: Winner, took_s: float) -> None:
@@ -144,13 +144,13 @@ class _Chooser:
             def compile_all() -> None:
                 nonlocal begin_s, compiled_s
                 begin_s = time.perf_counter()
-                with contextlib.suppress(Exception):  # `measure` says which candidate fails
+                with contextlib.suppress(Exception):  # `measure` reports which candidate fails.
                     for candidate in choice.candidates.values():
                         candidate()
                 compiled_s = time.perf_counter() - begin_s
 
             first_rank_first(self._session.group, compile_all)
-        own = self._try(lambda: measure(choice))
+        own = self._try_trial(lambda: measure(choice))
         if own is not None:
             own = dataclasses.replace(
                 own, first_s=max(own.first_s, compiled_s), measured_s=time.perf_counter() - begin_s
@@ -164,32 +164,34 @@ class _Chooser:
 
     def _host_winner(self, own: Winner | None) -> Winner | None:
         """Return the winner of this host's first rank, or None unless every host has a winner."""
-        found = self._gather((host_key(), own))
-        firsts = dict(reversed(found))
-        return None if None in firsts.values() else firsts[host_key()]
+        winners = self._gather((host_key(), own))
+        by_host = dict(reversed(winners))
+        return None if None in by_host.values() else by_host[host_key()]
 
     def _run_seconds(self) -> float:
         """Estimate the run's compute seconds on the slowest rank. Returns 0 for a run too short to tune."""
         if self._run_s is None:
             count = self.first.micro_batches
-            seconds: list[Any] = self._gather(self._try(self.first.seconds)) if count >= MIN_MICRO_BATCHES else [None]
+            seconds: list[Any] = (
+                self._gather(self._try_trial(self.first.seconds)) if count >= MIN_MICRO_BATCHES else [None]
+            )
             self._run_s = 0.0 if None in seconds else count * float(max(seconds))
         return self._run_s
 
-    def _try(self, trial: Callable[[], T]) -> T | None:
+    def _try_trial(self, trial: Callable[[], T]) -> T | None:
         """Run a trial and return None if it fails, so that an out-of-memory trial does not prevent training."""
         try:
             return trial()
         except Exception:
             LOG.warning("a trial on the first batch failed, so nothing is changed", exc_info=True)
-        self.first.drop_failed()
+        self.first.clean_up_failed_step()
         return None
 
     def _all_agree(self, own: bool) -> bool:
         """Return whether `own` is true on every rank. Hosts can differ in speed and cache contents."""
         return all(self._gather(own))
 
-    def _seconds_without(self, winner: Winner) -> float:
+    def _untuned_run_seconds(self, winner: Winner) -> float:
         return self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
 
     def _gather(self, own: Any) -> list[Any]:

@@ -40,7 +40,7 @@ def compile_obstacle(config: KitConfig, session: Session, model: nn.Module) -> s
 
 
 def format_features(config: KitConfig, session: Session) -> set[Feature]:
-    """Return `CHANGING_FORMATS` if layers will usually leave the format for which they would be compiled."""
+    """Return `CHANGING_FORMATS` if layers are likely to change their number format after being compiled."""
     precision = config.precision
     changing = precision.compute == "loss-rate"
     if precision.compute == "auto":

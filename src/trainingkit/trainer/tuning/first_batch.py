@@ -46,7 +46,7 @@ class FirstBatch:
         return f"{type(self.model).__name__}, {parameters} parameters, {shapes}, {precision}, {workers} workers"
 
     @property
-    def shares_move(self) -> bool:
+    def batch_size_may_change(self) -> bool:
         """Whether load balancing may change this rank's batch size later."""
         return self.session.world_size > 1 and self.recipe.balance != NO_BALANCE
 
@@ -86,7 +86,7 @@ class FirstBatch:
             self.session.compute, self.session.device, self.trial_module, weights=self.recipe.precision.weights
         )
         with compute.weights():
-            with self._untouched(), compute.forward():
+            with self._preserve_rng_and_buffers(), compute.forward():
                 torch.manual_seed(0)
                 loss = self._loss()
             loss.backward()
@@ -101,7 +101,7 @@ class FirstBatch:
         self.step()[0].item()
         return (time.perf_counter() - begin) * self.repeats
 
-    def drop_failed(self) -> None:
+    def clean_up_failed_step(self) -> None:
         """Release the gradients and memory of a step that raised an exception."""
         self.trial_module.zero_grad(set_to_none=True)
         free_memory(self.session.device)
@@ -110,7 +110,7 @@ class FirstBatch:
         return find_loss(call_model(self.model, to_device(self.batch, self.session.device)))
 
     @contextmanager
-    def _untouched(self) -> Iterator[None]:
+    def _preserve_rng_and_buffers(self) -> Iterator[None]:
         devices = [self.session.device] if self.session.device.type == "cuda" else []
         with torch.random.fork_rng(devices=devices), preserve_buffers(self.model):
             yield

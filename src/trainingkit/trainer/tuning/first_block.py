@@ -1,4 +1,4 @@
-"""Benchmark a model that will be sharded on a copy of its first block.
+"""Benchmark a copy of the first block in place of a model that will be sharded.
 
 The whole model may not fit on one device. And once it is sharded, a trial that fails on one rank would leave the others
 waiting in a collective.
@@ -65,7 +65,12 @@ class FirstBlock(FirstBatch):
             calls.append((args, kwargs))
             raise _ReachedBlock
 
-        with contextlib.ExitStack() as stack, torch.no_grad(), self._untouched(), contextlib.suppress(_ReachedBlock):
+        with (
+            contextlib.ExitStack() as stack,
+            torch.no_grad(),
+            self._preserve_rng_and_buffers(),
+            contextlib.suppress(_ReachedBlock),
+        ):
             stack.callback(disable_kv_cache(self.model))
             stack.enter_context(self.blocks[0].register_forward_pre_hook(capture, with_kwargs=True))
             stack.enter_context(weights_in_fp32(self.model, skip=self.blocks))

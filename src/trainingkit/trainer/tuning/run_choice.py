@@ -22,7 +22,7 @@ class RunChoice(Protocol):
         """Return the candidates to benchmark. Each one calls `FirstBatch.step`."""
         ...
 
-    def worth_a_trial(self, run_s: float) -> bool:
+    def is_worth_benchmarking(self, run_s: float) -> bool:
         """Return whether a run of `run_s` seconds justifies benchmarking."""
         ...
 

@@ -20,16 +20,16 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
         shown: Whether to print a notice before the first benchmark.
         anew: Whether to ignore cached results.
     """
-    first = place.rank == 0
-    said: list[str] = []
+    is_rank_zero = place.rank == 0
+    announced: list[str] = []
 
     def announce(name: str) -> None:
-        if first and shown and not said:
+        if is_rank_zero and shown and not announced:
             show(MEASURING)
-        said.append(name)
+        announced.append(name)
 
     def note(winner: Winner) -> None:
-        if first:
+        if is_rank_zero:
             with run.written():
                 decisions.record(
                     run.decisions,

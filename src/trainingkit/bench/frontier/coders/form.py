@@ -24,9 +24,9 @@ class Key:
     """Identifies a message and seeds its random numbers.
 
     Attributes:
-        name: the parameter's name.
-        step: the number of the exchange.
-        sender: "workers" or "owner".
+        name: The parameter's name.
+        step: The number of the exchange.
+        sender: Either "workers" or "owner".
     """
 
     name: str
@@ -70,11 +70,11 @@ def by_rows(y: Tensor, width: int, change: Callable[[Tensor], Tensor]) -> Tensor
     """Split each message into rows of `width` values and a shorter remainder, and apply `change` to them.
 
     Args:
-        y: [m, n] fp32.
-        change: [m, rows, length] -> [m, rows, length].
+        y: The fp32 messages, with shape [m, n].
+        change: A function that takes and returns a tensor of shape [m, rows, length].
 
     Returns:
-        [m, n] fp32.
+        The transformed messages, with shape [m, n].
     """
     messages, n = y.shape
     whole = n - n % width
@@ -97,8 +97,8 @@ def as_bf16(values: Tensor) -> Tensor:
 
 def inverse(scale: Tensor) -> Tensor:
     """Return 1 / scale, or 0 where that is not finite."""
-    found = 1 / scale
-    return torch.where(found.isfinite(), found, 0.0)
+    reciprocal = 1 / scale
+    return torch.where(reciprocal.isfinite(), reciprocal, 0.0)
 
 
 def _generator(text: str) -> torch.Generator:

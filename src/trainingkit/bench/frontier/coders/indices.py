@@ -12,11 +12,11 @@ WORD_BITS = 64
 @functools.cache
 def index_bits(keep: int, chunk: int) -> int:
     """Return the smallest size among plain indices, a bitmap, Elias-Fano and enumerative coding."""
-    found = [plain_bits(keep, chunk), chunk, elias_fano_bits(keep, chunk)]
+    sizes = [plain_bits(keep, chunk), chunk, elias_fano_bits(keep, chunk)]
     choices = math.comb(chunk, keep)
     if choices <= 2**WORD_BITS:
-        found.append((choices - 1).bit_length())
-    return min(found)
+        sizes.append((choices - 1).bit_length())
+    return min(sizes)
 
 
 def plain_bits(keep: int, chunk: int) -> int:

@@ -36,15 +36,15 @@ class Integers:
 
     def decoded(self, y: Tensor, key: Key) -> Tensor:
         """Return the quantized values."""
-        chance = key.own("rounding") if self.stochastic else None
-        return by_rows(y, self.block, lambda rows: self._round(rows, chance))
+        generator = key.own("rounding") if self.stochastic else None
+        return by_rows(y, self.block, lambda rows: self._round(rows, generator))
 
-    def _round(self, rows: Tensor, chance: torch.Generator | None) -> Tensor:
+    def _round(self, rows: Tensor, generator: torch.Generator | None) -> Tensor:
         levels = 2 ** (self.width - 1) - 1
         scale = as_bf16(rows.abs().amax(-1, keepdim=True) / levels * SCALE_UP)
         level = rows * inverse(scale)
-        if chance is None:
+        if generator is None:
             level = level.round_()
         else:
-            level = level.add_(torch.rand(level.shape, generator=chance)).floor_()
+            level = level.add_(torch.rand(level.shape, generator=generator)).floor_()
         return level.clamp_(-levels, levels).mul_(scale)

@@ -17,7 +17,7 @@ from trainingkit.bench.frontier.coders.floats import Bf16
 from trainingkit.bench.frontier.coders.form import Form, Fp32, Key
 from trainingkit.bench.frontier.coders.twosided import TwoSided
 
-WORTH = 2
+MIN_COMPRESSION = 2
 """The minimum compression ratio at which a matrix is factorized, as in PyTorch's hook."""
 
 
@@ -40,32 +40,32 @@ class PowerSGD:
 
     def bits(self, shape: tuple[int, ...]) -> float:
         """Return the bits of the factors sent per step."""
-        rows, columns = _sides(shape)
-        if not self._worth(rows, columns):
+        rows, columns = _matrix_shape(shape)
+        if not self._should_factorize(rows, columns):
             return self.small.bits(shape)
         return self.share * (self.form.bits(rows * self.rank) + self.form.bits(columns * self.rank))
 
     def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
         """See `Coder.exchange`."""
-        rows, columns = _sides(ys[0].shape)
-        if not self._worth(rows, columns):
+        rows, columns = _matrix_shape(ys[0].shape)
+        if not self._should_factorize(rows, columns):
             return self.small.exchange(ys, name, step)
-        agreed = self._exchange([y.reshape(rows, columns) for y in ys], name, step)
+        exchanged = self._exchange([y.reshape(rows, columns) for y in ys], name, step)
         shape = ys[0].shape
-        return Exchanged(agreed.mean.reshape(shape), [one.reshape(shape) for one in agreed.decoded])
+        return Exchanged(exchanged.mean.reshape(shape), [one.reshape(shape) for one in exchanged.decoded])
 
-    def _worth(self, rows: int, columns: int) -> bool:
-        return WORTH * self.rank * (rows + columns) <= rows * columns
+    def _should_factorize(self, rows: int, columns: int) -> bool:
+        return MIN_COMPRESSION * self.rank * (rows + columns) <= rows * columns
 
     def _exchange(self, matrices: list[Tensor], name: str, step: int) -> Exchanged:
-        right = self.last[name] if name in self.last else self._first(matrices[0].shape[1], name)
+        right = self.last[name] if name in self.last else self._initial_factor(matrices[0].shape[1], name)
         left = _orthonormal(self._mean([matrix @ right for matrix in matrices], f"{name}|left", step))
         right = self._mean([matrix.T @ left for matrix in matrices], f"{name}|right", step)
         self.last[name] = right
         product = left @ right.T
         return Exchanged(product, [product] * len(matrices))
 
-    def _first(self, columns: int, name: str) -> Tensor:
+    def _initial_factor(self, columns: int, name: str) -> Tensor:
         return torch.randn(columns, self.rank, generator=Key(name, 0, "all").shared("first factor"))
 
     def _mean(self, factors: list[Tensor], name: str, step: int) -> Tensor:
@@ -83,17 +83,17 @@ class AcpSGD(PowerSGD):
 
     def _exchange(self, matrices: list[Tensor], name: str, step: int) -> Exchanged:
         if name not in self.last:
-            self.last[name] = self._first(matrices[0].shape[1 - step % 2], name)
+            self.last[name] = self._initial_factor(matrices[0].shape[1 - step % 2], name)
         fixed = _orthonormal(self.last[name])
-        turned = [matrix.T if step % 2 else matrix for matrix in matrices]
-        moving = self._mean([matrix @ fixed for matrix in turned], name, step)
+        oriented = [matrix.T if step % 2 else matrix for matrix in matrices]
+        moving = self._mean([matrix @ fixed for matrix in oriented], name, step)
         self.last[name] = moving
         product = moving @ fixed.T
         product = product.T if step % 2 else product
         return Exchanged(product, [product] * len(matrices))
 
 
-def _sides(shape: tuple[int, ...]) -> tuple[int, int]:
+def _matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     return shape[0], torch.Size(shape[1:]).numel()
 
 

@@ -40,16 +40,16 @@ class Normalised(TwoSided):
 
     def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
         """See `Coder.exchange`."""
-        agreed = super().exchange(ys, name, step)
-        square = agreed.mean.flatten().square()
+        exchanged = super().exchange(ys, name, step)
+        square = exchanged.mean.flatten().square()
         self.moment[name] = self.moment[name].lerp(square, 1 - self.beta) if name in self.moment else square
-        return agreed
+        return exchanged
 
     def _decoded(self, y: Tensor, key: Key) -> Tensor:
-        unit = self._unit(y.shape[1], key.name)
-        return self.form.decoded(y / unit, key) * unit
+        divisor = self._divisor(y.shape[1], key.name)
+        return self.form.decoded(y / divisor, key) * divisor
 
-    def _unit(self, n: int, name: str) -> Tensor:
+    def _divisor(self, n: int, name: str) -> Tensor:
         """Return the positive divisor of each value, or ones before the first exchange."""
         if name not in self.moment:
             return torch.ones(n)

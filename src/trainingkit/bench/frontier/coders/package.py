@@ -17,7 +17,7 @@ class PackageForm:
     """Adapts a real codec to the `Form` interface.
 
     Args:
-        spec: for example "all|int4(block=64)".
+        spec: The codec string, for example "all|int4(block=64)".
     """
 
     spec: str

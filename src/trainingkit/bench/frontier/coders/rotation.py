@@ -21,8 +21,8 @@ class Rotated:
     """Applies another form in rotated coordinates. A remainder shorter than a block is not rotated.
 
     Args:
-        form: rounds the rotated values.
-        block: values rotated together: 16, 64, 256, 1024 or 4096.
+        form: The number format of the rotated values.
+        block: The number of values that are rotated together: 16, 64, 256, 1024 or 4096.
     """
 
     form: Form
@@ -37,9 +37,9 @@ class Rotated:
         messages, n = y.shape
         whole = n - n % self.block
         signs = torch.randint(0, 2, (whole,), generator=key.shared("signs")).float().mul_(2).sub_(1)
-        turned = y.clone()
-        turned[:, :whole] = _hadamard(y[:, :whole] * signs, self.block)
-        rounded = self.form.decoded(turned, key).clone()
+        rotated = y.clone()
+        rotated[:, :whole] = _hadamard(y[:, :whole] * signs, self.block)
+        rounded = self.form.decoded(rotated, key).clone()
         rounded[:, :whole] = _hadamard(rounded[:, :whole], self.block) * signs
         assert rounded.shape == (messages, n)
         return rounded

@@ -20,11 +20,11 @@ def kept(density: float, length: int) -> int:
 def largest(size: Tensor, keep: int) -> Tensor:
     """Return a mask of the `keep` largest entries in each row of finite values. Ties go to the lowest index."""
     length = size.shape[-1]
-    bar = torch.from_numpy(np.partition(size.numpy(), length - keep, axis=-1)[..., length - keep]).unsqueeze(-1)
-    chosen = size >= bar
+    threshold = torch.from_numpy(np.partition(size.numpy(), length - keep, axis=-1)[..., length - keep]).unsqueeze(-1)
+    chosen = size >= threshold
     if int(chosen.sum()) == keep * (size.numel() // length):
         return chosen
-    above, equal = size > bar, size == bar
+    above, equal = size > threshold, size == threshold
     room = keep - above.sum(-1, keepdim=True)
     return above | (equal & (equal.cumsum(-1) <= room))
 
@@ -52,9 +52,9 @@ class TopK:
 
     def decoded(self, y: Tensor, key: Key) -> Tensor:
         """Quantize the selected values and zero the others."""
-        places = by_rows(y, self.chunk, self._choose).flatten().nonzero().squeeze(1)
-        values = self.form.decoded(y.flatten()[places].view(len(y), -1), key)
-        return torch.zeros(y.numel()).index_copy_(0, places, values.flatten()).view(y.shape)
+        indices = by_rows(y, self.chunk, self._choose).flatten().nonzero().squeeze(1)
+        values = self.form.decoded(y.flatten()[indices].view(len(y), -1), key)
+        return torch.zeros(y.numel()).index_copy_(0, indices, values.flatten()).view(y.shape)
 
     def _choose(self, rows: Tensor) -> Tensor:
         """Return the selection mask, with shape [m, rows, length]."""
@@ -94,7 +94,7 @@ class RandomK:
     def decoded(self, y: Tensor, key: Key) -> Tensor:
         """Quantize the selected values and zero the others."""
         n = y.shape[1]
-        places = torch.randperm(n, generator=key.shared("places"))[: kept(self.density, n)].sort().values
+        indices = torch.randperm(n, generator=key.shared("places"))[: kept(self.density, n)].sort().values
         decoded = torch.zeros_like(y)
-        decoded[:, places] = self.form.decoded(y[:, places], key)
+        decoded[:, indices] = self.form.decoded(y[:, indices], key)
         return decoded

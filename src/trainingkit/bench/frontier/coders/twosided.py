@@ -37,7 +37,7 @@ class TwoSided:
     def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
         """See `Coder.exchange`."""
         decoded = self._decoded(torch.stack([y.flatten() for y in ys]), Key(name, step, "workers"))
-        mean = self._answer(mean_of(list(decoded)), name, step)
+        mean = self._quantize_reply(mean_of(list(decoded)), name, step)
         shape = ys[0].shape
         return Exchanged(mean.view(shape), [one.view(shape) for one in decoded])
 
@@ -45,9 +45,9 @@ class TwoSided:
         """Quantize messages of shape [m, n]."""
         return self.form.decoded(y, key)
 
-    def _answer(self, mean: Tensor, name: str, step: int) -> Tensor:
+    def _quantize_reply(self, mean: Tensor, name: str, step: int) -> Tensor:
         """Quantize the mean with error feedback, and return it as the workers receive it."""
-        wanted = mean + self.owed[name] if name in self.owed else mean
-        answer = self._decoded(wanted.unsqueeze(0), Key(name, step, "owner")).squeeze(0)
-        self.owed[name] = self.decay * (wanted - answer)
-        return answer
+        corrected = mean + self.owed[name] if name in self.owed else mean
+        reply = self._decoded(corrected.unsqueeze(0), Key(name, step, "owner")).squeeze(0)
+        self.owed[name] = self.decay * (corrected - reply)
+        return reply

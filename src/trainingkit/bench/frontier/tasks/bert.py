@@ -94,11 +94,11 @@ class BertJob:
     def evaluate(self, model: nn.Module) -> float:
         """Return the held-out accuracy in percent, batching glosses of similar length."""
         ordered = sorted(self._held, key=lambda gloss: len(gloss.text))
-        right = 0
+        correct = 0
         for start in range(0, len(ordered), EVAL_BATCH):
             batch = self._gather(ordered[start : start + EVAL_BATCH])
-            right += int((model(batch["ids"], batch["mask"]).argmax(dim=1) == batch["labels"]).sum())
-        return 100.0 * right / len(ordered)
+            correct += int((model(batch["ids"], batch["mask"]).argmax(dim=1) == batch["labels"]).sum())
+        return 100.0 * correct / len(ordered)
 
     def _gather(self, glosses: list[Gloss]) -> Batch:
         coded = self._tokens.encode_batch([gloss.text for gloss in glosses])

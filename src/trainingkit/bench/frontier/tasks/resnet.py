@@ -58,8 +58,8 @@ class ResnetJob:
 
     def __init__(self, task: ResnetTask, folder: Path) -> None:
         self._task = task
-        self._train = _side(folder, "train")
-        self._test = _side(folder, "t10k")
+        self._train = _load_split(folder, "train")
+        self._test = _load_split(folder, "t10k")
         files = [DataFile(path.name, path, path.stat().st_size) for path in sorted(folder.glob("*-ubyte*"))]
         self.facts: dict[str, Any] = {
             "name": "Fashion-MNIST",
@@ -92,11 +92,11 @@ class ResnetJob:
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> float:
         """Return the test accuracy in percent."""
-        right = 0
+        correct = 0
         for rows in np.array_split(np.arange(len(self._test[1])), -(-len(self._test[1]) // EVAL_BATCH)):
             batch = _rows(self._test, rows)
-            right += int((model(batch["pixels"]).argmax(dim=1) == batch["labels"]).sum())
-        return 100.0 * right / len(self._test[1])
+            correct += int((model(batch["pixels"]).argmax(dim=1) == batch["labels"]).sum())
+        return 100.0 * correct / len(self._test[1])
 
 
 class SmallResnet(nn.Module):
@@ -133,17 +133,17 @@ class _Block(nn.Module):
         return F.relu(inner + self.shortcut(x))
 
 
-Side = tuple[np.ndarray, np.ndarray]
+Split = tuple[np.ndarray, np.ndarray]
 
 
-def _side(folder: Path, part: str) -> Side:
+def _load_split(folder: Path, part: str) -> Split:
     """Load the uint8 images [n, 28, 28] and labels [n] of the split "train" or "t10k"."""
     names = ((f"{part}-images-idx3-ubyte", 3), (f"{part}-labels-idx1-ubyte", 1))
     images, labels = (read_idx(find_idx(folder, name) or folder / name, dimensions) for name, dimensions in names)
     return images, labels
 
 
-def _rows(side: Side, rows: np.ndarray) -> Batch:
-    images, labels = side
+def _rows(split: Split, rows: np.ndarray) -> Batch:
+    images, labels = split
     pixels = torch.from_numpy(images[rows]).unsqueeze(1).float().div_(255).sub_(MEAN).div_(STD)
     return {"pixels": pixels, "labels": torch.from_numpy(labels[rows].astype(np.int64))}

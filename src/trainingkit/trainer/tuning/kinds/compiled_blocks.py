@@ -20,9 +20,9 @@ from trainingkit.tuning import Choice, Winner
 from trainingkit.tuning.comparing import max_relative_error
 
 PLAIN, COMPILED = "not compiled", "compiled blocks"
-LEAST_RUN_S = 180.0
+MIN_RUN_S = 180.0
 """Shorter runs are never compiled."""
-LEAST_TRIAL_RUN_S = 1200.0
+MIN_TRIAL_RUN_S = 1200.0
 """The shortest run that is benchmarked. An assumed 10% speedup then repays a one-minute compile twice."""
 
 
@@ -43,13 +43,15 @@ class CompiledBlocks:
 
     def choice(self) -> Choice:
         """Return the eager and compiled candidates."""
-        available_formats = {PLAIN: lambda: self._step(on=False), COMPILED: lambda: self._step(on=True)}
+        candidates = {PLAIN: lambda: self._step(on=False), COMPILED: lambda: self._step(on=True)}
         first = self._first
-        case = f"{first.case}, {first.session.threads} threads{', any batch size' if first.shares_move else ''}"
+        case = (
+            f"{first.case}, {first.session.threads} threads{', any batch size' if first.batch_size_may_change else ''}"
+        )
         case += ", bf16 weights" if first.recipe.precision.weights == "bf16" else ""
         return Choice(
             "torch.compile",
-            available_formats,
+            candidates,
             PLAIN,
             device=first.session.device.type,
             case=case,
@@ -57,19 +59,19 @@ class CompiledBlocks:
             sources=SOURCES,
         )
 
-    def worth_a_trial(self, run_s: float) -> bool:
+    def is_worth_benchmarking(self, run_s: float) -> bool:
         """Return whether the run is long enough to try compiling."""
-        return run_s >= LEAST_TRIAL_RUN_S
+        return run_s >= MIN_TRIAL_RUN_S
 
     def pays(self, winner: Winner, run_s: float) -> bool:
         """Return whether the time saved exceeds the compile time."""
         return winner.taken == PLAIN or (
-            run_s >= LEAST_RUN_S and run_s * (1.0 - 1.0 / max(1.0, winner.speedup)) > winner.first_s
+            run_s >= MIN_RUN_S and run_s * (1.0 - 1.0 / max(1.0, winner.speedup)) > winner.first_s
         )
 
     def take(self, name: str) -> str:
         """Keep the compiled blocks if they were selected and match eager mode; otherwise remove them."""
-        if name == COMPILED and self._agrees():
+        if name == COMPILED and self._matches_eager():
             if self._first.session.mesh is not None:  # the trial ran on a copy of one block
                 compile_blocks(self._first.model)
             for block in self._blocks:
@@ -80,23 +82,23 @@ class CompiledBlocks:
         self._blocks = []
         return PLAIN
 
-    def _agrees(self) -> bool:
+    def _matches_eager(self) -> bool:
         """Check that compiled and eager blocks give the same loss and gradients, even for a cached winner."""
         try:
             plain = self._step(on=False)
-            apart = max_relative_error(self._step(on=True), plain)
+            relative_error = max_relative_error(self._step(on=True), plain)
         except Exception as error:  # Compiler errors have no common type, and memory may run out.
             LOG.warning("the model is not compiled: %s", error)
-            self._first.drop_failed()
+            self._first.clean_up_failed_step()
             return False
-        if apart > self._first.tolerance:
-            LOG.warning("the model is not compiled: its gradients would differ by %.2g of their size", apart)
-        return apart <= self._first.tolerance
+        if relative_error > self._first.tolerance:
+            LOG.warning("the model is not compiled: its gradients would differ by %.2g of their size", relative_error)
+        return relative_error <= self._first.tolerance
 
     def _step(self, *, on: bool) -> Any:
         if on and not self._blocks:
             first = self._first
-            dynamic = first.shares_move or first.session.mesh is not None
+            dynamic = first.batch_size_may_change or first.session.mesh is not None
             compiler = partial(torch.compile, dynamic=dynamic or None)
             self._blocks = [CompiledForward(block, compiler) for block in first.trial_blocks]
         for block in self._blocks:

@@ -12,7 +12,7 @@ from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.trainer.tuning.run_choice import RUN_CHOICES
 from trainingkit.tuning import Choice, Winner
 
-LEAST_RUN_S = 60.0
+MIN_RUN_S = 60.0
 """Shorter runs are not tuned, because a benchmark takes about twenty micro-batches per candidate."""
 TRIAL_SHARE = 0.02
 TRIAL_PASSES = 20
@@ -24,9 +24,9 @@ class Threads:
 
     def __init__(self, first: FirstBatch) -> None:
         self._first = first
-        self._usual = first.session.threads
-        most = max(self._usual, usable_cores() // first.session.place.local_world_size)
-        self._numbers = sorted({max(1, self._usual // 4), max(1, self._usual // 2), self._usual, most})
+        self._default = first.session.threads
+        most = max(self._default, usable_cores() // first.session.place.local_world_size)
+        self._thread_counts = sorted({max(1, self._default // 4), max(1, self._default // 2), self._default, most})
 
     def obstacle(self) -> str | None:
         """Return why the thread count cannot be tuned, or None."""
@@ -34,25 +34,25 @@ class Threads:
             return "run.threads is set"
         if self._first.session.device.type != "cpu":
             return "training runs on a GPU"
-        return None if len(self._numbers) > 1 else "each worker has one core"
+        return None if len(self._thread_counts) > 1 else "each worker has one core"
 
     def choice(self) -> Choice:
         """Return one candidate per thread count."""
-        ways = {_name(number): self._with(number) for number in self._numbers}
+        candidates = {_name(number): self._step_with_threads(number) for number in self._thread_counts}
         first = self._first
         return Choice(
             "threads per worker",
-            ways,
-            _name(self._usual),
+            candidates,
+            _name(self._default),
             case=first.case,
             tolerance=first.tolerance,
             sources=SOURCES,
         )
 
-    def worth_a_trial(self, run_s: float) -> bool:
+    def is_worth_benchmarking(self, run_s: float) -> bool:
         """Return whether benchmarking takes only a small fraction of the run."""
-        trial = TRIAL_PASSES * len(self._numbers) / max(1, self._first.micro_batches)
-        return run_s >= LEAST_RUN_S and trial <= TRIAL_SHARE
+        trial = TRIAL_PASSES * len(self._thread_counts) / max(1, self._first.micro_batches)
+        return run_s >= MIN_RUN_S and trial <= TRIAL_SHARE
 
     def pays(self, winner: Winner, run_s: float) -> bool:
         """Return True, because changing the thread count has no startup cost."""
@@ -63,7 +63,7 @@ class Threads:
         torch.set_num_threads(int(name.partition(" ")[0]))
         return name
 
-    def _with(self, number: int) -> Callable[[], Any]:
+    def _step_with_threads(self, number: int) -> Callable[[], Any]:
         def step() -> Any:
             torch.set_num_threads(number)
             return self._first.step()
