@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.codec.flags import split_flags
 from trainingkit.core import outcome
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
@@ -75,8 +76,8 @@ def compress(
             run a forward yet.
         codec: "auto" chooses the least lossy level whose communication overlaps with backward. It uses plain DDP if
             that is as fast, and on GPUs it starts that way. Fixed choices include
-            "all|int4(block=64)" (about 1/7 of the bytes), "topk(density=0.05, chunk=4096)|int4" (about 1/40) and
-            "none" (plain DDP). These ratios hold for the whole model only with `embeddings=True`.
+            "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
+            (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names.
         warmup_steps: The number of initial steps sent in 8 bits. The default is 40 for a sparsifying codec, 10 for a
             normalized codec of at most 3 bits, and otherwise 0.
         timeout_s: The timeout of one collective, in seconds.
@@ -104,12 +105,12 @@ def compress(
     if optimizer is not None:
         optimizer = unwrapped(optimizer)
     check_residuals(residuals)
-    codec = codec.strip().lower()
+    codec, flags = split_flags(codec.lower())
     settings: dict[str, Any] = {
         "warmup_steps": warmup_steps,
         "timeout_s": timeout_s,
-        "normalise": normalise,
-        "embeddings": embeddings,
+        "normalise": normalise or "normalise" in flags,
+        "embeddings": True if "embeddings" in flags else embeddings,
         "residuals": residuals,
     }
     if is_sharded(model):

@@ -38,7 +38,7 @@ def test_short_forms_mean_the_same():
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("al|int4", ["no selection called 'al'", "one of all, topk", "Did you mean 'all'?"]),
+        ("al|int4", ["no selection called 'al'", "one of all, lowrank, topk", "Did you mean 'all'?"]),
         ("all|int5", ["no quantiser called 'int5'", "bf16, fp32, fp8, int2, int3, int4, int8"]),
         ("all|fp8(format=e4m2)", ["codec.fp8.format", "found:     'e4m2'", "'e4m3' or 'e5m2'"]),
         ("topk(0.1)|int4|bit", ["no index packing called 'bit'", "Did you mean 'bits'?"]),

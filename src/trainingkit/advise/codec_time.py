@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 
 from trainingkit.codec import Codec
+from trainingkit.codec.size import is_low_rank
 from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.registry import pick_exchange
@@ -72,6 +73,7 @@ class Bench:
         *,
         exempt_codec: str = EXEMPT_CODEC,
         exchange: str | None = None,
+        shapes: Mapping[str, tuple[int, int]] | None = None,
     ) -> Bench:
         """Build the codecs and buckets as `sync.build.build_sync` would.
 
@@ -79,19 +81,22 @@ class Bench:
             compressed: Names of the parameters that use the levels' codecs.
             exempt_codec: The codec of all other parameters.
             exchange: The exchange algorithm. By default it depends on the number of ranks.
+            shapes: The shapes of the matrices, which low-rank codecs need.
         """
         codecs = {level.codec: Codec(level.codec) for level in levels if level.codec != PLAIN}
         exempt = Codec(exempt_codec)
         for codec in (*codecs.values(), exempt):
             codec.warm()
+        low_rank = any(is_low_rank(codec.spec) for codec in codecs.values())
         communicators = [Loopback(ranks) for _ in range(MOST_COMMUNICATORS)]
         buckets = Buckets(
-            Codecs(codecs, exempt, exchange or pick_exchange(ranks)),
+            Codecs(codecs, exempt, exchange or pick_exchange(ranks, low_rank=low_rank)),
             communicators,
             compressed,
             clock=StageClock(),
             weight=lambda: 1.0,
             normalise=any(level.normalise for level in levels),
+            shapes=shapes,
         )
         return Bench(ranks, tuple(levels), buckets)
 

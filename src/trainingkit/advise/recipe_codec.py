@@ -15,7 +15,7 @@ from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.every import EverySpec, parse_every, takes_local_steps
 from trainingkit.sync.every.build import DENSE_CODEC, exempt_codec
 from trainingkit.sync.every.spec import AUTO
-from trainingkit.sync.parameters import compressed_names
+from trainingkit.sync.parameters import compressed_names, matrix_shapes
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
 
 
@@ -42,7 +42,8 @@ class Named:
     def bench(self, model: nn.Module, ranks: int, *, embeddings: bool = False) -> Bench:
         """Build the codecs and buckets that training with this setting would use."""
         if self.local_steps is None:
-            return Bench.of([self.level], compressed_names(model, with_embeddings=embeddings), ranks)
+            compressed = compressed_names(model, with_embeddings=embeddings)
+            return Bench.of([self.level], compressed, ranks, shapes=matrix_shapes(model))
         compressed = compressed_names(model, with_embeddings=embeddings or self.local_steps.every.embeddings)
         name = self.local_steps.every.exchange
         exchange = name if name != AUTO and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None

@@ -76,15 +76,15 @@ def _parse_value(raw: str) -> int | float | str:
 
 
 def _normalised_error(text: str, without: str, field: str) -> ConfigError:
-    """Reject the "normalised" suffix that result tables show, and point to the separate setting."""
+    """Reject the "normalised" suffix that result tables show, and point to the flag."""
     setting = field.removesuffix("codec") + "normalise" if field.endswith("codec") else "normalise"
     return ConfigError(
-        "Normalization is a separate setting, not part of the codec string.",
+        "Normalization is a flag or a separate setting, not a part of the quantizer.",
         field=field,
         found=repr(text),
         expected=repr(without),
-        next_step=f"Remove 'normalised' from the codec. Unless the codec starts with every(...), set {setting} to "
-        "true.",
+        next_step=f"Remove 'normalised' from the codec. Unless the codec starts with every(...), append '+normalise' "
+        f"or set {setting} to true.",
     )
 
 

@@ -40,7 +40,7 @@ def row_plan(spec: Spec, rows: Rows) -> RowPlan:
     quantiser, packing = spec.quantiser, spec.packing
     block, index_range = quantiser.scale_block(), spec.selection.index_range()
     return RowPlan(
-        selection=spec.names[0],
+        selection=spec.selection.kernel_name or spec.names[0],
         width=rows.width,
         keep=rows.keep,
         format=quantiser.kernel_format(),

@@ -15,6 +15,7 @@ from trainingkit.codec.grammar import bind, show, split_part
 from trainingkit.codec.packings import PACKINGS, Packing, smallest
 from trainingkit.codec.quantisers import QUANTISERS, Quantiser
 from trainingkit.codec.selections import SELECTIONS, Selection
+from trainingkit.codec.selections.lowrank import FACTOR_QUANTISERS, LowRank
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import check
@@ -63,6 +64,14 @@ def parse(text: str | Spec, *, field: str = "codec") -> Spec:
     selection_name, selection = _parse_part(SELECTIONS, parts[0], field)
     quantiser_name, quantiser = _parse_part(QUANTISERS, parts[1], field)
     names = (selection_name, quantiser_name)
+    if isinstance(selection, LowRank) and quantiser_name not in FACTOR_QUANTISERS:
+        raise ConfigError(
+            "Low-rank factors cannot be sent in this format.",
+            field=field,
+            found=repr(text),
+            expected=" or ".join(FACTOR_QUANTISERS),
+            next_step="Use int4, and raise the rank for more accuracy.",
+        )
     if not selection.indexed:
         _refuse_packing(text, selection_name, parts[2:], field)
         return Spec(selection, quantiser, None, names)

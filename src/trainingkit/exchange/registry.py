@@ -118,12 +118,15 @@ EXCHANGES: Registry[Any] = Registry("exchange", "trainingkit.exchange.kinds")
 HIERARCHICAL = "hierarchical"
 
 
-def pick_exchange(world_size: int, islands: Islands | None = None) -> str:
+def pick_exchange(world_size: int, islands: Islands | None = None, *, low_rank: bool = False) -> str:
     """Choose the best exchange algorithm for the topology.
 
     Two ranks use all-gather, which sends as many bytes as the sharded exchange but saves one collective and one
-    rounding. Islands use the hierarchical exchange if their sizes allow it.
+    rounding. Islands use the hierarchical exchange if their sizes allow it. Low-rank factors cannot be sharded, so
+    they always use all-gather.
     """
+    if low_rank:
+        return "gather"
     if islands is not None and EXCHANGES.get(HIERARCHICAL).fits(islands):
         return HIERARCHICAL
     return "gather" if world_size == 2 else "sharded"

@@ -1,7 +1,8 @@
 """Split a gradient bucket between codecs, and reassemble it.
 
     bucket     DDP's flat tensor with the gradients of several parameters
-    part       the concatenated elements of a bucket that share a codec: the matrices, or everything else
+    part       the concatenated elements of a bucket that share a codec: the matrices, or everything else;
+               a matrix that is sent as low-rank factors is a part of its own
     segment    a run of elements that is contiguous in both the bucket and the part
 
 Elements are taken in storage order, so strides such as channels_last do not matter. State is keyed by parameter name,
@@ -11,12 +12,14 @@ because DDP rebuilds its buckets.
 from __future__ import annotations
 
 import bisect
+import itertools
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
 
 from trainingkit.codec import Codec
+from trainingkit.codec.low_rank import for_matrix
 from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values
 from trainingkit.sync.second_moment import SecondMoment
 
@@ -61,6 +64,7 @@ class BucketPart:
         owners_reply: Whether shard owners re-encode the mean.
         normalise: Divide elements and residuals by the root of their second moment (`sync.second_moment`).
         device: Where the residuals are kept and the codec runs.
+        matrix: The shape of the part's only parameter, if a codec needs it (`codec.low_rank`).
 
     Attributes:
         joined: The segments, with neighbors in the bucket merged.
@@ -78,7 +82,9 @@ class BucketPart:
         owners_reply: bool = True,
         normalise: bool = False,
         device: torch.device = HOST,
+        matrix: tuple[int, int] | None = None,
     ) -> None:
+        self.matrix = matrix
         self.segments = tuple(segments)
         self.layout = Layout(sum(each.elements for each in segments), owners, granule, owners_reply)
         self.residuals = Residuals.zeros(self.layout, device)
@@ -115,7 +121,7 @@ class BucketPart:
 
     def coded(self, codec: Codec) -> Part:
         """Return this part as the input of an exchange that uses `codec`."""
-        return Part(codec, self.layout, self.values, self.residuals)
+        return Part(for_matrix(codec, self.matrix), self.layout, self.values, self.residuals)
 
     def stage(self, bucket: torch.Tensor, scale: float) -> None:
         """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
@@ -224,6 +230,14 @@ def split_bucket(
         filled[kind] += sizes[name]
         start += sizes[name]
     return tuple(kinds[0]), tuple(kinds[1])
+
+
+def separate(segments: Sequence[Segment], names: Container[str]) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
+    """Take parameters out of a part. Return their segments, each the start of its own part, and the remaining part."""
+    alone = tuple(replace(each, in_part=0) for each in segments if each.name in names)
+    rest = [each for each in segments if each.name not in names]
+    starts = itertools.accumulate((each.elements for each in rest), initial=0)
+    return alone, tuple(replace(each, in_part=start) for each, start in zip(rest, starts, strict=False))
 
 
 def _join(segments: Sequence[Segment]) -> list[Segment]:

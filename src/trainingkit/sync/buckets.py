@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from trainingkit.cluster.torchprivate import GradBucket
 from trainingkit.codec import Codec
+from trainingkit.codec.low_rank import for_matrix
+from trainingkit.codec.size import is_factorized
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.clock import StageClock
@@ -22,7 +24,7 @@ from trainingkit.exchange.registry import EXCHANGES, Round
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.bucket_layout import BucketPart, Segment, split_bucket
+from trainingkit.sync.bucket_layout import BucketPart, Segment, separate, split_bucket
 from trainingkit.sync.residual_state import (
     ResidualState,
     check_fits,
@@ -72,6 +74,15 @@ class BucketShape:
         parameters = bucket.parameters()
         sizes = {names[p]: p.numel() for p in parameters}
         return BucketShape(tuple(names[p] for p in parameters), sizes, bucket.buffer().element_size())
+
+
+class _PartPlan(NamedTuple):
+    """The arguments of a `BucketPart`, and whether it uses the matrix codec."""
+
+    segments: tuple[Segment, ...]
+    compressed: bool
+    granule: int
+    matrix: tuple[int, int] | None = None
 
 
 class Bucket:
@@ -133,6 +144,7 @@ class Buckets:
         compressed: Names of the parameters that use the matrix codec.
         weight: Returns this rank's weight in the mean.
         normalise: Whether any level normalizes gradients by their second moment.
+        shapes: The shapes of the matrices (`sync.parameters.matrix_shapes`), which low-rank codecs need.
 
     Attributes:
         device: Where the residuals are kept and the codec runs. It is the host until `move_to` is called.
@@ -147,8 +159,10 @@ class Buckets:
         clock: StageClock,
         weight: Callable[[], float],
         normalise: bool = False,
+        shapes: Mapping[str, tuple[int, int]] | None = None,
     ) -> None:
         self.device = HOST
+        self._shapes = {} if shapes is None else shapes
         self._codecs = codecs
         self._kind = EXCHANGES.get(codecs.exchange)
         self._role = self._kind.role(communicators)
@@ -233,36 +247,44 @@ class Buckets:
 
     def _message_bytes(self, shape: BucketShape, level: Level) -> int:
         total = HEADER_BYTES
-        for segments, compressed in self._split(shape):
-            elements = sum(segment.elements for segment in segments)
-            codec = self._codecs.matrices[level.codec] if compressed else self._codecs.exempt
-            granule = self._codecs.granule if compressed else codec.granule
-            if elements:
-                total += codec.message_bytes(Layout(elements, self._owners, granule).shard)
+        for plan in self._split(shape):
+            codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
+            layout = Layout(sum(segment.elements for segment in plan.segments), self._owners, plan.granule)
+            total += for_matrix(codec, plan.matrix).message_bytes(layout.shard)
         return total
 
-    def _split(self, shape: BucketShape) -> Iterable[tuple[tuple[Segment, ...], bool]]:
-        """Return the segments of each part, paired with whether that part uses the matrix codec."""
-        return zip(split_bucket(shape.key, shape.sizes, self._compressed), (True, False), strict=True)
+    def _split(self, shape: BucketShape) -> list[_PartPlan]:
+        """Divide a bucket into its non-empty parts: each factorized matrix, the other matrices, and the rest."""
+        matrices, exempt = split_bucket(shape.key, shape.sizes, self._compressed)
+        alone, matrices = separate(matrices, {each.name for each in matrices if self._is_factorized(each.name)})
+        assert not alone or self._owners == 1, "a factorized matrix cannot be sharded"
+        granule = self._codecs.granule
+        # With one granule for the whole matrix, the codec receives it in one piece.
+        plans = [
+            _PartPlan((one,), True, one.elements + -one.elements % granule, self._shapes[one.name]) for one in alone
+        ]
+        plans += [_PartPlan(matrices, True, granule), _PartPlan(exempt, False, self._codecs.exempt.granule)]
+        return [plan for plan in plans if any(segment.elements for segment in plan.segments)]
+
+    def _is_factorized(self, name: str) -> bool:
+        shape = self._shapes.get(name)
+        return shape is not None and any(is_factorized(codec.spec, *shape) for codec in self._codecs.matrices.values())
 
     def _new(self, shape: BucketShape) -> Bucket:
-        key, parts, kinds = shape.key, [], []
-        for segments, compressed in self._split(shape):
-            if any(segment.elements for segment in segments):
-                granule = self._codecs.granule if compressed else self._codecs.exempt.granule
-                normalise = any(segment.name in moments(self._waiting) for segment in segments)
-                owners_reply = self._role.owned is not None
-                parts.append(
-                    BucketPart(
-                        segments,
-                        owners=self._owners,
-                        granule=granule,
-                        owners_reply=owners_reply,
-                        normalise=normalise,
-                        device=self.device,
-                    )
-                )
-                kinds.append(compressed)
+        key, plans = shape.key, self._split(shape)
+        kinds = [plan.compressed for plan in plans]
+        parts = [
+            BucketPart(
+                plan.segments,
+                owners=self._owners,
+                granule=plan.granule,
+                owners_reply=self._role.owned is not None,
+                normalise=any(segment.name in moments(self._waiting) for segment in plan.segments),
+                device=self.device,
+                matrix=plan.matrix,
+            )
+            for plan in plans
+        ]
         lost = sum(fill(part, self._rank, self._waiting) for part in parts)
         if lost:
             LOG.warning(

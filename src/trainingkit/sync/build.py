@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import new_group
 from trainingkit.codec import Codec, parse
+from trainingkit.codec.size import is_low_rank
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
@@ -187,7 +188,10 @@ def _prepare(
 def _register_hook(model: DistributedDataParallel, settings: _Settings, compression: _Compression) -> CompressedSync:
     """Set up the exchange as DDP's communication hook. Raises ConfigError if DDP already has one."""
     meter = WireMeter(active=compression.policy.watches)
-    setup = set_up_exchange(ddp_process_group(model), settings.islands, timeout_s=settings.timeout_s, meter=meter)
+    low_rank = any(is_low_rank(codec.spec) for codec in compression.matrices.values())
+    setup = set_up_exchange(
+        ddp_process_group(model), settings.islands, timeout_s=settings.timeout_s, meter=meter, low_rank=low_rank
+    )
     try:
         compressed = CompressedSync(
             model,
@@ -198,7 +202,7 @@ def _register_hook(model: DistributedDataParallel, settings: _Settings, compress
             meter=meter,
             network=setup.describe(),
             formats=BucketFormats(active=settings.adaptive),
-            plain_steps=REBUILD_STEPS if rebuilds_buckets(model) else 0,
+            plain_steps=REBUILD_STEPS if rebuilds_buckets(model) and not low_rank else 0,
             residuals=settings.residuals,
             expected_code_s=compression.expected_code_s,
         )

@@ -41,7 +41,7 @@ from trainingkit.sync.every.state_conversion import is_local_steps, log_detached
 from trainingkit.sync.gradient_messages import BucketMessages, GradientMessages, Tap, mean_again
 from trainingkit.sync.hooks import register_bucket_hook
 from trainingkit.sync.loop_checks import ExchangeCheck, check_exchanged, check_weight
-from trainingkit.sync.parameters import compressed_names, parameter_names
+from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
 from trainingkit.sync.placement import LOCAL_STEPS_BYTES, MOMENT_BYTES, StatePlacement, model_device
 from trainingkit.sync.plain import trainable
 from trainingkit.sync.plain_buckets import PlainAllReduce, PlainBuckets
@@ -122,8 +122,15 @@ class CompressedSync(Sync):
         self._placed = False
         self._scale: Callable[[], float] = self._read_scale
         normalise = any(level.normalise for level in policy.levels)
+        self._shapes = matrix_shapes(ddp.module)
         self._buckets = Buckets(
-            codecs, communicators, compressed, clock=self._clock, weight=lambda: self.weight, normalise=normalise
+            codecs,
+            communicators,
+            compressed,
+            clock=self._clock,
+            weight=lambda: self.weight,
+            normalise=normalise,
+            shapes=self._shapes,
         )
         self._rank = self._buckets.owner
         reduce = PlainAllReduce(ddp_process_group(ddp), self._timer)
@@ -383,6 +390,7 @@ class CompressedSync(Sync):
     def _learn_new_parameters(self) -> None:
         """Register parameters that were added to the model after `compress`."""
         self._names.update(parameter_names(self.ddp.module))
+        self._shapes.update(matrix_shapes(self.ddp.module))
         self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
         self._tracker.track_new_parameters()
 

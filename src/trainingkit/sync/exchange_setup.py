@@ -19,6 +19,7 @@ from trainingkit.cluster.island_probe import probe_islands
 from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands
 from trainingkit.cluster.torchprivate import default_store
 from trainingkit.codec import Codec
+from trainingkit.codec.size import factor_spec, is_low_rank
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.exchange import EXCHANGES, pick_exchange
@@ -56,7 +57,7 @@ class ExchangeSetup:
 
 
 def set_up_exchange(
-    group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float, meter: WireMeter | None
+    group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float, meter: WireMeter | None, low_rank: bool = False
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -64,12 +65,13 @@ def set_up_exchange(
         choice: "auto", "off", or islands given as ranks within `group`.
         timeout_s: Timeout of one collective.
         meter: Measures the compressed traffic. Traffic within an island is not counted.
+        low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
 
     Raises:
-        ConfigError: If the islands do not match the group's ranks.
+        ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
-    found = choose_islands(group, choice, timeout_s=timeout_s)
-    exchange = pick_exchange(found.islands.ranks, found.islands)
+    found = _without_islands(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
+    exchange = pick_exchange(found.islands.ranks, found.islands, low_rank=low_rank)
     if len(found.islands.groups) > 1 and exchange != HIERARCHICAL:
         reason = f"the islands {found.islands} are of different sizes or of one rank each, so there is one level"
         found = DetectedIslands(Islands.flat(found.islands.ranks), f"{reason} ({found.reason})")
@@ -107,6 +109,18 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         return probe_islands(measuring)
     finally:
         dist.destroy_process_group(measuring)
+
+
+def _without_islands(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
+    if choice not in (AUTO_ISLANDS, NO_ISLANDS):
+        raise ConfigError(
+            "The lowrank codec does not support islands.",
+            field=FIELD,
+            found=str(choice),
+            expected=f"{AUTO_ISLANDS!r} or {NO_ISLANDS!r}",
+            next_step="Remove the setting. To send one message per host, shard the model within each host.",
+        )
+    return DetectedIslands(Islands.flat(dist.get_world_size(group)), "every rank gathers all low-rank factors")
 
 
 def _own_group(
@@ -151,6 +165,8 @@ def compile_on_one_rank(
     def compile_all() -> None:
         for codec in codecs:
             codec.warm(tuner, device)
+            if is_low_rank(codec.spec):
+                Codec(factor_spec(codec.spec)).warm(None, device)
         if moments:
             warm_moments(device)
 

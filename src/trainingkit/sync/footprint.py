@@ -1,6 +1,7 @@
 """Compute the memory that one rank's synchronizer needs, without torch.
 
 DDP's buckets are not counted, because the trainer keeps the gradients in them. Padding and headers are ignored.
+The messages of `lowrank` are counted at their upper bound, as if no matrix were factorized.
 docs/decisions/0027-exchange-memory.md explains each term.
 """
 
@@ -9,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from trainingkit.codec import Spec
-from trainingkit.codec.size import message_bytes
+from trainingkit.codec.size import is_low_rank, message_bytes
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.bucket_size import bucket_size_mb
 from trainingkit.sync.every import Every, EverySpec, parse_every, takes_local_steps
@@ -95,7 +96,7 @@ def sync_footprint(
         return _local_steps(parse_every(codec), parameters, ranks, bucket)
     if codec == PLAIN or ranks == 1:
         return SyncFootprint()
-    exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2)
+    exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2 or is_low_rank(codec))
     moment = 4 * parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
     return replace(

@@ -6,6 +6,9 @@ rows of embeddings and output heads receive few gradients.
 
 from __future__ import annotations
 
+import itertools
+import operator
+
 import torch
 from torch import nn
 
@@ -28,6 +31,17 @@ def compressed_names(model: nn.Module, *, with_embeddings: bool = False) -> set[
         for parameter, name in parameter_names(model).items()
         if parameter.dim() >= 2 and parameter.numel() >= TINY_ELEMENTS and id(parameter) not in exempt
     }
+
+
+def matrix_shapes(model: nn.Module) -> dict[str, tuple[int, int]]:
+    """Return the most square matrix that each multidimensional parameter can be viewed as, in storage order."""
+    shapes: dict[str, tuple[int, int]] = {}
+    for parameter, name in parameter_names(model).items():
+        if parameter.dim() >= 2 and parameter.numel():
+            outermost_first = sorted(range(parameter.dim()), key=lambda dim: -parameter.stride(dim))
+            heights = itertools.accumulate((parameter.shape[dim] for dim in outermost_first), operator.mul)
+            shapes[name] = min(((rows, parameter.numel() // rows) for rows in heights), key=sum)
+    return shapes
 
 
 def parameter_names(model: nn.Module) -> dict[nn.Parameter, str]:

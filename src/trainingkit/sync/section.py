@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal, get_args
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, get_args
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import parse
+from trainingkit.codec.flags import split_flags
+from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.sync.auto.levels import MAX_RATIO, MIN_DENSITY
@@ -89,6 +91,26 @@ class SyncSection(Section):
     )
     timeout_s: float = Field(default=300.0, gt=0, description="timeout of one collective, in seconds")
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _move_flags_to_settings(cls, values: Any) -> Any:
+        if not isinstance(values, Mapping) or not isinstance(values.get("codec"), str):
+            return values
+        try:
+            codec, flags = split_flags(values["codec"].lower(), field="sync.codec")
+            for flag in sorted(flags):
+                if values.get(flag) is not None and coerce(values[flag], bool, name=flag) is not True:
+                    raise ConfigError(
+                        f"sync.{flag} contradicts the flag +{flag} of sync.codec.",
+                        field=f"sync.{flag}",
+                        found=repr(values[flag]),
+                        expected="true, or not set",
+                        next_step=f"Set it to true, or remove +{flag} from the codec.",
+                    )
+        except ConfigError as error:
+            raise ValueError(f"a codec: {error}") from error
+        return {**values, "codec": codec, **dict.fromkeys(flags, True)}
 
     @field_validator("codec")
     @classmethod

@@ -17,6 +17,7 @@ from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.codec import parse
+from trainingkit.codec.size import is_low_rank
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.status import Show, Status, ignore
 from trainingkit.netlab import Lab, LabSpec
@@ -95,7 +96,14 @@ def _footprint_tasks(spec: ExchangeSpec) -> Iterator[tuple[Task, str]]:
 
 
 def _check(spec: ExchangeSpec) -> None:
-    parse(spec.task.codec, field="--codec")
+    if is_low_rank(parse(spec.task.codec, field="--codec")):
+        raise ConfigError(
+            "This benchmark exchanges flat tensors, which lowrank does not factorize.",
+            field="--codec",
+            found=spec.task.codec,
+            expected="a codec that starts with all or topk",
+            next_step="Measure lowrank with trainingkit bench network.",
+        )
     parse_rate(spec.link, field="--link")
     parse_rate(spec.between, field="--between")
     if len(set(spec.islands)) > 1 or len(spec.islands) == 1 or (spec.islands and spec.islands[0] < 2):

@@ -24,9 +24,11 @@ class Selection(Section, ABC):
 
     Attributes:
         indexed: Whether the message includes the indices of the selected values.
+        kernel_name: The name of its implementation, if that is another selection's.
     """
 
     indexed: ClassVar[bool]
+    kernel_name: ClassVar[str | None] = None
 
     @abstractmethod
     def rows(self, n: int) -> list[Rows]:

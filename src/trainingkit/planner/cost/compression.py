@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from trainingkit.codec.size import message_bytes
+from trainingkit.codec.size import is_low_rank, matrix_bytes, message_bytes
+from trainingkit.codec.spec import parse
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.trainable import trainable_of
@@ -15,6 +16,7 @@ CPU_CODEC_S = 1.2e-8
 """Seconds per parameter that a CPU worker spends on encoding and decoding."""
 GPU_CODEC_BYTES = 40
 """Memory traffic per parameter of encoding and decoding on a GPU. This is an estimate, not a measurement."""
+TYPICAL_HIDDEN = 1024
 ROUND_FACTOR = 2.0
 """A sync round of local steps also computes and applies the weight difference."""
 
@@ -26,7 +28,13 @@ def bytes_per_parameter(job: Job, layout: Layout) -> float:
         return stored or job.grad_bytes
     counts = trainable_of(job)
     exempt = (counts.small + (0 if job.compress_embeddings else counts.embeddings)) / counts.parameters
-    return exempt * EXEMPT_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
+    if not is_low_rank(layout.codec):
+        return exempt * EXEMPT_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
+    # A typical matrix of a transformer or adapter. All-gather sends replicas / 2 times as much as a ring.
+    hidden = getattr(job.model, "hidden", TYPICAL_HIDDEN)
+    rows, columns = job.lora_rank or hidden, max(1, 2 * hidden // layout.tp)
+    matrices = matrix_bytes(parse(layout.codec), rows, columns) / (rows * columns)
+    return (exempt * EXEMPT_BYTES + (1 - exempt) * matrices) * max(1.0, layout.replicas / 2)
 
 
 def input_embedding_share(job: Job, layout: Layout) -> float:

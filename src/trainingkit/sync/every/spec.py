@@ -15,6 +15,7 @@ from pydantic import Field, model_validator
 from trainingkit.codec import Spec, parse
 from trainingkit.codec.grammar import bind, split_part
 from trainingkit.codec.selections import SELECTIONS
+from trainingkit.codec.size import is_low_rank
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.nearest import nearest
 from trainingkit.core.section import Section, check
@@ -88,7 +89,16 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     if every.exchange != AUTO:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
     rest = rest.strip() or DEFAULT_CODEC
-    return EverySpec(every, None if rest == DENSE else parse(rest, field=field))
+    codec = None if rest == DENSE else parse(rest, field=field)
+    if codec is not None and is_low_rank(codec):
+        raise ConfigError(
+            "Local steps do not support lowrank.",
+            field=field,
+            found=repr(text),
+            expected="all or topk after every(...)",
+            next_step="Remove every(...), or use a codec such as 'every(8)|all|int2'.",
+        )
+    return EverySpec(every, codec)
 
 
 def _word(value: Any) -> Any:

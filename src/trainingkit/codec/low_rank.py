@@ -1,0 +1,196 @@
+"""Encode a matrix M [rows, columns] as quantized factors P [rows, rank] and Q [columns, rank], with M ~ P Q^T.
+
+PowerSGD (Vogels et al., NeurIPS 2019) averages fp32 factors in two all-reduces. Here each rank factorizes its own
+matrix without state, by one step of subspace iteration (Halko et al., SIAM Review 2011), and sends 4-bit factors once.
+Encoding costs three matmuls of 2 * rows * columns * rank FLOP, and decoding costs one.
+
+All ranks must decode the same bits, although matmuls sum in different orders. Each row of a factor is therefore one
+scale of 5 significant bits times integers of at most 3 bits. These values are exact in bf16 and TF32, and every partial
+sum of their products is exact in fp32, since 5 + 5 + log2(7 * 7 * 256) < 24.
+
+If a gradient has so few nonzero rows that they fit into the message, as for an untied embedding, they are sent instead.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from trainingkit.codec.codec import Codec
+from trainingkit.codec.selections.lowrank import LowRank
+from trainingkit.codec.size import factor_spec, is_factorized, matrix_bytes
+from trainingkit.kernels import new_flag
+
+FACTORS, ROWS = 0, 1
+"""The first byte of a message says which form follows."""
+INDEX_BYTES = 4
+DROPPED_BITS = 3
+SMALLEST_SCALE, LARGEST_SCALE = (127 - 55) << 7, (127 + 50) << 7
+"""The bf16 bits of 2**-55 and 2**50. Products of scales within this range neither underflow nor overflow."""
+CPU_TILE, GPU_TILE = 1 << 17, 1 << 24
+"""Elements of the product that are computed at once. On a CPU they stay in the cache."""
+
+
+def for_matrix(codec: Codec, shape: tuple[int, int] | None) -> Codec:
+    """Return the codec for one matrix: a `LowRankCodec` if `codec` factorizes this shape, and otherwise `codec`."""
+    return LowRankCodec(codec, shape) if shape is not None and is_factorized(codec.spec, *shape) else codec
+
+
+class LowRankCodec(Codec):
+    """The codec of one matrix, in row-major order. Tensors may have padding after it, which decodes to zero.
+
+    The new residual is y - decoded, rounded to fp32. Values above about 1e18 are reported like Inf.
+
+    Args:
+        dense: The codec of a `lowrank` spec, which sends whole rows.
+    """
+
+    def __init__(self, dense: Codec, shape: tuple[int, int]) -> None:
+        super().__init__(dense.spec)
+        assert isinstance(self.spec.selection, LowRank)
+        self.granule = 1
+        self._dense = dense
+        self._factors = Codec(factor_spec(self.spec))
+        self._rows, self._columns = shape
+        self._rank = self.spec.selection.rank
+        self._bytes = matrix_bytes(self.spec, *shape)
+        self._row_capacity = (self._bytes - 1) // (INDEX_BYTES + dense.message_bytes(self._columns))
+
+    def message_bytes(self, n: int) -> int:
+        """Return the size of the message, which cannot be split."""
+        assert n == 0 or n >= self._rows * self._columns
+        return self._bytes if n else 0
+
+    def encode(self, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None) -> bool:
+        """See `Codec.encode`."""
+        flag = new_flag(x.device)
+        self.encode_async(x, residual, message, new_residual, flag)
+        return not flag.item()
+
+    def decode(self, message: Tensor, out: Tensor, *, weight: float = 1.0, accumulate: bool = False) -> None:
+        """See `Codec.decode`."""
+        flag = new_flag(out.device)
+        self.decode_async(message, out, flag, weight=weight, accumulate=accumulate)
+        if flag.item():
+            raise self.damaged_error()
+
+    def encode_async(
+        self, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
+    ) -> None:
+        """See `Codec.encode_async`. Choosing the form waits for the current stream."""
+        y = torch.empty_like(x) if new_residual is None else new_residual
+        y = self._matrix(y.copy_(x) if residual is None else torch.add(x, residual, out=y))
+        with torch.autocast(x.device.type, enabled=False):
+            touched = self._touched_rows(self._matrix(x))
+            if touched is None:
+                self._encode_factors(y, message, flag)
+            else:
+                self._encode_rows(y, touched, message, flag)
+        if new_residual is not None:
+            self.decode_async(message, new_residual, weight=-1.0, accumulate=True)
+
+    def decode_async(
+        self, message: Tensor, out: Tensor, flag: Tensor | None = None, *, weight: float = 1.0, accumulate: bool = False
+    ) -> None:
+        """See `Codec.decode_async`. Reading the form waits for the current stream."""
+        form = int(message[0])
+        if not accumulate:
+            out[self._rows * self._columns if form == FACTORS else 0 :].zero_()
+        if form == FACTORS:
+            with torch.autocast(out.device.type, enabled=False):
+                self._decode_factors(message, self._matrix(out), weight, accumulate)
+        elif not (form == ROWS and self._add_rows(message, self._matrix(out), weight)) and flag is not None:
+            flag.fill_(1)
+
+    def _matrix(self, flat: Tensor) -> Tensor:
+        return flat[: self._rows * self._columns].view(self._rows, self._columns)
+
+    def _touched_rows(self, gradient: Tensor) -> Tensor | None:
+        """Return a [rows] mask of the nonzero rows if they fit into a message, and otherwise None."""
+        if int(gradient[:, 0].count_nonzero()) > self._row_capacity:  # spares dense gradients a full pass
+            return None
+        touched = (gradient.amax(1) != 0) | (gradient.amin(1) != 0)
+        return touched if int(touched.sum()) <= self._row_capacity else None
+
+    def _encode_rows(self, y: Tensor, touched: Tensor, message: Tensor, flag: Tensor) -> None:
+        """Send the touched rows, and fill the message with the rows that have the largest residuals."""
+        priority = torch.linalg.vector_norm(y, dim=1).masked_fill_(touched, math.inf)
+        rows = priority.topk(self._row_capacity).indices.sort().values
+        message.zero_()[:1].fill_(ROWS)
+        indices, values = self._row_fields(message)
+        indices.copy_(rows.int().view(torch.uint8))
+        self._dense.encode_async(y[rows].view(-1), None, values, None, flag)
+
+    def _add_rows(self, message: Tensor, out: Tensor, weight: float) -> bool:
+        """Add the rows of a message to `out`. Return False, and add nothing, if their indices are invalid."""
+        indices, values = self._row_fields(message)
+        rows = indices.clone().view(torch.int32).long()
+        if not bool((rows[0] >= 0) & (rows[-1] < self._rows) & (rows.diff() > 0).all()):
+            return False
+        decoded = out.new_empty(self._row_capacity, self._columns)
+        self._dense.decode_async(values, decoded.view(-1), weight=weight)
+        out.index_add_(0, rows, decoded)
+        return True
+
+    def _row_fields(self, message: Tensor) -> tuple[Tensor, Tensor]:
+        start = 1 + INDEX_BYTES * self._row_capacity
+        return message[1:start], message[start : start + self._dense.message_bytes(self._row_capacity * self._columns)]
+
+    def _encode_factors(self, y: Tensor, message: Tensor, flag: Tensor) -> None:
+        message[:1].fill_(FACTORS)
+        self._factors.encode_async(factorize(y, self._rank).view(-1), None, message[1:], None, flag)
+        _round_scales(message[1:].view(self._rows + self._columns, -1), flag)
+
+    def _decode_factors(self, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> None:
+        factors = out.new_empty(self._rows + self._columns, self._rank)
+        self._factors.decode_async(message[1:], factors.view(-1))
+        left, right = factors[: self._rows], factors[self._rows :].T.contiguous()
+        for rows in self._tiles(out):
+            # Not addmm, which would round the partial sums after adding `out`.
+            product = torch.mm(left[rows], right) if accumulate else torch.mm(left[rows], right, out=out[rows])
+            if abs(weight) != 1.0 or (weight < 0 and not accumulate):
+                product.mul_(weight)
+            if accumulate:
+                out[rows].add_(product, alpha=-1 if weight == -1.0 else 1)
+
+    def _tiles(self, out: Tensor) -> Iterator[slice]:
+        height = max(64, (CPU_TILE if out.is_cpu else GPU_TILE) // self._columns)
+        return (slice(start, start + height) for start in range(0, self._rows, height))
+
+
+def factorize(matrix: Tensor, rank: int) -> Tensor:
+    """Return P stacked on Q, [rows + columns, rank], such that P Q^T approximates the matrix.
+
+    Zero rows and columns stay exactly zero, because Adam would amplify any noise in them.
+    """
+    rows, columns = matrix.shape
+    whole = rows // rank * rank
+    sketch = matrix[:whole].view(-1, rank, columns).sum(0)
+    sketch[: rows - whole] += matrix[whole:]
+    projected = matrix @ torch.linalg.qr(sketch.T).Q
+    left = torch.linalg.qr(projected).Q * (projected != 0).any(1, keepdim=True)
+    right = (left.T @ matrix).T
+    # The values in a row share one scale. Splitting the singular values evenly and mixing the columns makes them alike.
+    roots = torch.linalg.vector_norm(right, dim=0).sqrt_().clamp_min_(1e-15)
+    rotation = _dct(rank).to(matrix.device)
+    return torch.cat([left @ (rotation * roots[:, None]), right @ (rotation / roots[:, None])])
+
+
+@functools.cache
+def _dct(size: int) -> Tensor:
+    """Return the orthogonal matrix of the DCT-IV."""
+    centers = torch.arange(size, dtype=torch.float64, device="cpu") + 0.5
+    return (torch.cos(torch.outer(centers, centers) * (math.pi / size)) * math.sqrt(2 / size)).float()
+
+
+def _round_scales(blocks: Tensor, flag: Tensor) -> None:
+    """Round the bf16 scale at the start of each row of `blocks` to 5 significant bits, in place."""
+    bits = blocks[:, 0].int() | blocks[:, 1].int() << 8
+    bits = (bits + (1 << DROPPED_BITS - 1)) >> DROPPED_BITS << DROPPED_BITS
+    flag.bitwise_or_((bits > LARGEST_SCALE).any().int())
+    bits.masked_fill_((bits < SMALLEST_SCALE) | (bits > LARGEST_SCALE), 0)
+    blocks[:, 0], blocks[:, 1] = bits & 0xFF, bits >> 8
