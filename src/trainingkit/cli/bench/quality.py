@@ -49,7 +49,7 @@ def bench_quality(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench import quality
+    from trainingkit.bench.quality import recipe as quality
     from trainingkit.cli.progress import progress
     from trainingkit.core.runfolder import new_run_path
     from trainingkit.sync.section import DEFAULT_CODEC
