@@ -6,6 +6,8 @@ a peer is lost, and no further collective is attempted.
 
 from __future__ import annotations
 
+import functools
+import operator
 import zlib
 from collections.abc import Sequence
 
@@ -15,9 +17,14 @@ import torch.distributed as dist
 from trainingkit.cluster.torchprivate import default_store
 from trainingkit.core.errors import PeerLost
 
+MAX_DIRECT_RANKS = 16
+
 
 class ControlSum:
     """An asynchronous all-reduce of a few float64 values.
+
+    Gloo's ring takes 2 (ranks - 1) sequential transfers, which on a link with delay can outlast a step. Up to 16 ranks
+    therefore send their values directly to each other, in one round trip, and add them in rank order.
 
     Args:
         group: A Gloo group that only this thread uses, or None in a single process.
@@ -27,7 +34,10 @@ class ControlSum:
     def __init__(self, group: dist.ProcessGroup | None, width: int) -> None:
         self.width = width
         self._group = group
-        self._values = torch.zeros(width, dtype=torch.float64)
+        ranks = 1 if group is None else dist.get_world_size(group)
+        self._direct = ranks <= MAX_DIRECT_RANKS
+        self._values = torch.zeros(ranks if self._direct else 1, width, dtype=torch.float64)
+        self._rows = torch.zeros_like(self._values) if self._direct else self._values
         self._work: dist.Work | None = None
         self._alone = [0.0] * width
 
@@ -38,7 +48,10 @@ class ControlSum:
             return
         self._values.copy_(torch.tensor(values, dtype=torch.float64))
         with detect_lost_peers():
-            self._work = dist.all_reduce(self._values, group=self._group, async_op=True)
+            if self._direct:
+                self._work = dist.all_to_all_single(self._rows, self._values, group=self._group, async_op=True)
+            else:
+                self._work = dist.all_reduce(self._values, group=self._group, async_op=True)
 
     def finish(self) -> list[float]:
         """Wait for the sums and return them. Raise PeerLost if a peer has failed."""
@@ -48,7 +61,7 @@ class ControlSum:
             with detect_lost_peers():
                 self._work.wait()
             self._work = None
-        return self._values.tolist()
+        return [functools.reduce(operator.add, column) for column in self._rows.T.tolist()]
 
 
 def max_over_ranks(group: dist.ProcessGroup | None, values: Sequence[float]) -> list[float]:

@@ -1,0 +1,29 @@
+"""The per-step control message is summed identically on all ranks, both directly and through Gloo's ring."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from trainingkit.sync import control
+
+
+def summed(context, max_direct_ranks):
+    before, control.MAX_DIRECT_RANKS = control.MAX_DIRECT_RANKS, max_direct_ranks
+    try:
+        message = control.ControlSum(context.group, width=3)
+    finally:
+        control.MAX_DIRECT_RANKS = before
+    sums = []
+    for step in (1, 2):
+        message.start([step * context.rank, (1e16, 1.0, -1e16)[context.rank], math.inf if context.rank else 0.0])
+        sums.append(message.finish())
+    return sums
+
+
+@pytest.mark.parametrize("max_direct_ranks", [3, 2])
+def test_all_ranks_get_the_same_sums_even_where_the_order_matters(pool, max_direct_ranks):
+    first, *others = pool.run(summed, 3, max_direct_ranks)
+    assert others == [first, first]
+    assert [(sums[0], sums[2]) for sums in first] == [(3.0, math.inf), (6.0, math.inf)]
