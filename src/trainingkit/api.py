@@ -19,6 +19,7 @@ from trainingkit.optim.small_states import small_states
 from trainingkit.parallel.sharded_script import compress_sharded, is_sharded
 from trainingkit.planner import plan
 from trainingkit.sync.build import build_sync
+from trainingkit.sync.build_policy import AutoSettings
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.every.build import follow_script
@@ -56,7 +57,7 @@ def compress(
     normalise: bool = False,
     optimizer: Optimizer | None = None,
     replicas: Replicas | None = None,
-    embeddings: bool = False,
+    embeddings: bool | None = None,
     residuals: str = "auto",
 ) -> Sync:
     """Compress the gradient exchange of a DDP or FSDP2 model. Call it once on every rank.
@@ -74,8 +75,8 @@ def compress(
     Args:
         model: A DistributedDataParallel, or a model after `fully_shard(model, mesh=mesh["shard"])`. It must not have
             run a forward yet.
-        codec: "auto" chooses the least lossy level whose communication overlaps with backward. It uses plain DDP if
-            that is as fast, and on GPUs it starts that way. Fixed choices include
+        codec: "auto" chooses the bits, the density and, with `optimizer`, the local steps that should reach a loss
+            soonest. It uses plain DDP if that is as fast. Fixed choices include
             "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
             (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names.
         warmup_steps: The number of initial steps sent in 8 bits. The default is 40 for a sparsifying codec, 10 for a
@@ -84,11 +85,12 @@ def compress(
         normalise: Whether to divide matrices by the square root of a shared second moment before encoding. This makes
             coarse codecs more accurate and costs 8 bytes per parameter.
         optimizer: The model's optimizer, required for local steps. With "every(4)|all|int4", each rank trains
-            independently, and every fourth `optimizer.step()` exchanges the parameter changes.
+            independently, and every fourth `optimizer.step()` exchanges the parameter changes. With "auto", passing it
+            allows local steps on a slow link. In both cases, call `sync.settle()` on all ranks after the last step.
         replicas: For FSDP2, the ranks that hold the same shard as this one, as a process group or a 1-D mesh. The
             default is the mesh dimension over which the model is not sharded.
-        embeddings: Whether to compress embeddings and the output head too. By default they are sent in bf16, which is
-            most of the traffic of a small model with a large vocabulary.
+        embeddings: Whether to compress embeddings and the output head too. By default only "auto" does. Otherwise they
+            are sent in bf16, which is most of the traffic of a small model with a large vocabulary.
         residuals: Where a model on a GPU keeps the error-feedback state, 14 or more bytes per parameter, and runs the
             codec: "device", "host", or "auto" for the GPU if the state fits. The results are the same.
 
@@ -118,9 +120,10 @@ def compress(
     elif takes_local_steps(codec):
         sync = follow_script(model, optimizer, codec, **settings)
     else:
-        sync = build_sync(model, codec, **settings)
-    if codec == "auto" and sync.ranks > 1 and torch.distributed.get_rank() == 0:
-        for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC}):
+        sync = build_sync(model, codec, optimizer=optimizer, auto=AutoSettings(for_script=True), **settings)
+    if codec == AUTO_CODEC and sync.ranks > 1 and torch.distributed.get_rank() == 0:
+        limit = {Feature.SHARD} if is_sharded(model) else {Feature.NO_OPTIMIZER} if optimizer is None else set()
+        for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):
             LOG.warning("%s", notice)
     nothing = unused_codec_notice(sync, model)
     if nothing and torch.distributed.get_rank() == 0:

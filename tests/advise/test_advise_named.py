@@ -33,7 +33,7 @@ def named(codec: str, *, normalise: bool = False) -> Named:
         ("all|int4", False, Level(START)),
         ("all|int3", True, Level("all|int3(block=64)", normalise=True)),
         ("topk(0.05)|int4", False, Level("topk(density=0.05, chunk=4096)|int4(block=64)")),
-        ("every(4, tau=2)", False, Level(START, every=4, tau=2)),
+        ("every(4, tau=1)", False, Level(START, every=4, tau=1)),
     ],
 )
 def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: Level) -> None:
@@ -54,6 +54,12 @@ def test_others_come_after_them(codec: str, level: Level) -> None:
     found = named(codec)
     own = found.among(LADDER)
     assert found.level == level and own.added and own.index == len(LADDER)
+
+
+def test_a_codec_that_leaves_out_embeddings_is_not_the_level_that_compresses_them() -> None:
+    own = named("all|int4").among(LADDER, compress_more=True)
+    assert own.added and own.text == f"{START}, embeddings in bf16"
+    assert not named("none").among(LADDER, compress_more=True).added
 
 
 def test_there_is_none_where_the_controller_chooses() -> None:

@@ -31,9 +31,10 @@ def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str
     sync = load_recipe("default", [*before, *overrides]).sync
     named = named_by(sync)
     assert named is not None and not named.among([level]).added
+    assert sync.compresses_embeddings == (level.codec != "none")
     assert sync.normalise == level.normalise and sync.adaptive <= level.normalise and not sync.replay
     check_auto_settings(sync.codec, sync.warmup_steps, normalise=sync.normalise, auto=AutoSettings())
-    assert before or len(overrides) == 1 + level.normalise, "no option that changes nothing"
+    assert before or len(overrides) == 1 + level.normalise + (level.codec != "none"), "no option that changes nothing"
 
 
 def test_what_no_option_can_do_is_said() -> None:
@@ -46,9 +47,9 @@ def test_what_no_option_can_do_is_said() -> None:
 def test_the_last_line_is_taken_by_a_dry_run(command: Command) -> None:
     shown = command("advise", "--params", "10.8e6", "--step", "2.5s", "--link", "25mbit", "--ranks", "2").stdout
     assert "link    25 Mbit/s per rank (23.91 Mbit/s after headers)" in shown
-    assert "This compares the time of a step. Stronger compression may need more steps to reach the same loss." in shown
+    assert "after counting its extra steps to a loss" in shown
     last = shown.splitlines()[-1]
-    assert last == "For trainingkit train: --set 'sync.codec=\"all|int3(block=64)\"' --set sync.normalise=true"
+    assert pasted(last) == ['sync.codec="all|int3(block=64)"', "sync.normalise=true", "sync.embeddings=true"]
     ended = command("train", *(word for text in pasted(last) for word in ("--set", text)), "--dry-run")
     assert ended.code == 0, ended.stderr
     assert 'codec = "all|int3(block=64)"' in ended.stdout and "normalise = true" in ended.stdout

@@ -25,8 +25,7 @@ def levels_on(spec: LabSpec, folder: Path) -> list[str]:
 
 def test_auto_compresses_at_25_mbit(can_lab: None, tmp_path: Path) -> None:
     levels = levels_on(LabSpec(hosts=2, link="25mbit"), tmp_path)
-    assert levels[0] == PLAIN
-    assert PLAIN not in levels[12:], levels
+    assert PLAIN not in levels, levels
 
 
 def test_auto_stays_plain_on_an_unshaped_link(can_lab: None, tmp_path: Path) -> None:

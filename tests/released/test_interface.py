@@ -12,7 +12,13 @@ from interface import NEEDED, interface
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text(encoding="utf-8"))
 
 NOW_OPTIONAL = [f"commands / trainingkit plan / {option} / default" for option in ("--cluster", "--model")]
+NO_LIMITS = [
+    place.format(key)
+    for place in ("recipe / sync / {} / default", "attach / sync / {}")
+    for key in ("max_ratio", "min_density")
+]
 WANTED = {
+    **dict.fromkeys(NO_LIMITS, '"auto" may compress strongly from the first step; stored runs keep their limits'),
     **dict.fromkeys(NOW_OPTIONAL, "they were required, and --calibrate can now supply them"),
     "attach / run / threads": "a script keeps the threads that it has",
     "attach / step / clip_norm": "a script's gradients are clipped only where it asks for it",
@@ -46,8 +52,8 @@ def test_nothing_is_gone_and_no_default_has_changed() -> None:
 def test_the_interface_of_f8a95e5_is_unchanged() -> None:
     released = json.loads(Path(__file__).with_name("interface-f8a95e5.json").read_text(encoding="utf-8"))
     # "auto" gives the same update up to rounding, much faster without bf16 hardware. Stored runs keep their form.
-    wanted = [*NOW_OPTIONAL, "recipe / optimizer kind=muon / ns_form / default"]
-    assert sorted(broken(released, json.loads(json.dumps(interface())))) == wanted
+    wanted = [*NOW_OPTIONAL, "recipe / optimizer kind=muon / ns_form / default", *NO_LIMITS]
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(wanted)
 
 
 def test_what_counts_as_broken() -> None:

@@ -8,9 +8,12 @@ from dataclasses import dataclass, field
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.level_changes import LevelChange, LevelSchedule
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
+from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.released_levels import released_levels
 
+LEVELS = released_levels(1)
+"""Levels that never change and cost no extra steps, so that the best one follows from step times alone."""
 PARAMETERS = 10_800_000
 BUCKETS = 21
 RANKS = 4

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from trainingkit.sync.auto.advice import AUTO, HIDDEN_SHARE, JobProfile, advise
 from trainingkit.sync.auto.choose_level import SLACK, pick
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, within_limits
+from trainingkit.sync.auto.levels import LEVELS, PLAIN
 
 PARAMETERS = 10_000_000
 BUCKETS = 20
@@ -53,7 +53,7 @@ def test_the_least_lossy_rung_that_hides_is_taken_and_its_gain_is_said():
 
 
 def test_where_nothing_hides_it_says_what_would_help():
-    found = advise(situation(5))
+    found = advise(situation(5), max_ratio=10.0)
     assert found.chosen.allowed and not found.chosen.hides
     assert "It still waits" in found.sentences[1]
     assert str(LEVELS[-1]) in found.sentences[1]
@@ -62,10 +62,16 @@ def test_where_nothing_hides_it_says_what_would_help():
 
 def test_limits_are_the_controllers():
     slow = situation(10)
-    assert advise(slow).chosen.allowed
-    wide = advise(slow, max_ratio=1e9, min_density=0.0)
+    limited, wide = advise(slow, max_ratio=10.0), advise(slow)
+    assert limited.chosen.allowed and limited.chosen.level.ratio <= 10.0
     assert all(row.allowed for row in wide.rows)
-    assert wide.chosen.step_s < advise(slow).chosen.step_s
+    assert wide.chosen.step_s < limited.chosen.step_s
+
+
+def test_it_says_when_one_rank_alone_would_be_faster():
+    """Four ranks' batches take one rank 4 * 2 + 0.1 s."""
+    assert "One rank alone would be faster: 8.1 s" in advise(situation(0.5)).sentences[-2]
+    assert not any("One rank alone" in sentence for sentence in advise(situation(25)).sentences)
 
 
 def test_a_byte_that_costs_the_processor_makes_plain_dearer_than_a_rung_of_few_bytes():
@@ -102,13 +108,13 @@ def test_no_forecast_beats_the_wire_or_a_step_without_an_exchange(mbit, compute_
 def test_the_best_rung_is_the_one_that_the_controller_picks(mbit, compute_s, code_s):
     asked = situation(mbit, compute_s=compute_s, code_s=code_s)
     times = [
-        forecast(asked.window, asked.link, load).step_s if within_limits(level) else None
+        forecast(asked.window, asked.link, load).step_s * (1 + level.extra_steps)
         for level, load in zip(asked.levels, asked.loads, strict=True)
     ]
     found = advise(asked)
     assert found.best in (pick(times, slack=SLACK), 0)
     if found.best == 0:
-        assert max(row.vs_plain for row in found.rows if row.allowed) < 1.06
+        assert max(row.vs_plain / (1 + row.level.extra_steps) for row in found.rows) < 1.06
 
 
 def test_buckets_that_are_ready_evenly_are_the_default_and_late_ones_cost():

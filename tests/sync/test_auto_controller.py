@@ -6,11 +6,11 @@ import dataclasses
 import json
 
 import pytest
-from auto_plant import Plant
+from auto_plant import LEVELS, Plant
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.controller import BARRED_STEPS, STABLE_STEPS, Controller
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, Level, within_limits
+from trainingkit.sync.auto.levels import PLAIN, START, Level, within_limits
 from trainingkit.sync.auto.measurement import Measurement
 
 
@@ -68,9 +68,9 @@ def test_a_codec_that_is_slower_than_it_says_is_left_for_plain() -> None:
 def test_limits_hold_until_the_run_has_proved_stable() -> None:
     plant = Plant(4.0)
     plant.run(STABLE_STEPS - 5)
-    assert all(within_limits(change.level) for change in plant.changes)
+    assert all(within_limits(change.level, max_ratio=10.0) for change in plant.changes)
     plant.run(60)
-    assert not within_limits(plant.controller.level)
+    assert not within_limits(plant.controller.level, max_ratio=10.0)
     assert f"{STABLE_STEPS} steady steps" in plant.changes[-1].reason
 
 
@@ -108,7 +108,7 @@ def test_a_step_given_up_costs_no_rung_beyond_the_limits_that_a_stable_run_was_a
     plant.mbit = 4.0
     plant.run(6)
     beyond = plant.controller.level
-    assert not within_limits(beyond)
+    assert not within_limits(beyond, max_ratio=10.0)
     honest = plant.step
     plant.step = lambda level: dataclasses.replace(honest(level), committed=False)
     plant.run(1)

@@ -14,7 +14,7 @@ from compressed_models import batch, digest, loss_of, net, wrapped
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, Level
+from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_policy import AutoSettings
 from trainingkit.sync.switching.switch import SwitchingSync
@@ -151,7 +151,7 @@ def flown(context: Context) -> dict[str, Any]:
     sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=4), optimizer=optimizer)
     controller, heard = sync.gradients.policy._controller, []
     names = [str(level) for level in controller.levels]
-    course = {8: str(TWO), 17: str(FOUR), 37: "all|int8(block=64)"}
+    course = {8: str(TWO), 17: str(Level(START, every=4, tau=1)), 37: "all|int8(block=64)"}
 
     def observe(number: int, seen: Any) -> Any:
         heard.append((number, seen))
@@ -185,9 +185,10 @@ def test_the_controller_hears_of_whole_rounds(pool: Pool) -> None:
         seen = rounds[number]
         assert 0.0 < seen.window_s < 60.0 and seen.code_s > 0.0 and seen.rate > 0.0
     loads = ended[0]["loads"]
-    assert [load[:2] for load in loads if load[0] > 1] == [(2, 1), (4, 2), (4, 4)]
-    start = loads[[level.codec for level in LEVELS].index(START)]
-    assert {load[2] for load in loads if load[0] > 1} == {start[2]}, "a round is as large as a step's gradients"
+    levels = all_levels(4)
+    assert [load[:2] for load in loads] == [(level.every, level.tau) for level in levels]
+    in_int4 = {load[2] for level, load in zip(levels, loads, strict=True) if level.codec == START}
+    assert len(in_int4) == 1, "a round is as large as a step's gradients"
     assert ended[0]["losses"] == {1.0}
 
 

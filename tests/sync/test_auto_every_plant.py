@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from auto_plant import BUCKETS, PARAMETERS, RANKS, Plant, load_of
@@ -13,11 +14,12 @@ from hypothesis import strategies as st
 
 from trainingkit.sync.auto.advice import JobProfile, advise
 from trainingkit.sync.auto.choose_level import SLACK, pick, pick_level
-from trainingkit.sync.auto.controller import ASKED_WORTH, LOCAL_STEPS_WORTH, STABLE_STEPS, Controller
+from trainingkit.sync.auto.controller import ASKED_WORTH, STABLE_STEPS, Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.level_changes import LevelSchedule
-from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS, PLAIN, START, Level, all_levels
+from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS, LOCAL_STEPS_WORTH, PLAIN, START, Level, all_levels
 from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.released_levels import released_levels
 from trainingkit.sync.every import parse_every
 
 CODE_S = 0.25
@@ -41,14 +43,14 @@ class ApartPlant(Plant):
     def __init__(
         self, mbit: float, *, worth: float = LOCAL_STEPS_WORTH, most: int = 4, byte_s: float = 0.0, **more: float
     ) -> None:
-        self.levels = all_levels(most)
+        self.levels = released_levels(most)
         self.worth = worth
         self.window = replace(WINDOW, byte_s=byte_s)
         super().__init__(mbit, **more)  # pyright: ignore[reportArgumentType]
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        limits = {"max_ratio": 10.0, "min_density": 0.05, "local_steps_worth": self.worth}
+        limits: dict[str, Any] = {"max_ratio": 10.0, "min_density": 0.05, "local_steps_worth": self.worth}
         self.controller = Controller(self.levels, shared=1.0, try_local_steps=self.worth == ASKED_WORTH, **limits)
         self.controller.loads = lambda: [load(level) for level in self.levels]
         self.course = LevelSchedule(self.controller.level)
@@ -107,13 +109,13 @@ def test_more_time_and_fewer_rounds_never_make_a_step_longer(rate: float, code_s
 
 def test_the_whole_ladder() -> None:
     assert all_levels(1) == LEVELS
-    levels = all_levels(8)
+    levels = all_levels()
     assert [level for level in levels if level.local_steps] == list(LOCAL_STEPS)
     assert [level for level in levels if not level.local_steps] == list(LEVELS)
-    assert levels.index(LOCAL_STEPS[0]) == 1 + levels.index(Level("all|int2(block=256)", normalise=True))
-    assert not any(level.every > 4 for level in all_levels())
+    assert [level.extra_steps for level in levels] == sorted(level.extra_steps for level in levels)
+    assert max(level.every for level in all_levels(4)) == 4
     for level in LOCAL_STEPS:
-        assert str(parse_every(str(level))) == str(level)
+        assert str(parse_every(str(level))).startswith(str(level))
 
 
 def test_apart_only_where_all_gradients_are_longer_by_more_than_it_is_worth() -> None:
@@ -206,14 +208,14 @@ def test_a_course_with_rungs_apart_goes_through_its_state() -> None:
 
 
 def test_advice_shows_rungs_apart_and_takes_them_by_the_same_rule() -> None:
-    levels = all_levels()
+    levels = released_levels()
     loads = tuple(load(level) for level in levels)
-    slow = advise(JobProfile(RANKS, Link(25e6 / 8, 0.002), WINDOW, 0.1, loads, levels))
+    slow = advise(JobProfile(RANKS, Link(25e6 / 8, 0.002), WINDOW, 0.1, loads, levels), max_ratio=10.0)
     assert slow.chosen.level == Level(START, every=4, tau=2)
     assert slow.chosen.hides and "train on their own" in slow.sentences[0]
     row = next(row for row in slow.rows if row.level == Level(START, every=2, tau=1))
     assert row.sent_bytes == pytest.approx(2 * (RANKS - 1) / RANKS * 4 * PARAMETERS / Level(START).ratio / 2)
     quick = JobProfile(RANKS, Link(100e6 / 8, 0.002), WINDOW, 0.1, loads, levels)
-    assert not advise(quick).chosen.level.local_steps
-    assert advise(quick, local_steps_worth=ASKED_WORTH).chosen.level.local_steps
+    assert not advise(quick, max_ratio=10.0).chosen.level.local_steps
+    assert advise(quick, max_ratio=10.0, local_steps_worth=ASKED_WORTH).chosen.level.local_steps
     assert BUCKETS > 1 and math.isfinite(slow.rho)

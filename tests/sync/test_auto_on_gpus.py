@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from auto_plant import Plant, load_of
+from auto_plant import LEVELS, Plant, load_of
 from compressed_models import batch, loss_of, net, wrapped
 from gpu_runs import Run, device_of
 
@@ -21,7 +21,7 @@ from trainingkit.exchange.meter import WireMeter
 from trainingkit.sync.auto import policy
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.level_changes import LevelSchedule, read_changes
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
+from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, combine_measurements
 from trainingkit.sync.build_policy import AutoSettings
 from trainingkit.sync.step_timer import StepTimer

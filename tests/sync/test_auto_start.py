@@ -9,7 +9,8 @@ from compressed_models import batch, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.levels import LEVELS, MAX_RATIO, MIN_DENSITY, PLAIN, START, initial_level, within_limits
+from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, initial_level, within_limits
+from trainingkit.sync.auto.released_levels import MAX_RATIO, MIN_DENSITY
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_policy import AutoSettings
 

@@ -16,14 +16,16 @@ from trainingkit.sync.auto.choose_level import SLACK, pick
 from trainingkit.sync.auto.controller import ASKED_WORTH, LOCAL_STEPS_WORTH, Controller
 from trainingkit.sync.auto.forecast import forecast
 from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
-from trainingkit.sync.auto.levels import LEVELS, START, Level, all_levels
+from trainingkit.sync.auto.levels import START, Level
 from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.released_levels import released_levels
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_policy import AutoSettings
 from trainingkit.sync.every.state_conversion import outstanding_updates
 from trainingkit.sync.switching.switch import SwitchingSync
 
 TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
+OFFERED = Level(START, every=4, tau=1)
 INT3 = Level("all|int3(block=64)", normalise=True)
 STEPS = 16
 
@@ -68,7 +70,7 @@ def wanted(context: Context, folder: str, lists_on: list[int], before: str) -> d
     sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=4), optimizer=optimizer)
     policy, controller = sync.gradients.policy, sync.gradients.policy._controller
     names = [str(level) for level in controller.levels]
-    course = {2: before, 7: str(FOUR), 12: str(TWO)}
+    course = {2: before, 7: str(OFFERED), 12: str(TWO)}
 
     def observe(number: int, seen: Any) -> Any:
         target = names.index(course.get(number, str(controller.level)))
@@ -112,7 +114,7 @@ def test_auto_stays_with_gradients_where_there_is_no_way_back(
 def test_auto_goes_where_there_is_a_way_back(pool: Pool, tmp_path: Path) -> None:
     one, other = pool.run(wanted, 2, str(tmp_path), [], START)
     assert one["whole"]["apart"] == other["whole"]["apart"] == [number + 1 >= 7 for number in range(STEPS)]
-    assert [str(change.level) for change in one["changes"]] == [START, str(FOUR), str(TWO)]
+    assert [str(change.level) for change in one["changes"]] == [START, str(OFFERED), str(TWO)]
     assert not one["state"]["together"]
 
 
@@ -217,7 +219,7 @@ class Refused(ApartPlant):
 
 
 def best_of_gradients(plant: ApartPlant) -> Level:
-    allowed = [level for level in LEVELS if level.ratio <= 10.0]
+    allowed = [level for level in released_levels(1) if level.ratio <= 10.0]
     times = [forecast(plant.window, plant.link, load(level)).step_s for level in allowed]
     return allowed[pick(times, slack=SLACK)]
 
@@ -236,7 +238,7 @@ def test_the_controller_asks_once_and_goes_on_among_gradients(mbit: float, worth
 
 
 def at(level: Level, **state: Any) -> Controller:
-    controller = Controller(all_levels(4), shared=1.0, max_ratio=10.0, min_density=0.05)
+    controller = Controller(released_levels(4), shared=1.0, max_ratio=10.0, min_density=0.05)
     controller.load_state_dict({"rung": str(level), "lifted": True, "steady": 300, **state})
     return controller
 
@@ -247,15 +249,8 @@ def spiked(controller: Controller) -> LevelChange | None:
     return [controller.observe(number, Measurement(loss=loss, committed=1.0)) for number, loss in enumerate(losses)][-1]
 
 
-def test_a_guard_that_was_heard_is_not_sent_back_to_the_rung_it_complained_of() -> None:
-    """A level back from the 5 % is apart; where that is refused it is one of gradients before them."""
-    coarse = next(level for level in LEVELS if level.density == 0.05)
-    controller = at(coarse)
-    change = spiked(controller)
-    assert change is not None and change.level.local_steps
-    change = controller.forbid_local_steps(31, "no way back")
-    assert change.level == Level("all|int2(block=256)", normalise=True)
-    barred = at(coarse, **{"together": True})
-    change = spiked(barred)
-    assert change is not None and change.level == Level("all|int2(block=256)", normalise=True)
-    assert barred.state_dict()["together"]
+def test_a_guard_steps_back_to_another_gradient_level_and_not_to_local_steps() -> None:
+    coarse = next(level for level in released_levels(1) if level.density == 0.05)
+    for controller in (at(coarse), at(coarse, together=True)):
+        change = spiked(controller)
+        assert change is not None and change.level == Level("all|int2(block=256)", normalise=True)

@@ -38,7 +38,7 @@ def test_moves_are_decisions_and_a_replay_has_the_same_bits(pool: Pool, tmp_path
     first = pool.run(train, 2, str(tmp_path / "a"), {"codec": "auto"}, 40)
     assert len(set(first)) == 1
     rows = rungs(tmp_path / "a")
-    assert rows[0]["value"] == {"codec": START, "normalise": False} and rows[0]["step"] == 0
+    assert rows[0]["value"] == {"codec": START, "normalise": False, "embeddings": True} and rows[0]["step"] == 0
     assert all(row["reason"] for row in rows)
     replay = {"codec": "auto", "replay": str(tmp_path / "a" / "decisions.jsonl")}
     second = pool.run(train, 2, str(tmp_path / "b"), replay, 40)

@@ -42,7 +42,7 @@ def test_a_run_over_a_slow_link_ends_with_a_whole_round():
 def test_in_a_datacentre_little_is_lost_and_on_a_lan_the_link_decides():
     datacentre, lan = load_recipe("datacentre"), load_recipe("lan-100mbit")
     assert datacentre.sync.codec == lan.sync.codec == "auto"
-    assert datacentre.sync.max_ratio == 2.0 < lan.sync.max_ratio
+    assert datacentre.sync.max_ratio == 2.0 and lan.sync.max_ratio is None
     assert datacentre.sync.timeout_s < lan.sync.timeout_s
 
 

@@ -141,4 +141,4 @@ def stderr_of_compress(_context: Context) -> str:
 
 
 def test_compress_prints_its_notice_on_rank_zero(pool: Any) -> None:
-    assert [text.count("local steps are never used") for text in pool.run(stderr_of_compress, 2)] == [1, 0]
+    assert [text.count("pass optimizer= to compress") for text in pool.run(stderr_of_compress, 2)] == [1, 0]

@@ -98,8 +98,8 @@ def test_a_folder_that_was_moved_and_one_of_an_earlier_version(tmp_path: Path) -
     script(tmp_path / "old", 3)
     run = RunFolder((tmp_path / "old").rename(tmp_path / "new"))
     _, _, text = run.recipe.read_text().partition("\n")
-    assert "max_ratio" in text
-    lines = [line for line in text.splitlines() if not line.startswith("max_ratio")]
+    assert "join_s" in text
+    lines = [line for line in text.splitlines() if not line.startswith("join_s")]
     run.recipe.write_text("\n".join([*lines, "[gone]", "setting = 3"]))
     script(run.root, 3)
     assert changed(run.root) == []

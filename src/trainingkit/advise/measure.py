@@ -68,11 +68,13 @@ def measure(
         ranks: The world size to forecast for. It must be the size of `group` if the link is measured.
         link: The link, or None to measure it.
         named: The recipe's codec, which is also measured if it is not among the `levels`.
-        embeddings: Whether embeddings and the output head are compressed.
+        embeddings: Whether the `levels` compress embeddings and the output head.
     """
     report("computing", 0.0)
     steps = _steps(watch, lambda done: report("computing", done))
-    own = None if named is None else named.among(levels)
+    model = watch.work.model
+    compress_more = compressed_names(model, with_embeddings=embeddings) != compressed_names(model)
+    own = None if named is None else named.among(levels, compress_more=compress_more)
     beside = named if own is not None and own.added else None
     costs = measure_costs(
         watch, group, levels, ranks=ranks, link=link, report=report, beside=beside, embeddings=embeddings
@@ -94,7 +96,7 @@ def measure_costs(
 ) -> Costs:
     """Measure the link and the codecs of `levels`, followed by `beside`. All ranks must call this."""
     benches = [Bench.of(levels, compressed_names(watch.work.model, with_embeddings=embeddings), ranks)]
-    benches += [beside.bench(watch.work.model, ranks, embeddings=embeddings)] if beside else []
+    benches += [beside.bench(watch.work.model, ranks)] if beside else []
     levels = [level for bench in benches for level in bench.levels]
     shapes, gradients = watch.gradients()
     code_s = _code_s(benches, shapes, gradients, group, report)

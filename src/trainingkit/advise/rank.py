@@ -27,7 +27,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.levels import MAX_EVERY, all_levels
+from trainingkit.sync.auto.levels import all_levels
 from trainingkit.sync.plain import wrap
 from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.rng import seed_all
@@ -78,7 +78,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Repor
         watch = Stopwatch(work_of(recipe, place), joined.group)
         watch.warm()
         ranks = request.ranks or place.world_size
-        levels = all_levels(recipe.sync.max_every or MAX_EVERY)
+        levels = all_levels(recipe.sync.max_every)
         named = named_by(recipe.sync)
         return measure(
             watch,
@@ -88,7 +88,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Repor
             link=request.link,
             report=report,
             named=named,
-            embeddings=recipe.sync.embeddings,
+            embeddings=recipe.sync.embeddings is not False,
         )
     finally:
         leave()

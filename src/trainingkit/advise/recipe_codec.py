@@ -27,24 +27,31 @@ class Named:
         setting: The value of `sync.codec`.
         level: The equivalent compression level. Fragments share the link, so their delays are summed.
         local_steps: The local-step settings, or None if gradients are exchanged at every step.
+        embeddings: Whether it compresses embeddings and the output head.
     """
 
     setting: str
     level: Level
     local_steps: EverySpec | None = None
+    embeddings: bool = False
 
-    def among(self, levels: Sequence[Level]) -> Own:
-        """Return this codec's index in `levels`, or the next free index if it is not among them."""
+    def among(self, levels: Sequence[Level], *, compress_more: bool = False) -> Own:
+        """Return this codec's index in `levels`, or the next free index if it is not among them.
+
+        Args:
+            compress_more: Whether the levels compress embeddings, and the model has some.
+        """
         text = str(self.level) if self.local_steps is None else self.setting
+        if compress_more and not self.embeddings and self.level.codec not in (NO_CODEC, DENSE_CODEC):
+            return Own(f"{text}, embeddings in bf16", len(levels), added=True)
         found = next((index for index, level in enumerate(levels) if self._is(level)), None)
         return Own(text, len(levels) if found is None else found, added=found is None)
 
-    def bench(self, model: nn.Module, ranks: int, *, embeddings: bool = False) -> Bench:
+    def bench(self, model: nn.Module, ranks: int) -> Bench:
         """Build the codecs and buckets that training with this setting would use."""
+        compressed = compressed_names(model, with_embeddings=self.embeddings)
         if self.local_steps is None:
-            compressed = compressed_names(model, with_embeddings=embeddings)
             return Bench.of([self.level], compressed, ranks, shapes=matrix_shapes(model))
-        compressed = compressed_names(model, with_embeddings=embeddings or self.local_steps.every.embeddings)
         name = self.local_steps.every.exchange
         exchange = name if name != AUTO and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None
         return Bench.of([self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange)
@@ -58,8 +65,9 @@ def named_by(section: SyncSection) -> Named | None:
     if section.codec == AUTO_CODEC:
         return None
     if not takes_local_steps(section.codec):
-        return Named(section.codec, Level(section.codec, section.normalise and section.codec != NO_CODEC))
+        level = Level(section.codec, section.normalise and section.codec != NO_CODEC)
+        return Named(section.codec, level, embeddings=section.compresses_embeddings)
     spec = parse_every(section.codec)
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)
     level = Level(codec, every=every.steps, tau=every.lag * every.fragments)
-    return Named(section.codec, level, spec) if level.local_steps else None
+    return Named(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None

@@ -26,18 +26,21 @@ from trainingkit.sync.auto.bucket_formats import BucketFormats
 from trainingkit.sync.auto.codec_probe import codec_seconds
 from trainingkit.sync.auto.format_errors import CANDIDATES, check_adaptive
 from trainingkit.sync.auto.levels import PLAIN, START, Level
+from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.buckets import Codecs
 from trainingkit.sync.build_policy import AutoSettings, build_policy, check_auto_settings
 from trainingkit.sync.compressed import CompressedSync
 from trainingkit.sync.contract import Sync
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.exchange_setup import compile_on_one_rank, set_up_exchange
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.placement import codec_device, model_device
 from trainingkit.sync.plain import PlainDDP, VectorsLastDDP, trainable
 from trainingkit.sync.policy import Policy
-from trainingkit.sync.reducer import ddp_process_group, has_comm_hook
+from trainingkit.sync.reducer import ddp_process_group, has_comm_hook, trainable_parameters
 from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, IslandChoice
 from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.switching.script import ScriptSwitchingSync
 from trainingkit.sync.switching.switch import SwitchingSync
 from trainingkit.tuning import Tuner
 
@@ -56,7 +59,7 @@ class _Settings:
     islands: IslandChoice
     auto: AutoSettings
     adaptive: bool
-    embeddings: bool
+    embeddings: bool | None
     residuals: str
 
 
@@ -82,7 +85,7 @@ def build_sync(
     adaptive: bool = False,
     optimizer: Optimizer | None = None,
     tuner: Tuner | None = None,
-    embeddings: bool = False,
+    embeddings: bool | None = None,
     residuals: str = "auto",
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
@@ -100,9 +103,10 @@ def build_sync(
             four ranks on several hosts.
         auto: Limits for the codec "auto".
         adaptive: Let each bucket use its own number format within the codec's total bytes. Requires `normalise`.
-        optimizer: Allows "auto" to switch to local steps. The loop must then call `commit` or `abort` at every step.
+        optimizer: Allows "auto" to switch to local steps. The loop must then call `commit` or `abort` at every step,
+            unless `auto.for_script` is set.
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
-        embeddings: Also compress embeddings and the output head.
+        embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.placement`).
 
     Raises:
@@ -125,9 +129,12 @@ def build_sync(
         residuals = "host"
     settings = _Settings(codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals)
     compressed = _register_hook(model, settings, _prepare(model, settings, tuner, local_steps=optimizer is not None))
-    if optimizer is not None and any(level.local_steps for level in compressed.policy.levels):
-        return SwitchingSync(compressed, optimizer)
-    return compressed
+    if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
+        return compressed
+    if auto.for_script:
+        ranks = dist.get_process_group_ranks(ddp_process_group(model))
+        return ScriptSwitchingSync(compressed, optimizer, new_group(ranks, timeout_s))
+    return SwitchingSync(compressed, optimizer)
 
 
 def _checked_codec(
@@ -142,7 +149,7 @@ def _checked_codec(
 
 
 def _starts_plain(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
-    """Return whether the first steps are uncompressed, as they are for "auto" on GPUs."""
+    """Return whether the first steps are uncompressed unless the link is slow, as they are for "auto" on GPUs."""
     return is_gpu(model_device(model)) and codec == AUTO_CODEC and auto.replay is None
 
 
@@ -166,6 +173,11 @@ def _prepare(
         if level.codec in codecs:
             compile_on_one_rank([codecs[level.codec]], group, tuner=tuner, device=device)
 
+    def probe(control: dist.ProcessGroup) -> Network:
+        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(model))
+        with detect_lost_peers():
+            return probe_network(group, control, gradient_bytes, model_device(model))
+
     policy = build_policy(
         settings.codec,
         warmup_steps=settings.warmup_steps,
@@ -173,6 +185,8 @@ def _prepare(
         auto=settings.auto,
         group=lambda: new_group(dist.get_process_group_ranks(group), settings.timeout_s),
         prepare=prepare,
+        probe=probe,
+        embeddings=settings.embeddings,
         local_steps=local_steps,
         on_gpu=is_gpu(model_device(model)),
     )
@@ -187,7 +201,8 @@ def _prepare(
 
 def _register_hook(model: DistributedDataParallel, settings: _Settings, compression: _Compression) -> CompressedSync:
     """Set up the exchange as DDP's communication hook. Raises ConfigError if DDP already has one."""
-    meter = WireMeter(active=compression.policy.watches)
+    policy = compression.policy
+    meter = WireMeter(active=policy.watches)
     low_rank = any(is_low_rank(codec.spec) for codec in compression.matrices.values())
     setup = set_up_exchange(
         ddp_process_group(model), settings.islands, timeout_s=settings.timeout_s, meter=meter, low_rank=low_rank
@@ -197,12 +212,12 @@ def _register_hook(model: DistributedDataParallel, settings: _Settings, compress
             model,
             Codecs(compression.matrices, compression.exempt, setup.exchange),
             setup.communicators,
-            embeddings=settings.embeddings,
-            policy=compression.policy,
+            embeddings=bool(settings.embeddings if policy.embeddings is None else policy.embeddings),
+            policy=policy,
             meter=meter,
             network=setup.describe(),
             formats=BucketFormats(active=settings.adaptive),
-            plain_steps=REBUILD_STEPS if rebuilds_buckets(model) and not low_rank else 0,
+            plain_steps=REBUILD_STEPS if rebuilds_buckets(model) and not (low_rank or policy.slow_link) else 0,
             residuals=settings.residuals,
             expected_code_s=compression.expected_code_s,
         )

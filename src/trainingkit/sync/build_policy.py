@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import torch.distributed as dist
 
 from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.controller import ASKED_WORTH, LOCAL_STEPS_WORTH, Controller
+from trainingkit.sync.auto import released_levels as released
+from trainingkit.sync.auto.controller import ASKED_WORTH, Controller
 from trainingkit.sync.auto.level_changes import read_changes
-from trainingkit.sync.auto.levels import LEVELS, MAX_EVERY, MAX_RATIO, MIN_DENSITY, PLAIN, Level, all_levels
+from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, all_levels, initial_level
+from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoPolicy, ReplayPolicy
 from trainingkit.sync.control import RowExchange
@@ -32,17 +35,19 @@ class AutoSettings:
     """Settings of the codec "auto".
 
     Args:
-        max_ratio, min_density: Compression limits that apply until the run has proved stable.
-        max_every: Maximum steps between exchanges. None allows `MAX_EVERY`, but only for a large speedup.
+        max_ratio, min_density: Compression limits that apply until the run has proved stable, or None.
+        max_every: Maximum steps between exchanges. None allows `levels.MAX_EVERY`, but only for a large speedup.
         replay: The `decisions.jsonl` of a run whose level changes are replayed.
         shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
+        for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`sync.switching.script`).
     """
 
-    max_ratio: float = MAX_RATIO
-    min_density: float = MIN_DENSITY
+    max_ratio: float | None = None
+    min_density: float | None = None
     max_every: int | None = None
     replay: Path | None = None
     shared: float = 1.0
+    for_script: bool = False
 
 
 def build_policy(
@@ -53,6 +58,8 @@ def build_policy(
     auto: AutoSettings,
     group: Callable[[], dist.ProcessGroup],
     prepare: Callable[[Level], None],
+    probe: Callable[[dist.ProcessGroup], Network] = lambda group: Network(),
+    embeddings: bool | None = None,
     local_steps: bool = False,
     on_gpu: bool = False,
 ) -> Policy:
@@ -61,8 +68,10 @@ def build_policy(
     Args:
         group: Creates a dedicated Gloo group for the controller.
         prepare: Compiles a level's kernels on all ranks.
+        probe: Measures the network, given that group.
+        embeddings: Whether "auto" compresses embeddings and the output head, or None to let it decide.
         local_steps: Whether the policy may choose levels with local steps.
-        on_gpu: Whether the model is on a GPU, where "auto" starts as plain DDP.
+        on_gpu: Whether the model is on a GPU, where "auto" starts as plain DDP unless the link is slow.
 
     Raises:
         ConfigError: If the codec or the replay file is invalid, or the limits exclude every level.
@@ -73,24 +82,35 @@ def build_policy(
         return FixedPolicy(Level(codec, normalise), Level(WARMUP_CODEC, normalise), steps)
     if auto.replay is not None:
         changes = read_changes(auto.replay)
-        levels = tuple(dict.fromkeys((*LEVELS, *(change.level for change in changes))))
+        # The released levels determine how messages are aligned, whichever of them the run used.
+        levels = tuple(dict.fromkeys((*released.released_levels(1), *(change.level for change in changes))))
         for level in levels:
             _check_known(level, local_steps=local_steps)
-        return ReplayPolicy(changes[0].level, changes, levels, prepare)
-    controller = _controller(auto, local_steps=local_steps, on_gpu=on_gpu)
-    return AutoPolicy(controller, RowExchange(group(), Measurement.width()), prepare)
+        return ReplayPolicy(changes, levels, prepare, embeddings=embeddings)
+    initial_level(max_ratio=auto.max_ratio, min_density=auto.min_density)  # refuses before anything is sent
+    control = group()
+    controllers = _controllers(auto, probe(control), local_steps=local_steps, on_gpu=on_gpu)
+    return AutoPolicy(*controllers, RowExchange(control, Measurement.width()), prepare, embeddings=embeddings)
 
 
-def _controller(auto: AutoSettings, *, local_steps: bool, on_gpu: bool) -> Controller:
-    """Build a controller that starts within the limits. Raises ConfigError if they exclude every level."""
-    return Controller(
-        all_levels((auto.max_every or MAX_EVERY) if local_steps else 1),
+def _controllers(
+    auto: AutoSettings, network: Network, *, local_steps: bool, on_gpu: bool
+) -> tuple[Controller, Controller]:
+    """Build the controller for a new run, and the one for a run that began in version 0.1."""
+    build = partial(
+        Controller,
         shared=auto.shared,
-        max_ratio=auto.max_ratio,
-        min_density=auto.min_density,
         local_steps_worth=LOCAL_STEPS_WORTH if auto.max_every is None else ASKED_WORTH,
         try_local_steps=auto.max_every is not None,
         on_gpu=on_gpu,
+        network=network,
+        final_local_steps=auto.for_script,
+    )
+    max_every = auto.max_every if local_steps else 1
+    return build(all_levels(max_every), max_ratio=auto.max_ratio, min_density=auto.min_density), build(
+        released.released_levels(1 if auto.for_script else max_every),
+        max_ratio=auto.max_ratio or released.MAX_RATIO,
+        min_density=auto.min_density or released.MIN_DENSITY,
     )
 
 

@@ -219,7 +219,7 @@ class CompressedSync(Sync):
 
     def begin(self) -> None:
         """Commit any exchange that is still open, and check that the replicas have not drifted apart."""
-        self._commit_open_step()
+        self.commit_open_step()
         self._exchange_check.check_drift()
 
     def commit(self) -> SyncStats:
@@ -231,13 +231,18 @@ class CompressedSync(Sync):
         check_exchanged(self._open_step)
         return self._commit_step()
 
+    def commit_open_step(self) -> None:
+        """Commit an exchange that the loop left open, except for gradients that it discarded."""
+        if self._open_step:
+            self._commit_step(self._tracker.discarded())
+
     def abort(self) -> SyncStats:
         """Discard the new residuals and keep the old ones."""
         return self._close_step()
 
     def detach(self) -> None:
         """Make the hook, which DDP cannot remove, match plain DDP bitwise. Residuals remain in the state."""
-        self._commit_open_step()
+        self.commit_open_step()
         self._detached = True
 
     def stats(self) -> dict[str, Any]:
@@ -271,7 +276,7 @@ class CompressedSync(Sync):
         optimizer may still apply those gradients, the state from before the exchange is returned instead.
         """
         if not self._tracker.has_pending():
-            self._commit_open_step()
+            self.commit_open_step()
         return {**self.progress(), **self._buckets.state()}
 
     def progress(self) -> dict[str, Any]:
@@ -300,13 +305,15 @@ class CompressedSync(Sync):
         """Restore the state returned by `progress`, leaving residuals and second moments unchanged."""
         self.steps = progress.get("steps", 0)
         self.policy.load_state_dict(progress.get("pilot", {}))
+        self._follow_embeddings()
         self.formats.load_state_dict(progress.get("values", {}))
         self._detached = progress.get("detached", False)
 
     @property
     def wire_format(self) -> list[Any]:
         """The settings that determine the layout of recorded messages: exchange, granule, codecs and embeddings."""
-        layout = [self._codecs.exchange, self._codecs.granule, sorted(self._codecs.matrices)]
+        codecs = sorted(self.policy.journal_codecs or self._codecs.matrices)
+        layout = [self._codecs.exchange, self._codecs.granule, codecs]
         return [*layout, "embeddings"] if self._embeddings else layout
 
     def mean_again(self, kept: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
@@ -316,7 +323,8 @@ class CompressedSync(Sync):
 
     def wire(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
-        matrices, exempt, exchange = self._codecs.matrices[codec], self._codecs.exempt, self._codecs.exchange
+        matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
+        exempt, exchange = self._codecs.exempt, self._codecs.exchange
         self._buckets.release()
         device = self._placement.choose(LOCAL_STEPS_BYTES)
         return RoundTransport(
@@ -365,7 +373,7 @@ class CompressedSync(Sync):
 
     def _on_reducer_rebuilt(self, plain_steps: int) -> None:
         """Handle a rebuilt DDP reducer, which may reorder its buckets after the next backward pass."""
-        self._commit_open_step()
+        self.commit_open_step()
         self._tracker.track_new_parameters()
         self._plain_left = plain_steps
 
@@ -387,6 +395,15 @@ class CompressedSync(Sync):
             return self._plain.send(bucket.buffer(), shape, scale=self._scale, add_residuals=self._adds_residuals)
         return self._compressed_buckets.send(bucket.buffer(), shape, scale=self._scale)
 
+    def _follow_embeddings(self) -> None:
+        """Compress embeddings if the policy does, which depends on the state that it has loaded."""
+        if self.policy.embeddings not in (None, self._embeddings):
+            self._embeddings = not self._embeddings
+            self._buckets.release()
+            self._policy_feed.forget_loads()
+            self._compressed.clear()  # the buckets share this set
+            self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
+
     def _learn_new_parameters(self) -> None:
         """Register parameters that were added to the model after `compress`."""
         self._names.update(parameter_names(self.ddp.module))
@@ -399,7 +416,7 @@ class CompressedSync(Sync):
         return self._detached or self._plain_left > 0 or self._level.codec == PLAIN
 
     def _begin_exchange(self, device: torch.device) -> None:
-        self._commit_open_step()
+        self.commit_open_step()
         self._open_step = True
         check_weight(self.weight)
         self._policy_feed.shapes = []
@@ -420,11 +437,6 @@ class CompressedSync(Sync):
     def _read_scale(self) -> float:
         """Return the loss scale. A GradScaler waits for the GPU, so this is left to an exchange thread if possible."""
         return float(self.scaler.get_scale()) if self.scaler is not None else 1.0
-
-    def _commit_open_step(self) -> None:
-        """Commit an exchange that the loop left open, except for gradients that it discarded."""
-        if self._open_step:
-            self._commit_step(self._tracker.discarded())
 
     def _after_backward(self) -> None:
         """Record the parameters that no rank used, which keep their residuals."""
@@ -462,7 +474,8 @@ class CompressedSync(Sync):
             self._policy_feed.step_done(self.steps, measurement, loads=self._plain_left == 0)
             self.formats.step_done(self.steps, self._level, self.policy.at(self.steps), costs, committed=committed)
         self._placement.step_done()
-        return SyncStats(sent, hidden, exposed, events=self._placement.take_notices(), intervals=intervals)
+        events = (*self._placement.take_notices(), *self.policy.take_notices())
+        return SyncStats(sent, hidden, exposed, events=events, intervals=intervals)
 
     def _reset_step(self) -> None:
         self._clock.reset()

@@ -23,11 +23,31 @@ class Policy:
 
     watches = False
     """Whether the policy needs step timings and samples of the compression error."""
+    journal_codecs: Sequence[str] = ()
+    """Identifies the policy's messages in a journal. If empty, the codecs of its levels do."""
 
     @property
     def levels(self) -> Sequence[Level]:
         """All levels that the policy may choose."""
         raise NotImplementedError
+
+    @property
+    def embeddings(self) -> bool | None:
+        """Whether to compress embeddings and the output head, or None if the policy leaves that to the settings."""
+        return None
+
+    @property
+    def slow_link(self) -> bool:
+        """Whether to compress even the steps in which DDP rebuilds its buckets."""
+        return False
+
+    def first_change(self, step: int) -> LevelChange:
+        """Return the record of the initial level, for a run that starts after `step` exchanges."""
+        return LevelChange(step, self.at(0), "the initial level")
+
+    def take_notices(self) -> tuple[str, ...]:
+        """Return the messages for the user since the last call."""
+        return ()
 
     @property
     def early(self) -> Sequence[Level]:
@@ -129,6 +149,10 @@ class PolicyFeed:
             self._policy.step_done(
                 step, measurement, self._loads_by_level() if loads and self._policy.watches else None
             )
+
+    def forget_loads(self) -> None:
+        """Recompute the traffic at the next step, because other parameters are compressed now."""
+        self._of = []
 
     def _loads_by_level(self) -> list[ExchangeLoad]:
         """Return the traffic at each level, recomputing it if the bucket shapes have changed."""

@@ -13,7 +13,6 @@ from trainingkit.codec.flags import split_flags
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
-from trainingkit.sync.auto.levels import MAX_RATIO, MIN_DENSITY
 from trainingkit.sync.every import parse_every, takes_local_steps
 
 DEFAULT_CODEC = "all|int4(block=64)"
@@ -49,9 +48,10 @@ class SyncSection(Section):
         default=False,
         description="divide gradients by the root of their second moment before encoding; helps low-bit codecs",
     )
-    embeddings: bool = Field(
-        default=False,
-        description="also compress embeddings and the output head, which are otherwise sent in bf16",
+    embeddings: bool | None = Field(
+        default=None,
+        description="also compress embeddings and the output head, which are otherwise sent in bf16; default: only "
+        "with 'auto'",
     )
     adaptive: bool = Field(
         default=False,
@@ -62,20 +62,20 @@ class SyncSection(Section):
         default=AUTO_ISLANDS,
         description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': measured; 'off': no groups",
     )
-    max_ratio: float = Field(
-        default=MAX_RATIO, ge=1, description="with 'auto': maximum compression ratio until 200 stable steps"
+    max_ratio: float | None = Field(
+        default=None, ge=1, description="with 'auto': maximum compression ratio until 200 stable steps; default: any"
     )
-    min_density: float = Field(
-        default=MIN_DENSITY,
+    min_density: float | None = Field(
+        default=None,
         gt=0,
         le=1,
-        description="with 'auto': minimum fraction of elements sent until 200 stable steps",
+        description="with 'auto': minimum fraction of elements sent until 200 stable steps; default: any",
     )
     max_every: int | None = Field(
         default=None,
         ge=1,
         description="with 'auto': maximum number of local steps between exchanges, used "
-        "if faster; 1 disables them; default: 4, but only if gradient exchange is 20% slower",
+        "if faster; 1 disables them; default: 32, but only if gradient exchange is 20% slower",
     )
     replay: str | None = Field(
         default=None, description="with 'auto': the decisions.jsonl of a run whose compression levels are replayed"
@@ -91,6 +91,13 @@ class SyncSection(Section):
     )
     timeout_s: float = Field(default=300.0, gt=0, description="timeout of one collective, in seconds")
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")
+
+    @property
+    def compresses_embeddings(self) -> bool:
+        """Whether a new run compresses embeddings and the output head."""
+        if takes_local_steps(self.codec) and parse_every(self.codec).every.embeddings:
+            return True
+        return self.codec == AUTO_CODEC if self.embeddings is None else self.embeddings
 
     @model_validator(mode="before")
     @classmethod

@@ -21,11 +21,12 @@ from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import Section
 from trainingkit.sync.auto.advice import Advice, Row, advise
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
+from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.released_levels import MAX_RATIO, released_levels
 
 GOAL = "<= 0.15"
-PROVED = LEVELS[:7]
-"""All levels but the coarsest."""
+PROVED = released_levels(1)[:7]
+"""A fixed set of gradient levels, so that results stay comparable when "auto" gets new ones."""
 
 
 def name_of(level: Level) -> str:
@@ -74,7 +75,7 @@ class Comparison:
     @property
     def advice(self) -> Advice:
         """The advice that `trainingkit advise` gives for these measurements."""
-        return advise(Facts.from_json(self.facts).situation)
+        return advise(Facts.from_json(self.facts).situation, max_ratio=MAX_RATIO)
 
 
 def to_json(comparisons: list[Comparison]) -> str:

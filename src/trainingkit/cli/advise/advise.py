@@ -37,8 +37,9 @@ def advise(
     ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
     yourself: with --params nothing is measured.
 
-    It compares the time of a step. Stronger compression may need more steps to reach the same loss. The last line of
-    the output has the options for `trainingkit train`.
+    It weighs the time of a step against the extra steps that stronger compression needs to reach the same loss.
+    Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
+    the options for `trainingkit train`.
 
     Examples:
       trainingkit advise
@@ -128,12 +129,14 @@ def _say(facts: Facts, recipe: Recipe | None, json: Path | None) -> int:
     from trainingkit.cli.advise.output import print_advice, write_advice
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.auto.controller import ASKED_WORTH
+    from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
     from trainingkit.sync.section import SyncSection
 
     section = SyncSection() if recipe is None else recipe.sync
-    limits = {"max_ratio": section.max_ratio, "min_density": section.min_density}
-    limits |= {} if section.max_every is None else {"local_steps_worth": ASKED_WORTH}
-    found = advice_of(facts.situation, **limits)
+    worth = LOCAL_STEPS_WORTH if section.max_every is None else ASKED_WORTH
+    found = advice_of(
+        facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
+    )
     print_advice(found, facts.notes, section)
     if json is not None:
         write_advice(found, facts.notes, section, json)

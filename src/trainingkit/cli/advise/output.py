@@ -24,20 +24,22 @@ if TYPE_CHECKING:
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
 
-COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides")
+COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
 BEYOND = "*"
 BEST, OWN = "best", "recipe's own"
-COMPARED = "This compares the time of a step. Stronger compression may need more steps to reach the same loss."
+COMPARED = "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
 FORMAT = 1
 
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
     """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
     sys.stdout.write("\n".join(_situation(advice, notes)) + "\n\n")
-    rows = tuple(_cells(row, best=index == advice.best) for index, row in enumerate(advice.rows))
+    own = advice.situation.own
+    unrated = own.index if own is not None and own.added else None
+    rows = tuple(_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
     note = "" if all(row.allowed for row in advice.rows) else f"{BEYOND} is used only once a run has proved stable"
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
-    options = [] if advice.keeps_own else [script_line(advice.chosen.level), paste_line(advice.chosen.level, sync)]
+    options = [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, paste_line)]
     sys.stdout.write("\n".join([COMPARED, *advice.sentences, *options]) + "\n")
 
 
@@ -71,7 +73,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 def _level(level: Level) -> dict[str, Any]:
     """Describe a compression level with the JSON file's released key names."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    return {"rung": level.codec, "normalise": level.normalise, **rounds}
+    return {"rung": level.codec, "normalise": level.normalise, **rounds, "extra_steps": level.extra_steps}
 
 
 def _situation(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
@@ -94,7 +96,7 @@ def _rate(link: Link, notes: Mapping[str, Any]) -> str:
     return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
 
 
-def _cells(row: Row, *, best: bool) -> tuple[str, ...]:
+def _cells(row: Row, *, best: bool, unrated: bool) -> tuple[str, ...]:
     marks = [mark for mark, holds in ((BEST, best), (OWN, row.own)) if holds]
     return (
         ", ".join(marks),
@@ -105,6 +107,7 @@ def _cells(row: Row, *, best: bool) -> tuple[str, ...]:
         f"{row.vs_plain:.2f}",
         f"{row.kept_share:.1%}",
         "yes" if row.hides else "no",
+        "?" if unrated else f"{row.level.extra_steps:.0%}",
     )
 
 

@@ -6,6 +6,8 @@ import json
 import shlex
 from typing import TYPE_CHECKING
 
+from trainingkit.sync.auto.levels import PLAIN
+
 if TYPE_CHECKING:
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
@@ -16,6 +18,8 @@ def overrides_of(level: Level, sync: SyncSection) -> list[str]:
     changes: dict[str, object] = {"codec": level.setting}
     if level.normalise != sync.normalise:
         changes["normalise"] = level.normalise
+    if _adds_embeddings(level, sync) and sync.embeddings is None:
+        changes["embeddings"] = True
     if sync.adaptive and not level.normalise:
         changes["adaptive"] = False
     if sync.replay:
@@ -28,11 +32,12 @@ def taken_out(level: Level, sync: SyncSection) -> list[str]:
     return ["sync.warmup_steps"] if level.local_steps and sync.warmup_steps is not None else []
 
 
-def script_line(level: Level) -> str:
+def script_line(level: Level, sync: SyncSection) -> str:
     """Format the `compress` call that selects this level in a script."""
     normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
     optimizer = ", optimizer=optimizer" if level.local_steps else ""
-    return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{optimizer})'
+    embeddings = ", embeddings=True" if _adds_embeddings(level, sync) else ""
+    return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
 
 
 def paste_line(level: Level, sync: SyncSection) -> str:
@@ -41,3 +46,8 @@ def paste_line(level: Level, sync: SyncSection) -> str:
     if out := taken_out(level, sync):
         return f"Take {' and '.join(out)} out of the recipe; then, for trainingkit train: {options}"
     return f"For trainingkit train: {options}"
+
+
+def _adds_embeddings(level: Level, sync: SyncSection) -> bool:
+    """Return whether the forecast assumed compressed embeddings, which it does unless the recipe forbids them."""
+    return level.codec != PLAIN and sync.embeddings is not False

@@ -14,10 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.choose_level import SLACK, pick_level
-from trainingkit.sync.auto.controller import LOCAL_STEPS_WORTH
+from trainingkit.sync.auto.choose_level import SLACK, pick_level, weighted
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.levels import LEVELS, MAX_RATIO, MIN_DENSITY, PLAIN, Level, within_limits
+from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_WORTH, PLAIN, Level, within_limits
 
 HIDDEN_SHARE = 0.05
 """Communication counts as hidden if the wait after the last gradient is at most this fraction of the step."""
@@ -129,8 +128,8 @@ class Advice:
 def advise(
     situation: JobProfile,
     *,
-    max_ratio: float = MAX_RATIO,
-    min_density: float = MIN_DENSITY,
+    max_ratio: float | None = None,
+    min_density: float | None = None,
     local_steps_worth: float = LOCAL_STEPS_WORTH,
 ) -> Advice:
     """Forecast all levels and recommend one. The keyword arguments are the controller's limits."""
@@ -172,7 +171,7 @@ def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float
 
 def _best(rows: Sequence[Row], rest_s: float, local_steps_worth: float) -> int:
     """Return the level that the controller would choose, or plain DDP if the speedup is negligible."""
-    times = [row.step_s - rest_s if row.allowed else None for row in rows]
+    times = weighted([row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows])
     best = pick_level(times, [row.level.local_steps for row in rows], slack=SLACK, worth=local_steps_worth)
     return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + WORTH else best
 
@@ -205,7 +204,15 @@ def _sentences(rows: Sequence[Row], best: int, situation: JobProfile) -> list[st
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
     text += LOCAL_STEPS if chosen.level.local_steps else ""
-    return [text, *_further_advice(rows, chosen, situation), AUTO]
+    return [text, *_further_advice(rows, chosen, situation), *_one_rank(chosen, situation), AUTO]
+
+
+def _one_rank(chosen: Row, situation: JobProfile) -> list[str]:
+    """Point out if a single rank that accumulates all ranks' batches would be faster."""
+    alone_s = situation.ranks * situation.window.compute_s + situation.rest_s
+    if alone_s * (1.0 + WORTH) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
+        return []
+    return [f"One rank alone would be faster: {format_seconds(alone_s)} for the same global batch, and no extra steps."]
 
 
 def _further_advice(rows: Sequence[Row], chosen: Row, situation: JobProfile) -> list[str]:

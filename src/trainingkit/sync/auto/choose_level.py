@@ -26,7 +26,7 @@ class LevelTimes:
 
     Args:
         index: Index of the current level.
-        times: Seconds per step at each level, or None if the level is not allowed.
+        times: The result of `weighted` for each level, or None if the level is not allowed.
         measured: Indices of the levels that have been measured.
     """
 
@@ -36,10 +36,18 @@ class LevelTimes:
     measured: Container[int]
 
 
-def level_to_try(known: LevelTimes, target: int) -> int:
+def weighted(levels: Sequence[Level], step_s: Sequence[float | None]) -> list[float | None]:
+    """Scale each level's step time by the extra steps that it needs, so that the result compares times to a loss."""
+    return [None if each is None else each * level.time_factor for level, each in zip(levels, step_s, strict=True)]
+
+
+def level_to_try(known: LevelTimes, target: int, *, local_steps: bool) -> int:
     """Return the least lossy unmeasured level that may be as fast as `target`, or else `target`.
 
     A candidate must be faster than all less lossy levels. A run never leaves local steps just for a trial.
+
+    Args:
+        local_steps: Whether levels with local steps are candidates. Their trials take several sync rounds.
     """
     best = min(seconds for seconds in known.times if seconds is not None)
     shortest = math.inf
@@ -48,7 +56,8 @@ def level_to_try(known: LevelTimes, target: int) -> int:
             continue
         level = known.levels[index]
         worth = PLAIN_TRIAL_MARGIN if level.codec == PLAIN else TRIAL_MARGIN
-        gains = seconds * (1.0 + SLACK) <= shortest and (level.local_steps or not known.levels[known.index].local_steps)
+        is_candidate = local_steps if level.local_steps else not known.levels[known.index].local_steps
+        gains = is_candidate and seconds * (1.0 + SLACK) <= shortest
         shortest = min(shortest, seconds)
         if gains and index not in known.measured and seconds <= best * (1.0 + worth):
             return index
@@ -80,13 +89,13 @@ def pick_level(step_s: Sequence[float | None], local_steps: Sequence[bool], *, s
     """Choose like `pick`, but use local steps only if all other levels are slower by more than the fraction `worth`.
 
     Args:
-        local_steps: Whether each level takes local steps. At least one allowed level must not.
+        local_steps: Whether each level takes local steps.
     """
     gradients = [
         None if is_local_steps else seconds for seconds, is_local_steps in zip(step_s, local_steps, strict=True)
     ]
     shortest = min(seconds for seconds in step_s if seconds is not None)
-    near = min(seconds for seconds in gradients if seconds is not None) <= shortest * (1.0 + worth)
+    near = min((seconds for seconds in gradients if seconds is not None), default=math.inf) <= shortest * (1.0 + worth)
     return pick(gradients if near else step_s, slack=slack)
 
 

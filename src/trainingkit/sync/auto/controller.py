@@ -1,11 +1,11 @@
 """The controller that decides when to change the compression level.
 
-While searching, it measures the current level for a few steps and forecasts the others. It tries the levels that may be
-as fast, including plain DDP, and settles on the least lossy one that is nearly the fastest. It chooses local steps only
-if every level that exchanges gradients is clearly slower.
+On a slow link it leaves the initial level after one to three steps (`first_steps`). While searching, it measures the
+current level for a few steps and forecasts the others. It tries the levels that may be as fast, including plain DDP,
+and settles on the least lossy one that is nearly the fastest, counting the extra steps that each level needs.
 
 Once settled, it searches again if the link or the compute speed changes, and steps back one level if a guard trips.
-After the run has proved stable, it may exceed the compression limits.
+After the run has proved stable, it may exceed the compression limits, if the user has set any.
 
 All ranks feed it the same measurements, and it uses only operations that IEEE 754 rounds uniquely, so every rank makes
 the same decision without communication.
@@ -18,26 +18,29 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.sync.auto.choose_level import SLACK, LevelTimes, level_to_try, local_steps_to_try, pick_level
+from trainingkit.sync.auto.choose_level import SLACK, LevelTimes, level_to_try, local_steps_to_try, pick_level, weighted
+from trainingkit.sync.auto.first_steps import CLEAR_GAIN, FirstSteps, first_level
 from trainingkit.sync.auto.forecast import ExchangeLoad, Forecast, Link
 from trainingkit.sync.auto.guards import StabilityGuards
 from trainingkit.sync.auto.level_changes import LevelChange
-from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, within_limits
+from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, initial_level, within_limits
+from trainingkit.sync.auto.link_probe import SLOW_S, Network
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.auto.observations import RECENT, SAMPLES, Estimates, Observations, mbit
+from trainingkit.sync.auto.observations import RECENT, SAMPLES, Estimates, Observations, mbit, median
 
 HOLD = 0.05
 """Outside a search, a lossier level must be faster than the current one by this fraction."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on messages that pass from a GPU through the host and Gloo."""
-LOCAL_STEPS_WORTH = 0.2
-"""Local steps start only if gradient exchange is slower by this fraction. A small decoder needed about that many more
-local steps to reach the same loss (docs/decisions/0014-every-in-auto.md).
-"""
 ASKED_WORTH = 0.05
-"""The lower threshold for local steps that applies if the user has set `max_every`."""
+"""Replaces `LOCAL_STEPS_WORTH` as the threshold for local steps if the user has set `max_every`."""
 STAY_SHARE = 0.5
 """Local steps end when their advantage falls below this fraction of the threshold that started them."""
+ROUND_HOLD = 0.1
+"""Other local steps must be faster than the current ones by this fraction, because a change costs a sync round."""
+RETURN_STEPS = 20
+MERGE_SHARE = 1.5
+"""Ending local steps sends this multiple of an uncompressed exchange, which may take at most `RETURN_STEPS` steps."""
 MIN_ROUNDS = 2
 """Minimum number of sync rounds for measuring a level with local steps."""
 SETTLE_STEPS = 2
@@ -55,10 +58,12 @@ class Controller:
     Args:
         levels: The available levels, least lossy first.
         shared: Fraction of codec time that delays training.
-        max_ratio, min_density: Compression limits that apply until the run has proved stable.
+        max_ratio, min_density: Compression limits that apply until the run has proved stable, or None.
         local_steps_worth: The fraction by which gradient exchange must be slower before local steps are chosen.
         try_local_steps: Measure levels with local steps instead of rejecting them on their forecast alone.
         on_gpu: Start as plain DDP, and leave it only for a clear gain, because compressed messages bypass NCCL.
+        network: The result of the link probe. On a slow link, the run starts compressed even on GPUs.
+        final_local_steps: Whether a switch to local steps is permanent, so that it must not rest on the first step.
 
     Raises:
         ConfigError: If the limits exclude every level.
@@ -69,20 +74,24 @@ class Controller:
         levels: Sequence[Level],
         *,
         shared: float,
-        max_ratio: float,
-        min_density: float,
+        max_ratio: float | None,
+        min_density: float | None,
         local_steps_worth: float = LOCAL_STEPS_WORTH,
         try_local_steps: bool = False,
         on_gpu: bool = False,
+        network: Network | None = None,
+        final_local_steps: bool = False,
     ) -> None:
         self._local_steps_worth = local_steps_worth
         self._try_local_steps = try_local_steps
         self.levels = tuple(levels)
         self._on_gpu = on_gpu
-        first = initial_level(max_ratio=max_ratio, min_density=min_density)
-        self._first = self.index = self.levels.index(Level(PLAIN) if on_gpu else first)
-        self._estimates = Estimates(levels, shared=shared, host_rate=HOST_RATE if on_gpu else math.inf)
+        self.network = network or Network()
+        self._final_local_steps = final_local_steps
         self._limits = {"max_ratio": max_ratio, "min_density": min_density}
+        self._first = self.index = self._initial_index()
+        self._first_steps = self._begin_first_steps()
+        self._estimates = Estimates(levels, shared=shared, host_rate=HOST_RATE if on_gpu else math.inf)
         self._observations = Observations()
         self._guards = StabilityGuards()
         self._skip = SETTLE_STEPS
@@ -92,6 +101,7 @@ class Controller:
         self._barred: dict[int, int] = {}
         self._gradients = self.index
         self._no_local_steps = False
+        self._one_host: str | None = None
 
     @property
     def level(self) -> Level:
@@ -106,6 +116,16 @@ class Controller:
     @loads.setter
     def loads(self, loads: Callable[[], Sequence[ExchangeLoad] | None]) -> None:
         self._estimates.loads = loads
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the next step's measurement is needed at once, and not one step later."""
+        return self._first_steps is not None
+
+    @property
+    def one_host_notice(self) -> str | None:
+        """A message for the user, once the measurements have shown that a single host would be faster."""
+        return self._one_host
 
     def wait(self, steps: int) -> None:
         """Ignore this many more measurements, because those steps do not use the new level yet."""
@@ -129,11 +149,14 @@ class Controller:
         """
         self._expire_bans(step)
         self._steady = self._steady + 1 if seen.committed else 0
+        if self._first_steps is not None:
+            return self._leave_initial_level(step, seen, self._first_steps)
         if self._skip > 0:
             self._skip -= 1
             return None
-        if change := self._check_guards(step, seen):
-            return change
+        return self._check_guards(step, seen) or self._take_timings(step, seen)
+
+    def _take_timings(self, step: int, seen: Measurement) -> LevelChange | None:
         if seen.rate <= 0 or seen.window_s <= 0:
             return None
         observations = self._observations
@@ -192,11 +215,15 @@ class Controller:
         Args:
             times: Seconds per step at each level, or None if the level is not allowed.
         """
+        times = weighted(self.levels, times)
         shortest = min(seconds for seconds in times if seconds is not None)
         if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + HOLD):
             return 0
         worth = self._local_steps_worth * (STAY_SHARE if self.level.local_steps else 1.0)
-        return pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=worth)
+        best = pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=worth)
+        here = times[self.index]
+        may_hold = self.level.local_steps and self.levels[best].local_steps and not self._try_local_steps
+        return self.index if may_hold and here is not None and here <= shortest * (1.0 + ROUND_HOLD) else best
 
     def state_dict(self) -> dict[str, Any]:
         """Return the level, bans and guards in JSON-serializable form. Timings are measured again on resume."""
@@ -235,6 +262,56 @@ class Controller:
         self._estimates.forget()
         self._settled_at = 0
         self._skip = SETTLE_STEPS
+        self._first_steps = None if state else self._begin_first_steps()
+
+    def _initial_index(self) -> int:
+        usual = self.levels.index(initial_level(**self._limits))
+        link = self.network.slow_link
+        if link is None:
+            return self.levels.index(Level(PLAIN)) if self._on_gpu else usual
+        allowed = [
+            index >= usual and within_limits(level, **self._limits) and not (level.local_steps or level.normalise)
+            for index, level in enumerate(self.levels)
+        ]
+        return first_level(self.levels, allowed, link, self.network.plain_bytes)
+
+    def _begin_first_steps(self) -> FirstSteps | None:
+        return FirstSteps(self.network.slow_link) if self.network.slow_link is not None else None
+
+    def _leave_initial_level(self, step: int, seen: Measurement, first: FirstSteps) -> LevelChange | None:
+        """Decide on the forecast from a single step, and change the level only for a clear gain."""
+        sample = first.sample(seen)
+        self._observations = Observations(samples=[sample] if sample is not None else [])
+        times, loads, reason = self._times(step), self.loads(), None
+        target = self.index
+        if times is not None and loads is not None:
+            target = self.choose(times)
+            here, there = (weighted(self.levels, times)[index] or 0.0 for index in (self.index, target))
+            is_final = self._final_local_steps and self.levels[target].local_steps
+            is_early = first.is_cold and (is_final or loads[target].step_bytes > loads[self.index].step_bytes)
+            if here > there * (1.0 + CLEAR_GAIN) and not is_early:
+                reason = self._explain(times, target)
+            if first.is_over or (reason is not None and self.levels[target].local_steps):
+                self._compare_with_one_host(times, target)
+        self._observations = Observations()  # later forecasts must not inherit the timings of warm-up
+        if first.is_over or (reason is not None and self.levels[target].local_steps):
+            self._first_steps = None
+        return None if reason is None else self._change(step, target, reason)
+
+    def _compare_with_one_host(self, times: Sequence[float | None], index: int) -> None:
+        """Set the notice if the largest host would get through all ranks' batches sooner than level `index` learns."""
+        network, step_s = self.network, times[index]
+        if self._one_host is not None or network.host_ranks == network.ranks or step_s is None:
+            return
+        alone_s = median(self._observations.samples, lambda seen: seen.window_s) * network.ranks / network.host_ranks
+        extra = self.levels[index].extra_steps
+        if alone_s * (1.0 + HOLD) < step_s * (1.0 + extra):
+            more = f", and an estimated {extra:.0%} more steps for the same loss" if extra else ""
+            self._one_host = (
+                f"One host alone would be faster. It would take about {alone_s:.2g} s for the same global batch, and "
+                f"all hosts take {step_s:.2g} s{more}. Train on one host, or compute more per byte sent, with larger "
+                "batches, gradient accumulation or LoRA."
+            )
 
     def _search(self, step: int) -> LevelChange | None:
         observations = self._observations
@@ -249,13 +326,15 @@ class Controller:
             observations.tries += target not in observations.measured
             if target in observations.measured:
                 self._settle(step)
+                self._compare_with_one_host(times, target)
             return self._change(step, target, self._explain(times, target))
         self._settle(step)
+        self._compare_with_one_host(times, self.index)
         return None
 
     def _level_to_try(self, times: Sequence[float | None], target: int) -> int:
-        known = LevelTimes(self.levels, self.index, times, self._observations.measured)
-        chosen, found = level_to_try(known, target), self.forecasts()
+        known = LevelTimes(self.levels, self.index, weighted(self.levels, times), self._observations.measured)
+        chosen, found = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
         if chosen != target or target not in self._observations.measured or not self._try_local_steps or found is None:
             return chosen
         return local_steps_to_try(known, target, found)
@@ -292,11 +371,23 @@ class Controller:
         here = self._observations.measured.get(self.index)
         bias = here / found[self.index].step_s if here is not None else 1.0
         barred = min(self._barred, default=len(self.levels))
+        stays_local = self._must_stay_local()
+        is_slow = found[0].exposed_s > SLOW_S  # shorter waits are often scheduling noise, and not worth extra steps
         times: list[float | None] = []
-        for index in range(len(self.levels)):
-            allowed = index == self.index or (self._allowed(index) and index < barred)
+        for index, level in enumerate(self.levels):
+            reachable = (level.local_steps or not stays_local) and (level.is_mild or is_slow)
+            allowed = index == self.index or (self._allowed(index) and index < barred and reachable)
             times.append(self._observations.measured.get(index, found[index].step_s * bias) if allowed else None)
         return times
+
+    def _must_stay_local(self) -> bool:
+        """Return whether the link is too slow to merge the optimizer states, which ending local steps requires."""
+        if not self.level.local_steps:
+            return False
+        loads, link = self.loads(), self._observations.link()
+        if loads is None or link is None:
+            return self.network.slow_link is not None
+        return MERGE_SHARE * loads[0].sent_bytes > RETURN_STEPS * self._observations.step_s() * link.bytes_per_s
 
     def _within(self, index: int) -> int:
         """Return the highest level index up to `index` that is within the limits."""
@@ -331,8 +422,9 @@ class Controller:
         if times is None:
             return None
         target = self.choose(times)
-        here = times[self.index]
-        if target > self.index and here is not None and here <= min(s for s in times if s is not None) * (1.0 + HOLD):
+        costs = weighted(self.levels, times)
+        here = costs[self.index]
+        if target > self.index and here is not None and here <= min(s for s in costs if s is not None) * (1.0 + HOLD):
             target = self.index
         if target == self.index:
             self._settle(step)
@@ -340,13 +432,19 @@ class Controller:
         self._observations.tries += 1
         return self._change(step, target, f"{changed}: {self._explain(times, target)}")
 
-    def _step_back(self, step: int, complaint: str) -> LevelChange:
-        """Ban the current level temporarily and step back one level, staying within the limits if it was."""
-        self._barred[self.index] = step + BARRED_STEPS
-        self._settle(step)
+    def _step_back(self, step: int, complaint: str) -> LevelChange | None:
+        """Ban the current level temporarily and step back one level, staying within the limits if it was.
+
+        It keeps exchanging gradients or taking local steps if it can, and ends local steps only if the link allows it.
+        """
         within = within_limits(self.level, **self._limits)
         less = [i for i in range(self.index) if self._is_within(i) or not (within or self._is_disabled(i))]
-        return self._change(step, max(less, default=0), f"{complaint}: one level back")
+        alike = [i for i in less if self.levels[i].local_steps == self.level.local_steps]
+        if not alike and self._must_stay_local():
+            return None
+        self._barred[self.index] = step + BARRED_STEPS
+        self._settle(step)
+        return self._change(step, max(alike or less, default=0), f"{complaint}: one level back")
 
     def _change(self, step: int, target: int, reason: str) -> LevelChange:
         self._estimates.leave(self._observations, self.index)

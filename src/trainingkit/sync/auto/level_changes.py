@@ -46,18 +46,23 @@ class LevelChange:
         step: Number of exchanges before it takes effect.
         level: The new level.
         reason: An explanation for the user.
+        embeddings: Whether the run compresses embeddings and the output head. Only the initial level records this.
+        slow_link: Whether the run avoids all uncompressed exchanges at its start. Only the initial level records this.
     """
 
     step: int
     level: Level
     reason: str
+    embeddings: bool = False
+    slow_link: bool = False
 
 
 def write_change(path: Path, change: LevelChange) -> None:
     """Append a level change to the decision log."""
     level = change.level
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    value = {"codec": level.codec, "normalise": level.normalise, **local_steps}
+    flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
+    value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **flags}
     decisions.record(path, step=change.step, choice=CHOICE, value=value, reason=change.reason)
 
 
@@ -104,7 +109,8 @@ def _change(row: dict[str, Any], path: Path) -> LevelChange:
         value = row["value"]
         every, tau = int(value.get("every", 1)), int(value.get("tau", 0))
         level = Level(str(value["codec"]), bool(value["normalise"]), every, tau)
-        return LevelChange(int(row["step"]), level, str(row.get("reason", "")))
+        embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
+        return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
         raise ConfigError(
             "A change of the compression level cannot be read.",

@@ -102,7 +102,7 @@ def mbit(bytes_per_s: float) -> str:
     ('100 Mbit/s', '46.4 Gbit/s')
     """
     rate = bytes_per_s * 8e-6
-    return f"{rate:.3g} Mbit/s" if rate < 1000 else f"{rate / 1000:.3g} Gbit/s"
+    return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
 
 
 def _step_s(seen: Measurement) -> float:

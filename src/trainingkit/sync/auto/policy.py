@@ -3,24 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_seconds
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ExchangeLoad, Link
 from trainingkit.sync.auto.level_changes import LevelChange, LevelSchedule
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.measurement import Measurement, combine_measurements
+from trainingkit.sync.auto.observations import mbit
+from trainingkit.sync.auto.released_levels import JOURNAL_CODECS
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.policy import Policy
+
+VERSION = 2
+"""The version of the saved state. Version 0.1 of the package saved none."""
 
 
 class AutoPolicy(Policy):
     """Lets the controller choose. Measurements are exchanged during the next step, so changes lag by two steps.
 
+    The first steps on a slow link wait for the measurements instead.
+
     Args:
+        released: The controller for a state that version 0.1 saved (`sync.auto.released_levels`).
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
+        embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
 
     Attributes:
         changes: The level changes in this process, including the initial level.
@@ -28,23 +39,68 @@ class AutoPolicy(Policy):
     """
 
     watches = True
+    journal_codecs = JOURNAL_CODECS
 
-    def __init__(self, controller: Controller, rows_exchange: RowExchange, prepare: Callable[[Level], None]) -> None:
+    def __init__(
+        self,
+        controller: Controller,
+        released: Controller,
+        rows_exchange: RowExchange,
+        prepare: Callable[[Level], None],
+        *,
+        embeddings: bool | None = None,
+    ) -> None:
         self.on_change: Callable[[LevelChange], None] = _log if rows_exchange.rank == 0 else lambda change: None
         self._refusal: Callable[[], str] = str
-        self._controller = controller
+        self._controller = self._current = controller
+        self._released = released
+        self._levels = tuple(dict.fromkeys((*controller.levels, *released.levels)))
         self._rows_exchange = rows_exchange
         self._prepare = prepare
+        self._embeddings = embeddings
         self._schedule = LevelSchedule(controller.level)
         self._loads: Sequence[ExchangeLoad] | None = None
         self._unprepared: Level | None = None
-        self.changes = [LevelChange(0, controller.level, "the initial level")]
-        controller.loads = lambda: self._loads
+        self._notice_given = False
+        self.changes = [self.first_change(0)]
+        if self.slow_link:
+            self.on_change(self.changes[0])
+        for each in (controller, released):
+            each.loads = partial(self._loads_at, [self._levels.index(level) for level in each.levels])
 
     @property
     def levels(self) -> Sequence[Level]:
-        """The controller's levels."""
-        return self._controller.levels
+        """The current levels, followed by those that only runs from version 0.1 use."""
+        return self._levels
+
+    @property
+    def embeddings(self) -> bool:
+        """Whether embeddings and the output head are compressed."""
+        return self._controller is self._current if self._embeddings is None else self._embeddings
+
+    @property
+    def slow_link(self) -> bool:
+        """Whether the probe found the link too slow for an uncompressed exchange."""
+        return self._controller.network.slow_link is not None
+
+    def first_change(self, step: int) -> LevelChange:
+        """Return the record of the initial level, which a replay starts from."""
+        network, reason = self._controller.network, "the initial level"
+        if network.slow_link is not None:
+            rate = network.slow_link.bytes_per_s
+            plain = format_seconds(network.plain_bytes / rate)
+            reason = f"the link gives about {mbit(rate)}, so an uncompressed exchange would take {plain}"
+        return LevelChange(step, self._schedule.at(0), reason, self.embeddings, self.slow_link)
+
+    def take_notices(self) -> tuple[str, ...]:
+        """Return the notice that one host alone would be faster, once."""
+        notice = self._controller.one_host_notice
+        if notice is None or self._notice_given:
+            return ()
+        self._notice_given = True
+        if self._rows_exchange.rank == 0:
+            LOG.warning("%s", notice)
+        return (notice,)
 
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:
         """Replace the callback for level changes."""
@@ -67,12 +123,16 @@ class AutoPolicy(Policy):
         Raises:
             RuntimeError: If another rank has failed.
         """
+        is_starting = self._controller.is_starting
+        if is_starting:
+            self._rows_exchange.start(measurement.row())
         rows = self._rows_exchange.finish()
         self._loads = loads
         change = self._controller.observe(step, combine_measurements(rows)) if rows is not None else None
         if change is not None and change.level.local_steps and not self._schedule.at(step).local_steps:
             change = self._unless_refused(change)
-        self._rows_exchange.start(measurement.row())
+        if not is_starting:
+            self._rows_exchange.start(measurement.row())
         if change is None:
             return
         self._controller.wait(self._schedule.learn_steps(change.step, change.level))
@@ -80,6 +140,9 @@ class AutoPolicy(Policy):
         self._unprepared = change.level
         self.changes.append(change)
         self.on_change(change)
+
+    def _loads_at(self, indices: Sequence[int]) -> list[ExchangeLoad] | None:
+        return None if self._loads is None else [self._loads[index] for index in indices]
 
     def _unless_refused(self, change: LevelChange) -> LevelChange:
         """Return the change to local steps, or disable them and return a substitute if the check refuses."""
@@ -105,7 +168,8 @@ class AutoPolicy(Policy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state and the changes that affect future steps."""
-        return {"controller": self._controller.state_dict(), "course": self._schedule.state()}
+        version = {"version": VERSION} if self._controller is self._current else {}
+        return {"controller": self._controller.state_dict(), "course": self._schedule.state(), **version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the level and schedule, discarding measurements in flight.
@@ -114,6 +178,7 @@ class AutoPolicy(Policy):
             CheckpointError: If the saved level is not available.
         """
         self._rows_exchange.finish()
+        self._controller = self._released if state and "version" not in state else self._current
         self._controller.load_state_dict(state.get("controller", {}))
         self._schedule.load(state.get("course", []), self._controller.level)
         self._unprepared = self._controller.level
@@ -123,19 +188,27 @@ class ReplayPolicy(Policy):
     """Replays recorded level changes, which reproduces a run bitwise. It measures nothing.
 
     Args:
-        first: The level of the first step.
-        changes: The changes in step order.
+        changes: The initial level and the changes, in step order.
         levels: All levels that may occur.
         prepare: Compiles a level's kernels on all ranks.
+        embeddings: The user's setting, or None to follow the recorded run.
     """
 
+    journal_codecs = JOURNAL_CODECS
+
     def __init__(
-        self, first: Level, changes: Sequence[LevelChange], levels: Sequence[Level], prepare: Callable[[Level], None]
+        self,
+        changes: Sequence[LevelChange],
+        levels: Sequence[Level],
+        prepare: Callable[[Level], None],
+        *,
+        embeddings: bool | None = None,
     ) -> None:
+        self._embeddings = changes[0].embeddings if embeddings is None else embeddings
         self._levels = levels
         self._changes = list(changes)
         self._prepare = prepare
-        self._schedule = LevelSchedule(first)
+        self._schedule = LevelSchedule(changes[0].level)
         for change in changes:
             self._schedule.change(change.step, change.level)
 
@@ -143,6 +216,16 @@ class ReplayPolicy(Policy):
     def levels(self) -> Sequence[Level]:
         """All levels that may occur."""
         return self._levels
+
+    @property
+    def embeddings(self) -> bool:
+        """Whether embeddings and the output head are compressed."""
+        return self._embeddings
+
+    @property
+    def slow_link(self) -> bool:
+        """Whether the recorded run started on a slow link."""
+        return self._changes[0].slow_link
 
     def at(self, step: int) -> Level:
         """Return the recorded level of the zero-based `step`, compiling it on all ranks if it starts here."""

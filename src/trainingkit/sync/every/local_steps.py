@@ -129,6 +129,12 @@ class LocalStepsSync(Sync):
             self, model or ScriptModel(inner, self._optimizer), self._optimizer, self._rounds, group
         )
 
+    def leave_script(self) -> None:
+        """Stop detecting steps, for a synchronizer that is being replaced."""
+        if self._loop is not None:
+            self._loop.leave()
+            self._loop = None
+
     def commit(self) -> SyncStats:
         """Finish a step that the optimizer has applied. Every rank calls this or `abort` once per step.
 

@@ -124,6 +124,11 @@ class ScriptLoop:
         self._weights.remember()
         self._saving.active = self._sync.local_steps
 
+    def leave(self) -> None:
+        """Remove the step hooks, and let `model.state_dict()` return the rank's own weights again."""
+        self._saving.active = False
+        self.close()
+
     def close(self) -> None:
         """Remove the step hooks."""
         self.steps.close()

@@ -207,7 +207,7 @@ class SwitchingSync(Sync):
         self.gradients.load_state_dict(state_dict.get(GRADIENTS, {}) if local_steps else state_dict)
         if local_steps:
             self.rounds = self._transitions.start_local_steps(parse_every(state_dict["spec"]))
-            self._time_rounds()
+            self._watch(self.rounds)
             self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS})
         self._follow_policy()
 
@@ -230,7 +230,7 @@ class SwitchingSync(Sync):
             ends_round = rounds.steps % rounds.spec.every.steps == 0
             measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
         self.gradients.record_local_step(measurement, _shapes(rounds))
-        return stats
+        return replace(stats, events=(*stats.events, *self.policy.take_notices()))
 
     def _follow_policy(self) -> None:
         if self.gradients.detached:
@@ -241,7 +241,7 @@ class SwitchingSync(Sync):
             if old is not None and str(spec) == str(old.spec):
                 return
             self.rounds = self._transitions.change(old, spec) if old is not None else self._start_local_steps(spec)
-            self._time_rounds()
+            self._watch(self.rounds)
         elif self.rounds is not None:
             self._end_local_steps(self.rounds)
 
@@ -251,7 +251,7 @@ class SwitchingSync(Sync):
             self._transitions.check()
         return self._transitions.start_local_steps(spec)
 
-    def _time_rounds(self) -> None:
+    def _watch(self, rounds: LocalStepsSync) -> None:
         """Start timing local steps, if the policy needs measurements."""
         if self.gradients.policy.watches:
             self._timer = self._timer or RoundTimer(self._ddp)

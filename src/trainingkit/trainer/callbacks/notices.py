@@ -94,7 +94,9 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
     policy = sync.policy
     if policy is None or not policy.watches:
         return
-    first = LevelChange(sync.exchanges, policy.at(0), "where the controller begins")
+    first = policy.first_change(sync.exchanges)
+    if first.slow_link and not resumed:
+        events.event(first.step, "rung", f"{first.level.description}: {first.reason}.")
 
     def write_first(run: RunFolder) -> None:
         if resumed and has_changes(run.decisions):

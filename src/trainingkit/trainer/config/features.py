@@ -47,6 +47,7 @@ class Feature(enum.Enum):
     # The configuration alone does not determine these. The code that observes one passes it in.
     ATTACH = "attach()"
     COMPRESS = "compress()"
+    NO_OPTIMIZER = "compress() without an optimizer"
     ISLANDS = "sync.islands"
     CHANGING_FORMATS = "fp16 or emulated formats that precision.compute chooses at run time"
     NO_BLOCKS = "a model without repeated blocks"

@@ -211,9 +211,16 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.AUTO_CODEC,
-        (*MESH, F.COMPRESS),
+        MESH,
         "The compression level is chosen automatically, but local steps are never used.",
         "On a very slow link, choose an every(H) codec.",
+    ),
+    Rule(
+        Status.DEGRADED,
+        F.AUTO_CODEC,
+        (F.NO_OPTIMIZER,),
+        "The compression level is chosen automatically, but local steps need the optimizer.",
+        "On a very slow link, pass optimizer= to compress.",
     ),
     Rule(
         Status.DEGRADED,

@@ -26,7 +26,7 @@ from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.precision.compute import choose_compute
 from trainingkit.precision.updates import cast_weights
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
-from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
@@ -151,12 +151,8 @@ class _FootprintCounter:
         if not trainable:
             return SyncFootprint()
         level = initial_codec(section, on_gpu=self._on_gpu)
-        with_embeddings = section.embeddings or (
-            takes_local_steps(section.codec) and parse_every(section.codec).every.embeddings
-        )
-        compressed = sum(
-            trainable.get(name, 0) for name in compressed_names(self._model, with_embeddings=with_embeddings)
-        )
+        names = compressed_names(self._model, with_embeddings=section.compresses_embeddings)
+        compressed = sum(trainable.get(name, 0) for name in names)
         width = min(self._parameters[name].element_size() for name in trainable)
         return sync_footprint(
             level.codec,

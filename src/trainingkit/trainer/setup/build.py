@@ -212,7 +212,7 @@ def _make_local_steps(
             group=group,
             warmup_steps=section.warmup_steps,
             normalise=section.normalise,
-            embeddings=section.embeddings,
+            embeddings=section.compresses_embeddings,
             residuals=_residual_place(config),
             adaptive=section.adaptive,
             timeout_s=section.timeout_s,

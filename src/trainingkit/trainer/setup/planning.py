@@ -139,8 +139,7 @@ def _with_recipe(job: Job, recipe: Recipe, model: nn.Module, fill: float, keeps_
         job,
         state_bytes=moment_bytes + (4 if weight_bytes == 4 else 0),
         trainable=Trainable(total, matrices - inner, total - matrices, recipe.lora.rank),
-        compress_embeddings=sync.embeddings
-        or (takes_local_steps(sync.codec) and parse_every(sync.codec).every.embeddings),
+        compress_embeddings=sync.compresses_embeddings,
         trainer=TrainerSettings(
             balanced=recipe.balance != NO_BALANCE and not recipe.data.get("per_host"),
             islands=sync.islands != NO_ISLANDS,
