@@ -45,6 +45,7 @@ nav:
       - Choosing compression: choosing-compression.md
       - Trainer, TRL, Lightning, Accelerate: integrations.md
       - Clusters and launchers: clusters.md
+      - Hosts that leave and join: elastic.md
       - SLURM: slurm.md
       - Kubernetes: kubernetes.md
       - GPUs: gpus.md

@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 def resume_command(run: RunFolder) -> str:
     """Return the shell command that resumes the run on as many hosts as before."""
-    hosts = HostRecord.read(run).hosts
-    return f"trainingkit resume {shlex.quote(short_path(run.root))}" + (f" --hosts {hosts}" if hosts > 1 else "")
+    record = HostRecord.read(run)
+    return f"trainingkit resume {shlex.quote(short_path(run.root))}" + (
+        f" --hosts {record.option}" if record.hosts > 1 else ""
+    )
 
 
 def command_after_training(run: RunFolder) -> str:

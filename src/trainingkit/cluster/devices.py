@@ -40,12 +40,13 @@ class DeviceChoice:
     note: str = ""
 
 
-def agree_device(wanted: str, found_ranks: Rendezvous | None) -> DeviceChoice:
+def agree_device(wanted: str, found_ranks: Rendezvous | None, *, first_index: int = 0) -> DeviceChoice:
     """Choose this rank's device so that all ranks use the same type. All ranks must call this.
 
     Args:
         wanted: "cpu", "cuda", or "auto", which selects CUDA if it works.
         found_ranks: None for a single process.
+        first_index: The first GPU to use, for a single process that shares its host with running workers.
 
     Raises:
         ConfigError: On all ranks, if CUDA is required and a rank has no usable device, or if only some ranks have one.
@@ -65,7 +66,7 @@ def agree_device(wanted: str, found_ranks: Rendezvous | None) -> DeviceChoice:
     found = find_cuda()
     together = found_ranks.place.local_world_size if found_ranks else 1
     seen = _collect(found_ranks, "cuda/seen", _identity(found.count, together))
-    index = seen[:rank].count(seen[rank])
+    index = first_index + seen[:rank].count(seen[rank])
     problem = _problem(found, index, ranks=seen.count(seen[rank]))
     answers = _collect(found_ranks, "cuda/tried", json.dumps([host_key().split()[0], problem]))
     problems = {at: (host, text) for at, (host, text) in enumerate(map(json.loads, answers)) if text is not None}

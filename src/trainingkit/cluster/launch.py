@@ -91,14 +91,19 @@ def launch(
         shutdown_timeout=max(1, round(grace_s)),
         signals_to_handle=",".join(number.name for number in AGENT_SIGNALS),
     )
-    with _environment(threads, slot), _reap_children(), _interrupts(on_interrupt), _kill_when(should_kill) as killed:
+    with (
+        worker_environment(threads, slot),
+        reap_children(),
+        _interrupts(on_interrupt),
+        _kill_when(should_kill) as killed,
+    ):
         try:
             elastic_launch(config, sys.executable)(*arguments)
         except ChildFailedError as error:
             if killed.is_set():
                 return LaunchResult()
             rank, failure = error.get_first_failure()
-            return LaunchResult(crashed={rank + (slot.first_rank if slot else 0): _describe_exit(failure.exitcode)})
+            return LaunchResult(crashed={rank + (slot.first_rank if slot else 0): describe_exit(failure.exitcode)})
         except SignalException as error:
             return LaunchResult(signal=error.sigval)
         except (RuntimeError, OSError, ValueError) as error:
@@ -118,7 +123,8 @@ def _quiet_agent() -> None:
             logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
-def _describe_exit(exit_code: int) -> str:
+def describe_exit(exit_code: int) -> str:
+    """Describe how a process ended, as in "killed by SIGKILL" or "exit code 3"."""
     if exit_code >= 0:
         return f"exit code {exit_code}"
     try:
@@ -129,7 +135,8 @@ def _describe_exit(exit_code: int) -> str:
 
 
 @contextlib.contextmanager
-def _environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
+def worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
+    """Set the environment variables that workers inherit, until the context exits."""
     before = dict(os.environ)
     if slot is None:
         os.environ.update(interface_variables(LOOPBACK))
@@ -167,7 +174,7 @@ def _kill_when(condition: Callable[[], bool] | None) -> Iterator[threading.Event
 
 
 @contextlib.contextmanager
-def _reap_children() -> Iterator[None]:
+def reap_children() -> Iterator[None]:
     """Kill all descendants started in this context when it exits."""
     before = {child.pid for child in psutil.Process().children(recursive=True)}
     try:

@@ -32,6 +32,7 @@ __all__ = [
     "current_backward",
     "default_device_is_set",
     "default_store",
+    "detached_gloo_group",
     "forget_meshes",
     "launch_config",
     "master_address",
@@ -39,6 +40,7 @@ __all__ = [
     "nccl_group_call",
     "norms",
     "register_comm_hook",
+    "reset_group_names",
     "root_mesh",
     "set_deadline",
     "tree_flatten",
@@ -130,6 +132,22 @@ def set_deadline(group: ProcessGroup, timeout_s: float) -> None:
     from torch.distributed import distributed_c10d
 
     distributed_c10d._set_pg_timeout(datetime.timedelta(seconds=timeout_s), group)
+
+
+def detached_gloo_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:
+    """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
+    from torch._C._distributed_c10d import ProcessGroupGloo
+
+    group: Any = ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s))
+    group._set_default_timeout(datetime.timedelta(seconds=timeout_s))
+    return group
+
+
+def reset_group_names() -> None:
+    """Restart the counter from which groups get their store keys. A failed `init_process_group` leaves it raised."""
+    from torch.distributed.distributed_c10d import _world
+
+    _world.group_count = 0
 
 
 def nccl_backends(device: torch.device) -> list[Any]:

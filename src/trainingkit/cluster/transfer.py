@@ -49,7 +49,7 @@ def combined_digest(digests: Iterable[str]) -> str:
 def collective_device(group: dist.ProcessGroup) -> torch.device:
     """Return the device for a group's messages: the CPU if its backend supports that, else the current accelerator."""
     accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None or "cpu:" in dist.get_backend_config(group):
+    if accelerator is None or not isinstance(group, dist.ProcessGroup) or "cpu:" in dist.get_backend_config(group):
         return torch.device("cpu")
     return torch.device(accelerator.type, torch.accelerator.current_device_index())
 

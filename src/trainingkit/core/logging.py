@@ -11,6 +11,7 @@ from pathlib import Path
 
 LOG = logging.getLogger("trainingkit")
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_CONSOLE: list[int] = []
 
 
 class _LogFile(logging.FileHandler):
@@ -50,4 +51,12 @@ def capture_output(path: Path, *, keep_stdout: bool) -> None:
     with open(path, "ab") as handle:
         os.dup2(handle.fileno(), 2)
         if not keep_stdout:
+            _CONSOLE[:] = _CONSOLE or [os.dup(1)]
             os.dup2(handle.fileno(), 1)
+
+
+def restore_stdout() -> None:
+    """Send stdout to the console again, if `capture_output` has redirected it."""
+    if _CONSOLE:
+        sys.stdout.flush()
+        os.dup2(_CONSOLE[0], 1)

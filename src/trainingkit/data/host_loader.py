@@ -24,6 +24,7 @@ class HostLoader(Loader):
         super().__init__(source, **options)
         self._local_rank = local_rank
         self._local_world_size = local_world_size
+        self._resized = False
 
     @property
     def epoch(self) -> float:
@@ -33,6 +34,12 @@ class HostLoader(Loader):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a position, which may have been saved by a host whose dataset has another length."""
         super().load_state_dict({**state_dict, "length": self.order.n})
+        if self._resized:  # each host continues where it was in its own data
+            self._samples = self._samples // state_dict["world_size"] * self.world_size
+
+    def resize_host(self, local_rank: int, local_world_size: int) -> None:
+        """Complete `resize` with this rank's place on its host. Load the position next."""
+        self._local_rank, self._local_world_size, self._resized = local_rank, local_world_size, True
 
     def _host_samples(self) -> int:
         return self._samples * self._local_world_size // self.world_size

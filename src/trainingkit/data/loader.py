@@ -114,6 +114,11 @@ class Loader:
             self.close()
             self.counts = tuple(counts)
 
+    def resize(self, rank: int, world_size: int) -> None:
+        """Continue at the same position as another rank of another number of ranks, with equal batch sizes."""
+        self.close()
+        self.rank, self.world_size, self.counts = rank, world_size, (self.batch_size,) * world_size
+
     def again(self, batches: int) -> None:
         """Rewind by a number of batches. All ranks call this after the same batch."""
         self.close()

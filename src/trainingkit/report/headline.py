@@ -88,4 +88,4 @@ def _run_card(run: RunData, table: StepTable) -> Card:
     last_step = int(table.step[-1]) if len(table) else 0
     early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
     end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)
-    return Card("What was run?", figure, (what, end))
+    return Card("What was run?", figure, (what, end, *sentences.member_sentences(run.member_changes)))

@@ -38,7 +38,9 @@ def state_card(run: RunData, table: StepTable) -> Card:
     question, start = "Who is training?", run.last_start
     if start is None:
         return Card(question, "starting", ("No worker has reported yet.",))
-    hosts = sorted({each.host for each in run.starts if each.attempt == start.attempt})
+    told = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
+    names = told[-1] if told and isinstance(told[-1], list) else []  # other disks' records arrive only later
+    hosts = sorted({*map(str, names), *(each.host for each in run.starts if each.attempt == start.attempt)})
     levels = [event.text for event in run.events if event.event == "rung" and event.attempt == start.attempt]
     level = levels[-1] if levels else f"Codec: {start.sync.get('name', 'none')}."
     sentences = (f"Hosts: {', '.join(hosts)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
@@ -59,17 +61,19 @@ def _recorded_by_all_ranks(run: RunData, table: StepTable) -> NDArray[np.bool_]:
 
 
 def _host_changes(run: RunData) -> list[str]:
-    """Compare the hosts of consecutive attempts, among those for which every rank's record has arrived."""
+    """List the changes of members, and compare the hosts around restarts once every rank's record has arrived."""
     hosts: dict[int, list[str]] = {}
     for start in run.starts:
         hosts.setdefault(start.attempt, []).append(start.host)
     complete = {start.attempt: start for start in run.starts if len(hosts[start.attempt]) == start.world_size}
-    changes = []
+    changes = [(event.attempt, str(event.text)) for event in run.member_changes]
+    reported = {attempt for attempt, _ in changes}
     for before, after in pairwise(complete):
         old, new, step = set(hosts[before]), set(hosts[after]), complete[after].start_step
-        changes += [f"{host} left after step {step}." for host in sorted(old - new)]
-        changes += [f"{host} joined after step {step}." for host in sorted(new - old)]
-    return changes
+        if reported.isdisjoint(range(before + 1, after + 1)):
+            changes += [(after, f"{host} left after step {step}.") for host in sorted(old - new)]
+            changes += [(after, f"{host} joined after step {step}.") for host in sorted(new - old)]
+    return [text for _, text in sorted(changes, key=lambda change: change[0])]
 
 
 def _money(amount: float) -> str:

@@ -63,10 +63,16 @@ class RunData:
         return last[0] if last else None
 
     @property
+    def member_changes(self) -> list[EventRecord]:
+        """The events of workers leaving and joining without a restart, once each, in order."""
+        found = {(e.attempt, e.event): e for e in reversed(self.events) if e.event in ("leave", "join", "regroup")}
+        return sorted(found.values(), key=lambda event: (event.attempt, event.event != "leave"))
+
+    @property
     def attempts(self) -> int:
-        """The number of attempts that wrote a record, and at least 1."""
+        """The number of attempts that wrote a record, and at least 1. A change of members does not count."""
         records = [*self.starts, *self.events, *(r.steps[-1] for r in self.ranks if r.steps)]
-        return max(1, len({record.attempt for record in records}))
+        return max(1, len({record.attempt for record in records} - {event.attempt for event in self.member_changes}))
 
 
 def read_run(run: RunFolder) -> RunData:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from trainingkit.core.records import EventRecord
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.report.summary import Comparison, Ending, LossChange, RankMeans, SnapshotCost, TimeShares
 
@@ -202,6 +203,13 @@ def ending_sentence(end: Ending, attempts: int, last_step: int, early: str = "")
     }
     again = f" It took {attempts} attempts." if attempts > 1 else ""
     return texts[end.status] + (f" It stopped early: {early}" if early else "") + again
+
+
+def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
+    """Count how often workers left and joined without a restart, or return nothing if they never did."""
+    left, came = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
+    counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", came)) if count]
+    return [f"Workers {joined(counts)} without a restart."] if counts else []
 
 
 def bytes_sentence(mean_bytes: float, sync: Mapping[str, Any]) -> str:

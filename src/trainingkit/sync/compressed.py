@@ -367,6 +367,12 @@ class CompressedSync(Sync):
         self._queue.close()
         self._timer.close()
 
+    def salvage(self) -> dict[str, Any]:
+        """Discard the open exchange, if any. See `Sync.salvage`."""
+        self.close()
+        self._reset_step()
+        return self.state_views()
+
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle as None, so that a copied or saved model has no synchronizer."""
         return type(None), ()

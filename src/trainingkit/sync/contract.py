@@ -191,6 +191,15 @@ class Sync:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a state from `state_dict`."""
 
+    def salvage(self) -> dict[str, Any]:
+        """Close this synchronizer after a rank was lost, and return `state_views` without the exchanges in flight.
+
+        Its collectives must have finished or failed. With local steps, the state also has `landed`, the number of
+        rounds in the global model, and `abandoned`, which describes the rounds that did not arrive.
+        """
+        self.close()
+        return self.state_views()
+
     def detach(self) -> None:
         """Switch permanently to plain DDP."""
 

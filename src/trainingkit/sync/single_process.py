@@ -45,6 +45,12 @@ class SingleProcess(Sync):
         residuals = to_gradient_units(extract_residuals(state_dict))["own"]
         self._left = PendingResiduals(self.module, residuals, self._scale) if residuals else None
 
+    def salvage(self) -> dict[str, Any]:
+        """Also remove the hooks that would apply the residuals. See `Sync.salvage`."""
+        state = self.state_views()
+        self.load_state_dict({})
+        return state
+
     def _scale(self) -> float:
         return float(self.scaler.get_scale()) if self.scaler is not None else 1.0
 

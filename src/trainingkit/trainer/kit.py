@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, SupportsFloat
+from typing import Any, SupportsFloat, TypeVar
 
 import torch
 from torch import nn
@@ -31,6 +32,7 @@ from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
 from trainingkit.trainer.callbacks.notices import report_start, watch_compression
 from trainingkit.trainer.callbacks.progress import Progress
+from trainingkit.trainer.callbacks.recorder import start_record
 from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
 from trainingkit.trainer.config.recipe import KitConfig
 from trainingkit.trainer.loop.control import Collectives
@@ -47,12 +49,15 @@ from trainingkit.trainer.loop.lr_schedule import LrSchedule, PlateauSchedule
 from trainingkit.trainer.loop.skipped_batches import BatchSkipper, read_skips
 from trainingkit.trainer.loop.step import StepRunner
 from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.membership.changes import MembershipChanges
 from trainingkit.trainer.memory.budget import EVALUATION, make_budget
 from trainingkit.trainer.memory.held import MemoryAccounting
 from trainingkit.trainer.setup.build import build_state, builtin_callbacks
 from trainingkit.trainer.setup.muon_form import agree_on_muon_form
 from trainingkit.trainer.setup.runtime import Runtime
 from trainingkit.trainer.setup.session import Session
+
+T = TypeVar("T")
 
 
 class Kit:
@@ -94,7 +99,7 @@ class Kit:
         self._closed = False
         self._budget = None
         self._stop = stop or StopRequest()
-        self._progress = Progress(session.place.local_rank, sync=lambda: self._runtime.sync)
+        self._progress = Progress(lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync)
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
         for note in (*session.notes, *notes):
             self._events.defer(*note)
@@ -102,8 +107,11 @@ class Kit:
         self._state = build_state(
             session, model, optimizer, config, collectives, self._events, rate=rate, data=data, parallel=placed
         )
+        self._has_started = False
+        self._changes: MembershipChanges | None = None
+        if session.membership is not None and session.is_elastic:
+            self._changes = MembershipChanges(self, self._state, session.membership, self._events, self._stop)
         try:
-            self._runtime = Runtime(self._state, session, self._events, self._stop)
             self._start(check_callbacks(callbacks))
         except BaseException:
             self._release()
@@ -111,22 +119,40 @@ class Kit:
             raise
 
     def _start(self, callbacks: list[Callback]) -> None:
-        """Resume if possible, then start everything that depends on the restored state."""
-        state, runtime, session, config = self._state, self._runtime, self.session, self.config
-        begun = runtime.restore()
-        self.replayed = begun.replayed
-        agree_on_muon_form(state.optimizer, session, self._events)
+        """Resume or join a running job if possible, then start everything that depends on the restored state."""
+        state, changes, begun = self._state, self._changes, None
+        if changes is not None and self.session.joins is not None:
+            changes.join()
+        else:
+            backlog = changes.backlog if changes else None
+            self._runtime = Runtime(state, self.session, self._events, self._stop, backlog=backlog)
+            begun = self._runtime.restore()
+            agree_on_muon_form(state.optimizer, self.session, self._events)
+        runtime, session, config = self._runtime, self.session, self.config
+        self.replayed = begun.replayed if begun else None
         self._skipper = BatchSkipper(read_skips(session.run), accumulate=config.step.accumulate, notify=self.event)
         self._memory = MemoryAccounting(
             state.model, state.optimizer, session.device, config, ranks=session.world_size, held=state.local_model
         )
         self._budget = make_budget(config, state.model, session.device, self._memory, self._stop)
         self._runner = StepRunner(state, runtime, self._events, self._stop, self._budget)
-        for callback in (self._progress, *builtin_callbacks(state, session, runtime.sync, self._events), *callbacks):
+        builtin = builtin_callbacks(
+            state, session, self._events, lambda: start_record(state, self.session, self._runtime.sync)
+        )
+        for callback in (self._progress, *builtin, *callbacks):
             self._events.add(callback, self.keep)
-        report_start(state, runtime.sync, self._events, resumed=begun.state is not None)
-        runtime.saving.begin(state.step, begun.state, begun.replayed)
-        self._agree_on_finish()
+        if session.membership is not None:
+            session.membership.notify = self._report_waiting
+        if begun is None:
+            watch_compression(runtime.sync, self._events, resumed=True)
+            self._events.flush()
+        else:
+            report_start(state, runtime.sync, self._events, resumed=begun.state is not None)
+            runtime.saving.begin(state.step, begun.state, begun.replayed)
+            self._agree_on_finish()
+            if changes is not None:
+                changes.begin()
+        self._has_started = True
         self._stop.install(session.run.stop)
 
     @property
@@ -257,7 +283,7 @@ class Kit:
         for epoch in self._state.position.epochs(count, lambda: self.finished):
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
-                self._state.rate.after_epoch()
+                self._together(self._state.rate.after_epoch, otherwise=lambda: None)
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Yield the loader's batches on the device, from the saved position, until `finished`.
@@ -268,6 +294,12 @@ class Kit:
 
         Each rank needs its own part of the data, for example from a DistributedSampler.
         """
+        if self._changes is None:
+            yield from self._open_pass(loader)
+        else:
+            yield from self._changes.batches(loader, partial(self._open_pass, loader))
+
+    def _open_pass(self, loader: Iterable[Any]) -> Generator[Any]:
         state = self._state
         self._runtime.saving.save_due()
         with cpu_default_device():
@@ -289,7 +321,8 @@ class Kit:
                 denominator of a cross-entropy, else the number of labels other than -100, else the number of samples.
 
         Returns:
-            This rank's loss for the completed step, or NaN while gradients are still being accumulated.
+            This rank's loss for the completed step. It is NaN while gradients are still being accumulated, and if the
+            loss of a worker has interrupted the step in an elastic run.
 
         Raises:
             StepError: If there is no usable loss, or too many consecutive steps were skipped.
@@ -298,41 +331,69 @@ class Kit:
         """
         if self._closed:
             raise _closed_error("step")
-        return self._runner.run(loss_fn, batch, weight)
+        if self._changes is None:
+            return self._runner.run(loss_fn, batch, weight)
+        return self._changes.step(lambda: self._runner.run(loss_fn, batch, weight))
 
     @cpu_default_device()
-    def evaluate(self, batches: Iterable[Any], loss_fn: LossFn = call_model) -> dict[str, float]:
+    def evaluate(
+        self, batches: Iterable[Any] | Callable[[], Iterable[Any]], loss_fn: LossFn = call_model
+    ) -> dict[str, float]:
         """Return validation metrics over the batches of all ranks. All ranks call it.
 
         Args:
-            batches: This rank's part of the validation data.
+            batches: This rank's part of the validation data, or a function that returns it for the current `rank` and
+                `world_size`. An elastic run repeats an interrupted evaluation.
             loss_fn: As for `step`. By default, the model is called on the batch and returns the loss.
         """
-        state, runtime, session = self._state, self._runtime, self.session
-        begin = time.perf_counter()
-        with session.watched(), state.clock.excluded():
-            with (
-                self._budget.phase(EVALUATION) if self._budget else contextlib.nullcontext(),
-                runtime.sync.global_weights(),
-            ):
-                runtime.buffers.align()
-                metrics, samples = evaluate(
-                    state.model,
-                    batches,
-                    loss_fn=loss_fn,
-                    info=state.data,
-                    group=session.group,
-                    compute=state.compute,
-                    device=session.device,
-                    mesh=session.mesh,
-                )
-            if isinstance(state.rate, PlateauSchedule):
-                state.rate.after_eval(metrics["loss"])
-            self._events.evaluation(metrics, samples, time.perf_counter() - begin)
-            if runtime.engine.between_steps and not (state.restarting or self._closed):
-                runtime.saving.evaluated(state.step, metrics["loss"])
-            self._agree_on_finish()
+        state, begin = self._state, time.perf_counter()
+        if self._changes is not None and isinstance(batches, Iterator):
+            batches = list(batches)
+        measure = partial(self._measure, batches, loss_fn)
+        with self.session.watched(), state.clock.excluded():
+            metrics, samples = self._together(measure, otherwise=partial(measure, alone=True))
+            if self._changes is None or self._changes.is_in_step_with_others:
+                self._events.evaluation(metrics, samples, time.perf_counter() - begin)
+                self._together(partial(self._after_evaluation, metrics["loss"]), otherwise=lambda: None)
         return metrics
+
+    def _measure(
+        self, batches: Iterable[Any] | Callable[[], Iterable[Any]], loss_fn: LossFn, *, alone: bool = False
+    ) -> tuple[dict[str, float], int]:
+        state, runtime, session = self._state, self._runtime, self.session
+        if self._changes is not None:
+            self._changes.reshard(batches)
+        with (
+            self._budget.phase(EVALUATION) if self._budget else contextlib.nullcontext(),
+            runtime.sync.global_weights(),
+        ):
+            if not alone:
+                runtime.buffers.align()
+            metrics, samples = evaluate(
+                state.model,
+                batches() if callable(batches) and not isinstance(batches, Iterable) else batches,
+                loss_fn=loss_fn,
+                info=state.data,
+                group=None if alone else session.group,
+                compute=state.compute,
+                device=session.device,
+                mesh=session.mesh,
+            )
+        if session.is_elastic:
+            session.check_peers(exchanged=not alone)
+        if isinstance(state.rate, PlateauSchedule) and not alone:
+            state.rate.after_eval(metrics["loss"])
+        return metrics, samples
+
+    def _after_evaluation(self, loss: float) -> None:
+        state, runtime = self._state, self._runtime
+        if runtime.engine.between_steps and not (state.restarting or self._closed):
+            runtime.saving.evaluated(state.step, loss)
+        self._agree_on_finish()
+
+    def _together(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
+        """Run a collective operation. A worker that has just joined runs `otherwise`, since the others are past it."""
+        return operation() if self._changes is None or self._closed else self._changes.run(operation, otherwise)
 
     @cpu_default_device()
     def settle(self) -> bool:
@@ -342,7 +403,7 @@ class Kit:
             Whether the model changed.
         """
         drop_partial_step(self._state, self._runtime, self._events)
-        return self._runtime.settle()
+        return self._together(self._settle, otherwise=bool)
 
     def log(self, values: Mapping[str, SupportsFloat]) -> None:
         """Send custom metrics of the current step to this rank's records and callbacks, including the trackers.
@@ -398,10 +459,20 @@ class Kit:
                     next_step="Resume the run from its snapshot with the new workers.",
                 )
             self.session = session
-            self._runtime = Runtime(state, session, self._events, self._stop, handover)
-            self._runner = StepRunner(state, self._runtime, self._events, self._stop, self._budget)
-            watch_compression(self._runtime.sync, self._events, resumed=True)
-            self._runtime.saving.begin(state.step, {}, None)
+            runtime = Runtime(state, session, self._events, self._stop, handover, self._runtime.backlog)
+            self.install(runtime)
+            runtime.saving.begin(state.step, {}, None)
+
+    def parts(self) -> tuple[Runtime, StepRunner]:
+        """Return the current runtime and its runner. Internal, for `MembershipChanges`."""
+        return self._runtime, self._runner
+
+    def install(self, runtime: Runtime) -> None:
+        """Continue on a new runtime. Internal, for `MembershipChanges`."""
+        self._runtime = runtime
+        if self._has_started:
+            self._runner = StepRunner(self._state, runtime, self._events, self._stop, self._budget)
+            watch_compression(runtime.sync, self._events, resumed=True)
             self._events.world_change()
 
     @cpu_default_device()
@@ -410,7 +481,7 @@ class Kit:
         if self._closed:
             return
         try:
-            end_normally(self._state, self._runtime, self._events, self._budget, in_script=self._on_close is not None)
+            self._together(self._end, otherwise=self._end_alone)
         except BaseException as error:
             self.fail(error)
             raise
@@ -441,6 +512,23 @@ class Kit:
             self.fail(error)
             return
         self.close()
+
+    def _settle(self) -> bool:
+        return self._runtime.settle()
+
+    def _end(self) -> None:
+        end_normally(self._state, self._runtime, self._events, self._budget, in_script=self._on_close is not None)
+
+    def _end_alone(self) -> None:
+        """Leave a run that this worker has only just joined. The others continue as after a failure."""
+        self._runtime.abort()
+        self._events.end("stopped")
+        self.session.fail()
+
+    def _report_waiting(self, text: str, hosts: Sequence[str]) -> None:
+        """Show a message from the heartbeat thread at once, because the training thread may be blocked."""
+        self._progress.message(text)
+        self._events.defer("waiting", text, show=False, detail={"hosts": list(hosts)})
 
     def _release(self) -> None:
         """Undo the changes to the model's modules and to the garbage collector."""

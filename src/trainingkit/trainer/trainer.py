@@ -14,6 +14,7 @@ from pathlib import Path
 from torch import nn
 
 from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.cluster.rank import Place
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
@@ -89,6 +90,7 @@ class Trainer:
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides)
         self.recipe = resolve_recipe(with_stored_defaults(given, run))
         self._run = run
+        self._place: Place | None = None
         self._callbacks = check_callbacks(callbacks)
 
     def fit(self, *, capture: bool = False, joins: bool = False) -> FitResult:
@@ -120,6 +122,7 @@ class Trainer:
             metrics = _train(kit, corpus, self.recipe, early_stopping)
         if kit.begins_anew:
             self._run = kit.session.run
+            self._place = kit.session.place if kit.session.is_elastic else None
             return None
         return FitResult(kit.session.run, kit.step_number, metrics, kit.exit_code, kit.session.disks.is_leader)
 
@@ -137,7 +140,7 @@ class Trainer:
             capture, joins: See `fit`.
             stop: See `Kit`.
         """
-        session = open_session(self.recipe, run=self._run, capture=capture, joins=joins)
+        session = open_session(self.recipe, run=self._run, capture=capture, joins=joins, place=self._place)
         begin_loading(self.recipe, session.device)
         try:
             if self.recipe.parallel.auto:
@@ -201,8 +204,8 @@ class Trainer:
             stop=stop,
             callbacks=callbacks,
         )
-        if session.disks.is_leader:
-            save_preprocessing(session.run, corpus)
+        if kit.session.disks.is_leader:
+            save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", finetuning)
         tuned = summary(session.tuner) if session.rank == 0 else None
@@ -241,8 +244,8 @@ def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping) -> 
     """Train, evaluating at the start, every `eval.every` steps and at the end. Return the last metrics."""
 
     def evaluate() -> None:
-        rank, ranks = kit.session.data_shard
-        kit.evaluate(eval_batches(corpus.validation, recipe.batch.size, rank, ranks, recipe.eval.samples or None))
+        samples = recipe.eval.samples or None
+        kit.evaluate(lambda: eval_batches(corpus.validation, recipe.batch.size, *kit.session.data_shard, samples))
 
     def evaluation_due() -> bool:
         step, every = kit.step_number, recipe.eval.every

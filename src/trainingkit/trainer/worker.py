@@ -13,9 +13,11 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 
 from trainingkit.cluster.launch import die_with_parent
+from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import apply_host_slot, find_place
 from trainingkit.cluster.rendezvous import has_joined
 from trainingkit.core import outcome
@@ -36,12 +38,18 @@ def run_worker(run_path: str, make_trainer: Callable[[RunFolder], Trainer]) -> N
     die_with_parent()
     apply_host_slot()
     run = RunFolder(Path(run_path))
-    rank, code = find_place().rank, 0
+    rank, code, elastic = find_place().rank, 0, Elastic.from_environment()
     try:
-        make_trainer(run).fit(capture=True, joins=True)
+        result = make_trainer(run).fit(capture=True, joins=True)
+        status = "preempted" if result.exit_code else "done"
+        if elastic is not None:  # ranks change, so the launcher could not tell which outcome file is this worker's
+            elastic.report("outcome", asdict(outcome.Outcome(rank, status, result.exit_code, result.steps)))
     except BaseException as error:
         traceback.print_exc()
-        if not run.outcome(rank).exists():
+        if elastic is not None:
+            own = next((each for each in outcome.read(run).values() if each.pid == os.getpid()), None)
+            elastic.report("outcome", asdict(own or outcome.failed(rank, 0, error)))
+        elif not run.outcome(rank).exists():
             outcome.leave_failure(run, rank, 0, error)
         code = 0 if has_joined() else 1
     finally:

@@ -13,10 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.cli.train.checks import has_snapshots
+from trainingkit.cli.train.elastic_host import run_elastic_host
 from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.memory_kill import MemoryKills
+from trainingkit.cli.train.offer import Offer
 from trainingkit.cli.train.restart import Attempt, judge_launch, launch_workers, report_restart, stopped_by_signal
 from trainingkit.cli.train.run import conclude, ignore_stop_signals, print_line, report_changes
+from trainingkit.cluster.hosts.address import DEFAULT_PORT
 from trainingkit.cluster.hosts.channel import parse_body, printable
 from trainingkit.cluster.hosts.group import ANSWER_S, HostGroup
 from trainingkit.cluster.hosts.reachability import require_reachable
@@ -28,8 +31,10 @@ from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.history import read_history
 from trainingkit.trainer.config.changed_settings import SettingChange
-from trainingkit.trainer.config.compatibility import check_compatibility
+from trainingkit.trainer.config.compatibility import check_compatibility, continues_in_process, notice, restart_hosts
+from trainingkit.trainer.config.features import Feature, features_of
 from trainingkit.trainer.config.recipe import Recipe, resolved_text, save_recipe
+from trainingkit.trainer.config.rules import HOST_RANGE_RESTARTS
 from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
 
@@ -70,9 +75,21 @@ class HostJob:
 
     Args:
         owns_folder: False if another host maintains the run folder on a shared disk.
+        port: Where this host accepts further hosts in an elastic run.
     """
 
-    def __init__(self, group: HostGroup, recipe: Recipe, run: RunFolder, *, owns_folder: bool) -> None:
+    def __init__(
+        self,
+        group: HostGroup,
+        recipe: Recipe,
+        run: RunFolder,
+        offer: Offer,
+        *,
+        owns_folder: bool,
+        port: int = DEFAULT_PORT,
+    ) -> None:
+        self._offer = offer
+        self._port = port
         self._group = group
         self._recipe = recipe
         self._run = run
@@ -87,13 +104,19 @@ class HostJob:
         """
         recipe, run, record = self._recipe, self._run, HostRecord.read(self._run)
         hosts = self._agree(data, changes, record)
-        require_reachable(self._group)
+        if len(hosts) > 1:
+            require_reachable(self._group)
         order = rank_order([host.position for host in hosts])
         host_of_rank = [index for index in order for _ in range(hosts[index].workers)]
         world_size, restarts = len(host_of_rank), max(host.restarts for host in hosts)
         check_compatibility(recipe, world_size=world_size)
         if self._owns_folder:
-            replace(record, hosts=len(hosts), position=order.index(self._group.index)).write(run)
+            replace(
+                record,
+                hosts=self._offer.max_hosts or len(hosts),
+                min_hosts=self._offer.min_hosts,
+                position=order.index(self._group.index),
+            ).write(run)
             with run.written():
                 save_recipe(run, recipe)
         has_rank_zero = order[0] == self._group.index  # the other disks get a copy of rank 0's decisions
@@ -106,16 +129,48 @@ class HostJob:
             )
         if recipe.run.min_workers is not None:
             print_line("Note: run.min_workers has no effect with --hosts. A restart replaces the lost workers.")
-        attempt = self._launch(host_of_rank)
-        for number in range(1, restarts + 1):
-            if not attempt.again:
-                break
-            report_restart(
-                run if has_rank_zero else None, attempt, number, restarts, (world_size, world_size), print_line
-            )
-            attempt = self._launch(host_of_rank)
+        if self._offer.min_hosts and continues_in_process(recipe):
+            verdict = self._run_elastic(host_of_rank)
+        else:
+            verdict = self._run_with_restarts(host_of_rank, restarts)
         with ignore_stop_signals():
-            return conclude(run, attempt.verdict)
+            return conclude(run, verdict)
+
+    def _run_elastic(self, host_of_rank: list[int]) -> Verdict:
+        group, recipe = self._group, self._recipe
+        _store, slot = self._open_launch(host_of_rank)
+        verdict = run_elastic_host(
+            recipe,
+            self._run,
+            self._offer,
+            slot,
+            port=self._port,
+            owns_folder=self._owns_folder,
+            should_kill=lambda: group.should_kill_workers(recipe.run.grace_s),
+        )
+        group.abort()  # only hosts whose workers have not met yet act on this
+        return verdict
+
+    def _run_with_restarts(self, host_of_rank: list[int], restarts: int) -> Verdict:
+        """Restart all workers after a failure. With a range of hosts, lost ones are left out, except the first."""
+        index, offer = self._group.index, self._offer
+        if offer.min_hosts:
+            restarts += offer.max_hosts - offer.min_hosts
+            used = {*features_of(self._recipe, len(host_of_rank)), Feature.HOST_RANGE}
+            if HOST_RANGE_RESTARTS.matches(used):
+                print_line(notice(HOST_RANGE_RESTARTS, used))
+        attempt, lost = self._launch(host_of_rank)
+        for number in range(1, restarts + 1):
+            remaining = restart_hosts(self._recipe, host_of_rank, lost, offer.min_hosts) if lost else host_of_rank
+            if not remaining or not (attempt.again or lost):
+                break
+            sizes = len(host_of_rank), len(remaining)
+            report_restart(self._run if remaining[0] == index else None, attempt, number, restarts, sizes, print_line)
+            if index not in remaining:
+                return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
+            host_of_rank = remaining
+            attempt, lost = self._launch(host_of_rank)
+        return attempt.verdict
 
     def _agree(self, data: DataInfo, changes: Sequence[SettingChange], record: HostRecord) -> list[_HostInfo]:
         """Exchange host descriptions, and check that all hosts have the same run, settings and inputs."""
@@ -133,13 +188,20 @@ class HostJob:
         compare_fingerprints(names, [{"run ID": host.run_id or run_id} | host.fingerprint for host in hosts])
         return hosts
 
-    def _launch(self, host_of_rank: list[int]) -> Attempt:
-        group, recipe, run = self._group, self._recipe, self._run
+    def _open_launch(self, host_of_rank: list[int]) -> tuple[object, HostSlot]:
+        """Return the store, which lives as long as the caller keeps it, and this host's slot."""
+        group = self._group
         if self._owns_folder:
-            outcome.clear(run)
+            outcome.clear(self._run)
         store = serve_store(group.local_ip) if group.index == 0 else None  # a new one holds no stale addresses
-        port = parse_body(int, group.gather_from_all(store.port if store else 0)[0])
-        slot = HostSlot(host_of_rank.index(group.index), len(host_of_rank), group.coordinator_ip, port, group.local_ip)
+        port = parse_body(int, group.gather_from_all(store.port if store else 0, among=host_of_rank)[0])
+        first_rank = host_of_rank.index(group.index)
+        return store, HostSlot(first_rank, len(host_of_rank), group.coordinator_ip, port, group.local_ip)
+
+    def _launch(self, host_of_rank: list[int]) -> tuple[Attempt, set[int]]:
+        """Run the workers once. Also return the hosts that were lost, if that is all that went wrong."""
+        group, recipe, run = self._group, self._recipe, self._run
+        _store, slot = self._open_launch(host_of_rank)
         kills = MemoryKills(recipe, run)
         with tempfile.TemporaryDirectory() as folder:
             recipe_file = Path(folder, "recipe.toml")  # on a shared disk, the stored recipe has another host's paths
@@ -161,7 +223,11 @@ class HostJob:
             results = parse_body(list[_HostResult | None], group.all_gather(asdict(own), timeout_s=ANSWER_S))
         attempt = self._judge(results, host_of_rank)
         verdict = kills.explained(attempt.verdict, result.crashed)
-        return replace(attempt, verdict=replace(verdict, message=printable(verdict.message)))
+        lost = {host for host in host_of_rank if results[host] is None}
+        ends = [each for each in results if each is not None]
+        if any(end.signal or not all(each.secondary for each in end.outcomes) for end in ends):
+            lost.clear()
+        return replace(attempt, verdict=replace(verdict, message=printable(verdict.message))), lost
 
     def _judge(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
         """Store the outcomes of all ranks on this disk, and derive one verdict from them."""
@@ -172,10 +238,10 @@ class HostJob:
             with contextlib.suppress(OSError):  # a full disk must not hide the verdict
                 for each in outcomes.values():
                     each.write(self._run)
-        if None in results:
+        if lost := [host for host in host_of_rank if results[host] is None]:
             verdict = outcome.verdict(outcomes, 0, {})
             if all(each.secondary for each in outcomes.values()):
-                message = f"Lost the connection to {names[results.index(None)]}. Check that host and the network."
+                message = f"Lost the connection to {names[min(lost)]}. Check that host and the network."
                 verdict = Verdict(exitcodes.FAILED, "failed", message, step=verdict.step)
             return Attempt(verdict)
         crashed = {rank: f"{how} on {name}" for name, result in answered for rank, how in result.crashed.items()}

@@ -16,7 +16,8 @@ class HostRecord:
     """This host's part in the latest launch.
 
     Args:
-        hosts: The number of hosts.
+        hosts: The number of hosts, or MAX of a range.
+        min_hosts: MIN of a range, or 0.
         position: This host's place in rank order. It is kept on resume, because per-rank state is on this disk.
         launch_id: Identifies the launch. A joining host that finds the current one shares the folder with another host.
     """
@@ -24,6 +25,12 @@ class HostRecord:
     hosts: int = 1
     position: int | None = None
     launch_id: str = ""
+    min_hosts: int = 0
+
+    @property
+    def option(self) -> str:
+        """The value of `--hosts` that started the launch."""
+        return f"{self.min_hosts}:{self.hosts}" if self.min_hosts else str(self.hosts)
 
     @staticmethod
     def read(run: RunFolder) -> HostRecord:

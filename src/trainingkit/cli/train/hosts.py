@@ -6,46 +6,53 @@ import contextlib
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 
 from trainingkit.cli.train.checks import check_host, show_warnings
 from trainingkit.cli.train.cuda_workers import with_host_workers
+from trainingkit.cli.train.elastic_host import run_elastic_host
 from trainingkit.cli.train.host_job import HostJob
 from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.interrupt import run_interruptibly
 from trainingkit.cli.train.offer import Offer, local_recipe, local_run_folder, shared_table
-from trainingkit.cli.train.run import print_line
-from trainingkit.cluster.hosts.address import Address
+from trainingkit.cli.train.recipe_options import HostOptions
+from trainingkit.cli.train.run import conclude, ignore_stop_signals, print_line
+from trainingkit.cluster.hosts.address import DEFAULT_PORT, Address
 from trainingkit.cluster.hosts.channel import parse_body, printable
 from trainingkit.cluster.hosts.lobby import Lobby, LobbyClient
 from trainingkit.cluster.interface import host_addresses
+from trainingkit.cluster.rank import HostSlot
 from trainingkit.core import toml
-from trainingkit.core.errors import RunFolderError, TrainingKitError
+from trainingkit.core.errors import ClusterError, RunFolderError, TrainingKitError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.config.changed_settings import SettingChange
-from trainingkit.trainer.config.recipe import Recipe
+from trainingkit.trainer.config.recipe import Recipe, save_recipe
+
+ANSWER_S = 3.0
 
 
 def coordinate_run(
-    recipe: Recipe, run: RunFolder, *, hosts: int, listen: Address, resuming: bool, changes: Sequence[SettingChange]
+    recipe: Recipe, run: RunFolder, options: HostOptions, *, resuming: bool, changes: Sequence[SettingChange]
 ) -> int:
     """Wait for the other hosts, train with them, and return the exit code.
 
     Args:
         changes: The settings that this resume changes.
     """
+    hosts, listen, fewest = options.count, options.listen, options.fewest
     with contextlib.closing(Lobby(listen, print_line)) as lobby:
         info = check_host(recipe, run, resuming=resuming)
         show_warnings(info)
-        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming)
+        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, fewest, hosts if fewest else 0)
         with _lock_folder(run, offer.launch_id):
             where = "the other machine" if hosts == 2 else f"each of the other {hosts - 1} machines"
             print_line(f"Run this on {where}:\n  trainingkit join {lobby.address}")
             if not listen.host and (others := host_addresses()[1:]):
                 print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
-            group = lobby.wait_for_hosts(hosts, asdict(offer))
-            return HostJob(group, recipe, run, owns_folder=True).run(info, changes)
+            group = lobby.wait_for_hosts(hosts, asdict(offer), fewest=fewest, last_call_s=recipe.membership.start_s)
+            return HostJob(group, recipe, run, offer, owns_folder=True, port=lobby.address.port).run(info, changes)
 
 
 def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None, allow_code: bool) -> int:
@@ -65,8 +72,28 @@ def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None,
             lobby.report_failure(error.problem)
             raise
         show_warnings(info)
-        job = HostJob(lobby.wait_for_start(), recipe, run, owns_folder=owns_folder)
+        if offer.members:
+            late = partial(_join_late, address, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
+            return run_interruptibly(run, late, otherwise="join again")
+        job = HostJob(lobby.wait_for_start(), recipe, run, offer, owns_folder=owns_folder)
         return run_interruptibly(run, lambda: job.run(info), otherwise="train again")
+
+
+def _join_late(address: Address, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> int:
+    """Join a run that is training. Its members are looked up again, since loading the model may have taken long."""
+    with (
+        contextlib.suppress(ClusterError),
+        contextlib.closing(LobbyClient(address, print_line, timeout_s=ANSWER_S)) as again,
+    ):
+        offer = replace(offer, members=[*parse_body(Offer, again.receive_offer()).members, *offer.members])
+    if owns_folder:
+        with run.written():
+            save_recipe(run, recipe)
+    print_line("The run is already training. This host starts alone, catches up, and is then admitted.")
+    slot = HostSlot(0, recipe.workers, ip, DEFAULT_PORT, ip)
+    verdict = run_elastic_host(recipe, run, offer, slot, port=DEFAULT_PORT, owns_folder=owns_folder)
+    with ignore_stop_signals():
+        return conclude(run, verdict)
 
 
 @contextlib.contextmanager

@@ -25,6 +25,9 @@ def join(
     its own copy of the data, which is looked for in the current folder and then at the first machine's path. A model
     from the Hugging Face Hub is downloaded. The exit codes are those of `train`.
 
+    A run with `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep training while
+    this one starts and downloads the state.
+
     Examples:
       trainingkit join 192.168.1.10:29400
       trainingkit join 192.168.1.10 --data /datasets/chats.jsonl --folder /scratch/my-run
@@ -32,7 +35,7 @@ def join(
     Parameters
     ----------
     address
-        The address that the first machine printed, as IP[:PORT]. The default port is 29400.
+        The address that a machine of the run printed, as IP[:PORT]. The default port is 29400.
     model
         The model's folder on this machine.
     data

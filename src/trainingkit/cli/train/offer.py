@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from trainingkit.cli.train.checks import folder_taken, has_snapshots
+from trainingkit.cluster.hosts.address import Address
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
@@ -49,12 +50,17 @@ class Offer:
         recipe: The resolved recipe, with the first host's absolute paths.
         run_name: The name of the run folder, without its location.
         resuming: Whether existing snapshots are continued instead of refused.
+        min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number.
+        members: If the run is already training, the addresses of its workers.
     """
 
     recipe: dict[str, Any]
     run_name: str
     launch_id: str
     resuming: bool
+    min_hosts: int = 0
+    max_hosts: int = 0
+    members: list[Address] = field(default_factory=list)
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:

@@ -17,19 +17,31 @@ from trainingkit.core.units import parse_seconds
 from trainingkit.trainer.config.local_settings import as_overrides
 
 MAX_HOSTS = 64
+_HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
 _RANGE = re.compile(r"(\d+):(\d+)")
 
 
 @dataclass(frozen=True)
 class HostOptions:
-    """The values of `--hosts` and `--listen`."""
+    """The values of `--hosts` and `--listen`. For a range, `count` is MAX and `fewest` is MIN; otherwise that is 0."""
 
     count: int
     listen: Address
+    fewest: int = 0
 
 
-def host_options(hosts: int, listen: str | None) -> HostOptions | None:
-    """Validate `--hosts` and `--listen`. Return None for a run on one host."""
+def host_options(given: int | str, listen: str | None) -> HostOptions | None:
+    """Validate `--hosts N` or `--hosts MIN:MAX`, and `--listen`. Return None for a run on one host."""
+    match = _HOSTS.fullmatch(str(given).strip())
+    if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
+        raise ConfigError(
+            "`--hosts` must be a whole number or a range such as 2:4.",
+            field="--hosts",
+            found=repr(given),
+            expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
+            next_step="For example: --hosts 2",
+        )
+    fewest, hosts = int(match[1] or 0), int(match[2])
     if not (1 if listen is None else 2) <= hosts <= MAX_HOSTS:
         raise ConfigError(
             "`--listen` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
@@ -43,7 +55,7 @@ def host_options(hosts: int, listen: str | None) -> HostOptions | None:
             _quiet_native_warnings()
         return None
     prepare_multi_host("--hosts")
-    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True))
+    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), fewest)
 
 
 def prepare_multi_host(option: str) -> None:

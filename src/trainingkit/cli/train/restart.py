@@ -1,7 +1,8 @@
 """Launch workers, and restart them when one dies.
 
 Each attempt has a new elastic agent and store, so no worker can read a dead worker's address. Restarted workers resume
-from the latest complete snapshot.
+from the latest complete snapshot. With `run.min_workers`, whole replicas continue without a restart (`elastic_job`),
+and are restarted only if all of them are lost.
 
 Workers are restarted after a crash, a kill, a hang or a failed collective. They are not restarted after a stop request,
 or after an exception, which would only recur.
@@ -14,19 +15,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from trainingkit.cli.train.elastic_job import INTERRUPT_NOTICE, WORKER_MODULE, ElasticJob, ElasticResult
 from trainingkit.cli.train.memory_kill import MemoryKills
+from trainingkit.cluster.interface import LOOPBACK
 from trainingkit.cluster.launch import LaunchResult, launch
+from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import HostSlot
+from trainingkit.cluster.store import serve_store
 from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.core import decisions, exitcodes, outcome
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.compatibility import restart_world_size
+from trainingkit.trainer.config.compatibility import continues_in_process, restart_world_size
 
 if TYPE_CHECKING:
     from trainingkit.trainer.config.recipe import Recipe
-
-WORKER_MODULE = "trainingkit.trainer.worker"
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,12 @@ def judge_launch(outcomes: dict[int, Outcome], workers: int, crashed: dict[int, 
     )
 
 
+def judge_elastic(result: ElasticResult) -> Attempt:
+    """Derive the result of an elastic launch."""
+    attempt = judge_launch(result.outcomes, 0, result.crashed)
+    return attempt if result.signal is None else stopped_by_signal(attempt, result.outcomes, 1, result.signal)
+
+
 def launch_workers(
     recipe: Recipe,
     paths: Sequence[Path],
@@ -95,7 +104,7 @@ def launch_workers(
         workers=workers,
         threads=threads_per_worker(workers, wanted=recipe.run.threads),
         grace_s=recipe.run.grace_s,
-        on_interrupt=lambda: notify("Finishing this step and saving. Ctrl-C again exits immediately, without saving."),
+        on_interrupt=lambda: notify(INTERRUPT_NOTICE),
         slot=slot,
         should_kill=should_kill,
     )
@@ -110,7 +119,13 @@ def stopped_by_signal(attempt: Attempt, outcomes: dict[int, Outcome], workers: i
 
 
 def _launch_once(recipe: Recipe, run: RunFolder, workers: int, notify: Callable[[str], None]) -> Attempt:
-    kills = MemoryKills(recipe, run)
+    kills, fewest = MemoryKills(recipe, run), recipe.run.min_workers or workers
+    if fewest < workers and continues_in_process(recipe):
+        store = serve_store(LOOPBACK)
+        job = ElasticJob(recipe, Elastic(max_hosts=1, min_workers=fewest), notify)
+        ended = job.run((run.root,), workers, HostSlot(0, workers, LOOPBACK, store.port, LOOPBACK))
+        attempt = judge_elastic(ended)
+        return replace(attempt, verdict=kills.explained(attempt.verdict, ended.crashed))
     result = launch_workers(recipe, (run.root,), workers, notify)
     outcomes = outcome.read(run)
     attempt = judge_launch(outcomes, workers, result.crashed)

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 def resume(
     run: Path,
     *,
-    hosts: int = 1,
+    hosts: int | str = 1,
     listen: str | None = None,
     workers: str | None = None,
     set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
@@ -33,6 +33,7 @@ def resume(
         The run folder.
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
+        With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
     listen
         With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
     workers

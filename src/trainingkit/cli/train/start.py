@@ -111,12 +111,12 @@ def _run(
         record = HostRecord.read(run)
         if record.hosts > 1 and find_place().world_size == 1:
             if resuming:
-                print_line(f"Note: Continuing on this host alone. To use all hosts again, add --hosts {record.hosts}.")
-            replace(record, hosts=1).write(run)
+                print_line(f"Note: Continuing on this host alone. To use all hosts again, add --hosts {record.option}.")
+            replace(record, hosts=1, min_hosts=0).write(run)
 
     def train() -> int:
         if hosts is None:
             return run_recipe(recipe, run, resuming=resuming, on_begin=begin)
-        return coordinate_run(recipe, run, hosts=hosts.count, listen=hosts.listen, resuming=resuming, changes=changes)
+        return coordinate_run(recipe, run, hosts, resuming=resuming, changes=changes)
 
     return run_interruptibly(run, train, otherwise="train again")

@@ -14,7 +14,7 @@ def train(
     data: str | None = None,
     validation_data: str | None = None,
     task: str | None = None,
-    hosts: int = 1,
+    hosts: int | str = 1,
     listen: str | None = None,
     resume: Annotated[bool, Parameter(negative="")] = False,
     workers: str | None = None,
@@ -33,6 +33,7 @@ def train(
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --hosts 2
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
+      trainingkit train my.toml --hosts 2:4
       trainingkit train my.toml --workers 2:4 --grace 90s
       trainingkit train my.toml --plan plan.toml
       trainingkit train --data books/ --dry-run
@@ -58,6 +59,7 @@ def train(
         inferred from the model and the data's columns.
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
+        With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
     listen
         With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
     resume
@@ -65,7 +67,7 @@ def train(
         is run.folder, or runs/NAME with the recipe's name.
     workers
         Worker processes on this machine. Default: the number in your own recipe file, else one per GPU; without a GPU,
-        the bundled recipe's number, or one with --hosts. A range such as 2:4 starts four and restarts with the
+        the bundled recipe's number, or one with --hosts. A range such as 2:4 starts four and continues with the
         survivors when one dies, down to two.
     grace
         Time that workers get to finish a step and save after a signal before they are killed, such as 90s.
@@ -88,6 +90,7 @@ def train(
     )
 
     multi_host = host_options(hosts, listen)
+    count = multi_host.count if multi_host else 1
     from trainingkit.cli.train.start import load_for_host, start_or_resume, start_run
     from trainingkit.trainer.config.recipe import source_overrides
 
@@ -95,7 +98,7 @@ def train(
         *source_overrides(recipe, model=model, data=data),
         *path_overrides({"data.validation_path": validation_data}),
         *([] if task is None else [f"data.task={task}"]),
-        *plan_overrides(plan, hosts),
+        *plan_overrides(plan, count),
         *workers_overrides(workers),
         *grace_override(grace),
         *([] if tune else ["run.tune=false"]),
@@ -107,5 +110,5 @@ def train(
     if dry_run:
         from trainingkit.cli.train.dry_run import show
 
-        return show(loaded, hosts=hosts, resuming=resume)
+        return show(loaded, hosts=count, resuming=resume)
     return start_run(loaded, multi_host)

@@ -48,7 +48,7 @@ class Channel:
     def send(self, kind: str, body: Any = None) -> None:
         """Send a message. A broken connection does not raise; it appears in the inbox as `CLOSED`."""
         with contextlib.suppress(OSError):
-            self._connection.sendall(json.dumps([kind, body]).encode() + b"\n")
+            self._connection.sendall(encode(kind, body))
 
     def close(self) -> None:
         """Close the connection and stop the background thread."""
@@ -66,6 +66,11 @@ class Channel:
                 kind, body = json.loads(line)
                 inbox.put(Message(self, str(kind), body))
         inbox.put(Message(self, CLOSED, None))
+
+
+def encode(kind: str, body: Any) -> bytes:
+    """Return a message as it is sent."""
+    return json.dumps([kind, body]).encode() + b"\n"
 
 
 def parse_body(schema: type[T], body: Any) -> T:

@@ -24,14 +24,20 @@ class HostGroup:
         index: This host's position in `names`. The coordinator is 0.
         names: The name and IP address of each host, for messages.
         channels: On the coordinator, the channels to hosts 1, 2, ...; elsewhere, the one to the coordinator.
+        local_ip: This host's address, if it is the only host and has no channels.
     """
 
     def __init__(
-        self, index: int, names: Sequence[str], channels: Sequence[Channel], inbox: queue.Queue[Message]
+        self,
+        index: int,
+        names: Sequence[str],
+        channels: Sequence[Channel],
+        inbox: queue.Queue[Message],
+        local_ip: str = "",
     ) -> None:
         self.index = index
         self.names = tuple(names)
-        self.local_ip = channels[0].local_ip
+        self.local_ip = channels[0].local_ip if channels else local_ip
         self.coordinator_ip = channels[0].peer_ip if index else self.local_ip
         self._channels = tuple(channels)
         self._inbox = inbox
@@ -52,12 +58,15 @@ class HostGroup:
         self._aborted_at = math.inf
         return values
 
-    def gather_from_all(self, value: Any) -> list[Any]:
-        """Return every host's value, none of which may be None. Raise `ClusterError` if a host does not answer."""
+    def gather_from_all(self, value: Any, *, among: Sequence[int] | None = None) -> list[Any]:
+        """Return every host's value. Raise `ClusterError` if any host, or one `among` those given, does not answer."""
         values = self.all_gather(value, timeout_s=ANSWER_S)
-        if None in values:
+        if among is not None and self.index == 0:  # hosts that a restart leaves out no longer count as disconnected
+            for host in set(range(1, len(values))) - set(among):
+                self._disconnected_at[self._channels[host - 1]] = math.inf
+        if lost := [host for host in among or range(len(values)) if values[host] is None]:
             raise ClusterError(
-                f"Lost the connection to {self.names[values.index(None)]}.",
+                f"Lost the connection to {self.names[min(lost)]}.",
                 next_step="Check that host's output and the network, then start again on all hosts.",
             )
         return values
@@ -105,5 +114,5 @@ class HostGroup:
             if self.index == 0:
                 self._send("abort", None)
         elif kind == CLOSED:
-            self._disconnected_at[sender] = time.monotonic()
+            self._disconnected_at.setdefault(sender, time.monotonic())
         return True

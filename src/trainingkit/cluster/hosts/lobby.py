@@ -20,6 +20,7 @@ from trainingkit.cluster.hosts.channel import CLOSED, MAX_LINE_BYTES, Channel, M
 from trainingkit.cluster.hosts.group import HostGroup
 from trainingkit.cluster.interface import host_addresses
 from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.units import format_seconds
 from trainingkit.core.version import __version__
 
 POLL_S = 0.1
@@ -52,21 +53,34 @@ class Lobby:
         self._names: dict[Channel, str] = {}
         self._ready: list[Channel] = []
 
-    def wait_for_hosts(self, hosts: int, offer: Any, *, timeout_s: float = math.inf) -> HostGroup:
+    def wait_for_hosts(
+        self, hosts: int, offer: Any, *, timeout_s: float = math.inf, fewest: int = 0, last_call_s: float = 0.0
+    ) -> HostGroup:
         """Send `offer` to each host that connects, until `hosts` are ready, this one included.
+
+        Args:
+            fewest: If given, this many ready hosts are enough once no other has connected for `last_call_s`.
 
         Raises:
             ConfigError: If a host runs another version.
             ClusterError: If they are not ready within `timeout_s`.
         """
         shown, shown_at, deadline = "", 0.0, time.monotonic() + timeout_s
+        active_at = time.monotonic()
         while len(self._ready) < hosts - 1:
+            is_enough = 0 < fewest <= len(self._ready) + 1 and len(self._ready) == len(self._names)
+            if not is_enough:
+                active_at = time.monotonic()
+            elif time.monotonic() - active_at >= last_call_s:
+                break
             if time.monotonic() > deadline:
                 raise ClusterError(
                     f"Only {len(self._ready) + 1} of {hosts} hosts connected to {self.address} in time.",
                     next_step=f"Start the command on the other hosts, and allow TCP port {self.address.port} here.",
                 )
             status = self._status(hosts, "answer" if offer == DOCTOR else "load the model and data")
+            if is_enough:
+                status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if status != shown or time.monotonic() - shown_at > REMINDER_S:
                 self._notify(status)
                 shown, shown_at = status, time.monotonic()
@@ -83,7 +97,7 @@ class Lobby:
         names = [f"{socket.gethostname()} ({self.address.host})", *(self._names[each] for each in self._ready)]
         for index, channel in enumerate(self._ready, start=1):
             channel.send("start", [index, names])
-        return HostGroup(0, names, self._ready, self._inbox)
+        return HostGroup(0, names, self._ready, self._inbox, self.address.host)
 
     def close(self) -> None:
         """Stop listening and close all connections, including those of the `HostGroup`."""
@@ -143,6 +157,11 @@ class LobbyClient:
         connection = _connect(address, notify, command, self._deadline)
         self._channel = Channel(connection, connection.getpeername()[0], self._inbox)
         self._channel.send("hello", [socket.gethostname(), __version__])
+
+    @property
+    def local_ip(self) -> str:
+        """This host's address on the route to the other host."""
+        return self._channel.local_ip
 
     def receive_offer(self) -> Any:
         """Wait for the coordinator's offer. Raise `ConfigError` if it runs another version or command."""

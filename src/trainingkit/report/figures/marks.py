@@ -15,6 +15,8 @@ _SNAPSHOT = "snapshot"
 _STYLES = {
     "snapshot": ("#7f7f7f", "triangle-up"),
     "resume": ("#009e73", "diamond"),
+    "leave": ("#d55e00", "triangle-down"),
+    "join": ("#009e73", "triangle-up"),
     "abort": ("#cc79a7", "x"),
     "preempted": ("#e69f00", "square"),
     "early_stop": ("#56b4e9", "square"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 
-from torch import nn
+from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.core.errors import ConfigError
@@ -135,16 +135,28 @@ class Fragment:
             return self.in_flight
         landed = [bucket.land() for bucket in self.buckets]
         if not self._all_agree(all(landed)):
-            self.in_flight, self.tokens = False, self.tokens + self._weight_if_dropped
-            self.since += self._launched_since
-            for bucket in self.buckets:
-                bucket.release()
+            self.abandon()
             return False
         self.trim_heap()
         for bucket in self.buckets:
             bucket.commit_residuals()
         self._landed = True
         return True
+
+    def abandon(self) -> dict[str, Tensor]:
+        """Give up the round in flight, so that the next one includes its steps.
+
+        Returns:
+            The flat local weights by name from when it started, if it was delayed. Otherwise they have not changed.
+        """
+        self.in_flight, self.tokens = False, self.tokens + self._weight_if_dropped
+        self.since += self._launched_since
+        launched: dict[str, Tensor] = {}
+        for bucket in self.buckets:
+            if bucket.launched is not None:
+                launched |= {name: bucket.launched[span] for name, span in bucket.spans.items()}
+            bucket.release()
+        return launched
 
     def apply(self) -> None:
         """Apply the received round to the global and local weights."""

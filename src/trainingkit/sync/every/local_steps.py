@@ -379,6 +379,12 @@ class LocalStepsSync(Sync):
         if self._wire is not None:
             self._wire.queue.close()
 
+    def salvage(self) -> dict[str, Any]:
+        """Apply the rounds that have arrived, and abandon the others. See `Sync.salvage`."""
+        self.close()
+        abandoned = self._rounds.salvage()
+        return {**self.state_views(), "landed": self.rounds, "abandoned": abandoned}
+
     def end_step(self, *, taken: bool, weight: float = 0.0) -> SyncStats:
         """Count a step and run the sync rounds that are due. `weight` counts only if the step was `taken`."""
         if self._detached:

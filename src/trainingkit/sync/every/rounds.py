@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Collection, Iterator, Sequence
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -125,6 +126,17 @@ class Rounds:
         for bucket in self.buckets:
             bucket.write(bucket.global_weights)
         return moved
+
+    def salvage(self) -> list[dict[str, Any]]:
+        """Apply the rounds in flight that have arrived. Undo the start of the others, and describe them."""
+        abandoned = []
+        for number, fragment in enumerate(self.fragments):
+            try:
+                self._wait_and_apply(fragment)
+            except (PeerLost, RuntimeError):
+                abandoned.append({"fragment": number, "weight": fragment.weight, "launched": fragment.abandon()})
+                self.started -= 1
+        return abandoned
 
     def drop(self) -> None:
         """Discard the rounds in flight and the step counters."""

@@ -141,6 +141,12 @@ class SwitchingSync(Sync):
         self._stop_timing()
         self.gradients.close()
 
+    def salvage(self) -> dict[str, Any]:
+        """Salvage the active mode's state, and the gradient residuals. See `Sync.salvage`."""
+        self._stop_timing()
+        gradients = self.gradients.salvage()
+        return gradients if self.rounds is None else {**self.rounds.salvage(), GRADIENTS: gradients}
+
     @property
     def compresses(self) -> bool:
         """Always true: both modes use a codec."""

@@ -53,7 +53,7 @@ class Dispatcher:
         self._show = show
         self._callbacks: list[Callback] = []
         self._state_keys: list[str] = []
-        self._deferred: deque[tuple[str, str]] = deque()
+        self._deferred: deque[tuple[str, str, bool, dict[str, Any] | None]] = deque()
         self._warned_unwritable = False
 
     def add(self, callback: Callback, keep: Callable[[str, Callback], None]) -> None:
@@ -92,6 +92,10 @@ class Dispatcher:
             self.event(step, "snapshot", text, show=False, detail=detail)
         self._call_all(lambda callback: callback.on_checkpoint(self._kit, step))
 
+    def start_attempt(self, run: RunFolder, attempt: int) -> None:
+        """Report later events as part of another attempt, after the members have changed."""
+        self._run, self._attempt = run, attempt
+
     def world_change(self) -> None:
         """Report that the runtime was rebuilt."""
         self._call_all(lambda callback: callback.on_world_change(self._kit))
@@ -116,16 +120,22 @@ class Dispatcher:
         """Report an event at the current step."""
         self.event(self._kit.step_number, event, text)
 
-    def defer(self, event: str, text: str) -> None:
+    def defer(self, event: str, text: str, *, show: bool = True, detail: dict[str, Any] | None = None) -> None:
         """Queue an event until the next `flush`. This is safe on any thread, and before the callbacks have started."""
-        self._deferred.append((event, text))
+        self._deferred.append((event, text, show, detail))
 
     def flush(self) -> None:
         """Report the queued events, and any warnings about GPU kernels, at the current step."""
         for text in take_notices():
             self.defer("kernel", text)
         while self._deferred:
-            self.notify(*self._deferred.popleft())
+            event, text, show, detail = self._deferred.popleft()
+            self.event(self._kit.step_number, event, text, show=show, detail=detail)
+
+    def flush_if_started(self) -> None:
+        """Call `flush`, unless no callback would receive the events yet."""
+        if self._callbacks:
+            self.flush()
 
     def decision(self, step: int, choice: str, value: Any, reason: str) -> None:
         """Append an automatic choice and its reason to `decisions.jsonl`."""

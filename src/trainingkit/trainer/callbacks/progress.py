@@ -71,10 +71,11 @@ class Progress(Callback):
     """Shows progress on the first rank of each host, unless `run.log_every` is 0.
 
     Args:
+        local_rank: Returns this rank's index on its host.
         sync: Returns the synchronizer, for the compression ratio.
     """
 
-    def __init__(self, local_rank: int, *, sync: Callable[[], Sync]) -> None:
+    def __init__(self, local_rank: Callable[[], int], *, sync: Callable[[], Sync]) -> None:
         self._local_rank = local_rank
         self._sync = sync
         self._display: LineProgress | BarProgress | None = None
@@ -83,13 +84,19 @@ class Progress(Callback):
     def on_train_start(self, kit: RunContext) -> None:
         """Open a progress bar on a terminal, and plain lines elsewhere."""
         run = kit.config.run
-        if self._local_rank != 0 or run.log_every == 0:
+        if self._local_rank() != 0 or run.log_every == 0:
             return
         self._plain_bytes = int(self._sync().describe().get("fp32_bytes", 0))
         if sys.stdout.isatty():
             self._display = BarProgress(run.steps, start_step=kit.step_number)
         else:
             self._display = LineProgress(run.steps, every=run.log_every, start_step=kit.step_number)
+
+    def on_world_change(self, kit: RunContext) -> None:
+        """Open the display again, because the host's first rank and the length of the run may have changed."""
+        self.on_train_end(kit, "restarting")
+        self._display = None
+        self.on_train_start(kit)
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Show the step."""

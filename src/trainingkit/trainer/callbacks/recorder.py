@@ -6,10 +6,10 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 from trainingkit.cluster.machine import describe_machine, describe_versions
 from trainingkit.core.records import EvalRecord, EventRecord, LogRecord, Record, RecordWriter, StartRecord, StepRecord
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import gpu_name, total_bytes
 from trainingkit.models.facts import describe_model
 from trainingkit.sync.contract import Sync
@@ -22,19 +22,30 @@ class Recorder(Callback):
     """Appends records to a file. A record that cannot be written, as on a full disk, is dropped.
 
     Args:
-        start: The first record.
+        describe: Returns the record with which an attempt starts. Its rank selects the file.
         on_error: Called for each dropped record.
     """
 
-    def __init__(self, path: Path, start: StartRecord, on_error: Callable[[OSError], None]) -> None:
-        self._path = path
-        self._start = start
+    def __init__(
+        self, run: RunFolder, describe: Callable[[], StartRecord], on_error: Callable[[OSError], None]
+    ) -> None:
+        self._run = run
+        self._describe = describe
+        self._start = describe()
         self._on_error = on_error
         self._writer: RecordWriter | None = None
 
     def on_train_start(self, kit: RunContext) -> None:
         """Record the model, the data and the machine."""
         self._write(self._start)
+
+    def on_world_change(self, kit: RunContext) -> None:
+        """Continue in the file of this worker's new rank, if a new attempt has started."""
+        start = self._describe()
+        if start.attempt != self._start.attempt:
+            self._close()
+            self._start = start
+            self._write(start)
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Record this rank's part of the step."""
@@ -76,7 +87,7 @@ class Recorder(Callback):
     def _write(self, record: Record) -> None:
         try:
             if self._writer is None:
-                self._writer = RecordWriter(self._path)
+                self._writer = RecordWriter(self._run.metrics(self._start.rank))
             self._writer.write(record)
         except OSError as error:
             self._close()  # Reopening the file terminates a partly written line.

@@ -6,13 +6,13 @@ import resource
 import socket
 import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any
 
 import torch
 
 from trainingkit.core import timeline
 from trainingkit.core.records import PHASES
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.timeline import Span, Timeline
 from trainingkit.device import peak_allocated_bytes
 from trainingkit.parallel.pipeline import Pipeline
@@ -24,23 +24,28 @@ FIRST_STEP, GROWTH = 3, 10
 
 
 class Timelines(Callback):
-    """Profiles selected steps and writes the latest profile to `path`.
+    """Profiles selected steps and writes the latest profile to the run folder.
 
     Args:
         on_error: Called if the file cannot be written.
     """
 
     def __init__(
-        self, state: TrainState, path: Path, device: torch.device, on_error: Callable[[OSError], None]
+        self, state: TrainState, run: RunFolder, device: torch.device, on_error: Callable[[OSError], None]
     ) -> None:
         self._state = state
         self._clock = state.clock
-        self._path = path
+        self._run = run
         self._device = device
         self._on_error = on_error
         self._next = state.start_step + FIRST_STEP
         if isinstance(state.model, Pipeline):
             state.model.timer = state.clock.piece
+
+    def on_world_change(self, kit: RunContext) -> None:
+        """Profile the new ranks soon, and at the same steps on all of them."""
+        if self._state.start_step == kit.step_number:
+            self._next, self._clock.detailed = kit.step_number + FIRST_STEP, False
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Write the timeline if this step was profiled, and decide whether to profile the next one."""
@@ -65,7 +70,7 @@ class Timelines(Callback):
             memory=self._memory(),
         )
         try:
-            timeline.write(self._path, profile)
+            timeline.write(self._run.timeline(rank), profile)
         except OSError as error:
             self._on_error(error)
 

@@ -28,13 +28,14 @@ class Tracking(Callback):
 
     def __init__(self) -> None:
         self._run_id: str | None = None
+        self._is_open = False
         self._trackers: list[tuple[str, BackgroundTracker]] = []
 
     def on_train_start(self, kit: RunContext) -> None:
         """Open the trackers in the background."""
         if kit.rank != 0:
             return
-        self._run_id = self._run_id or _stored_run_id(kit.folder)
+        self._run_id, self._is_open = self._run_id or stored_run_id(kit.folder), True
         # The trackers' own settings are omitted because a URI can contain a password.
         settings = kit.config.model_dump(mode="json", exclude={"trackers"}, exclude_none=True)
         run = TrackedRun(self._run_id, kit.folder, kit.step_number, flatten(settings))
@@ -46,6 +47,13 @@ class Tracking(Callback):
                 continue
             tracker = BackgroundTracker(functools.partial(section.open, run), key=f"{run.id}-{index}")
             self._trackers.append((table["kind"], tracker))
+
+    def on_world_change(self, kit: RunContext) -> None:
+        """Take over the trackers if this worker has become rank 0, or release them if it no longer is."""
+        if kit.rank == 0 and not self._is_open:
+            self.on_train_start(kit)
+        elif kit.rank != 0 and self._is_open:
+            self.on_train_end(kit, "restarting")
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Submit the step's metrics."""
@@ -81,7 +89,7 @@ class Tracking(Callback):
             for _, tracker in self._trackers:
                 tracker.join(max(0.0, deadline_s - time.monotonic()))
         self._report_problems(kit)
-        self._trackers = []
+        self._trackers, self._is_open = [], False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the run id, so that a resume from another host's disk continues the same tracker run."""
@@ -101,7 +109,7 @@ class Tracking(Callback):
                 kit.event("tracker", f"The {kind} tracker {problem}. All metrics are still in the run folder.")
 
 
-def _stored_run_id(folder: Path) -> str:
+def stored_run_id(folder: Path) -> str:
     """Read or create the run's id. The file covers a restart before the first snapshot."""
     with contextlib.suppress(OSError, ValueError):
         return uuid.UUID((folder / ID_FILE).read_text(encoding="ascii")).hex

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shutil
 import time
@@ -15,6 +16,7 @@ import torch
 from torch import nn
 
 from trainingkit.core import decisions, records
+from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_seconds, parse_seconds
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.placing import ParallelModel
@@ -124,7 +126,14 @@ class Checkpointer:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Take over from the checkpointer of a runtime that was rebuilt in mid-run."""
         self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
-        self._memory = state_dict["memory"]
+        self._memory = state_dict.get("memory")
+        if "memory" not in state_dict and self._memory_every:
+            self._memory, _ = self._open_memory()
+
+    def abandon(self) -> None:
+        """Wait for the snapshot in progress, which a lost rank may have cut short, and free the staging buffers."""
+        with contextlib.suppress(CheckpointError):
+            self._snapshots.close()
 
     def requests_snapshot(self) -> bool:
         """Return whether this rank requests a snapshot after the current step."""
@@ -143,7 +152,8 @@ class Checkpointer:
         """Record a validation loss, and return whether `snapshot.keep_best` requires a snapshot of this step."""
         best = self._improvements[0][1] if self._improvements else math.inf
         if not (self._keep_best and step > 0 and loss < best):
-            return False
+            # A lost rank may have interrupted this step's snapshot.
+            return self.saved_step == 0 and self._improvements[:1] == [(step, loss)]
         self._improvements.insert(0, (step, loss))
         return True
 
@@ -343,13 +353,11 @@ class Checkpointer:
 
     def _recover_from_memory(self) -> None:
         """Move a newer in-memory snapshot to disk, even if `snapshot.memory_every` has been turned off since."""
-        session, target = self._session, self._snapshots.target
+        target = self._snapshots.target
         wanted = on_all_ranks(target.group, lambda: has_memory(target.folder), doing="opening the memory")
         if not (self._memory_every or any(wanted)):
             return
-        memory, former = on_all_ranks(target.group, self._memory_folders, doing="opening the memory")[
-            session.disks.leader
-        ]
+        memory, former = self._open_memory()
         assert memory is not None
         self._memory = memory if self._memory_every else None
         try:
@@ -361,6 +369,10 @@ class Checkpointer:
             step, on_disk = found
             older = f"the newest on disk was from step {on_disk}" if on_disk else "there was none on disk"
             self._notify("snapshot", f"Snapshot of step {step} was restored from the hosts' memory: {older}.")
+
+    def _open_memory(self) -> tuple[Path | None, list[Path]]:
+        group, leader = self._session.snapshot_group, self._session.disks.leader
+        return on_all_ranks(group, self._memory_folders, doing="opening the memory")[leader]
 
     def _memory_folders(self) -> tuple[Path | None, list[Path]]:
         """Return the run's in-memory folder and those from before rollbacks. Only a disk's leader looks them up."""

@@ -55,7 +55,6 @@ class RollbackPlanner:
         self._alone = alone
         self._written = written
         self._notify = notify
-        self._target_step: int | None = None
 
     def plan(self) -> bool:
         """Choose a step to roll back to and return True, or tell the user how to roll back manually."""
@@ -63,11 +62,11 @@ class RollbackPlanner:
         if state.can_restart and self._max_rollbacks and state.steps_left != 1 and not self._alone():
             self._written()
             look = self._choose_step if self._session.rank == 0 else lambda: (None, "")
-            self._target_step, why_not = on_all_ranks(
+            state.rollback_step, why_not = on_all_ranks(
                 self._session.snapshot_group, look, doing="choosing a step to roll back to"
             )[0]
-        if self._target_step is not None:
-            text = f"the run rolls back to step {self._target_step} and skips the batches since then."
+        if state.rollback_step is not None:
+            text = f"the run rolls back to step {state.rollback_step} and skips the batches since then."
             self._notify(EVENT, f"{IN_A_ROW} spikes in a row: {text}")
             return True
         by_hand = f"trainingkit recover {shlex.quote(str(self._session.run.root))}"
@@ -99,7 +98,7 @@ class RollbackPlanner:
         return found, "" if found is not None else "No snapshot is old enough to roll back to. "
 
     def _roll_back(self) -> None:
-        run, step, now = self._session.run, self._target_step, self._state.step
+        run, step, now = self._session.run, self._state.rollback_step, self._state.step
         assert step is not None
         reason = f"{IN_A_ROW} spikes in a row until step {now}; the batches of steps {step + 1} to {now} are skipped"
         before = read_skips(run)

@@ -38,6 +38,7 @@ NEUTRAL = (
     "eval.prompt",
     "snapshot",
     "journal",
+    "membership",
     "trackers",
     "memory",
     "sync.residuals",

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.features import Feature, features_of
+from trainingkit.trainer.config.features import Feature, features_of, is_fixed_layout
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.config.rules import BUDGET_OVERRIDES_RECOMPUTE, RULES, SELECTIVE_BECOMES_FULL, Rule, Status
 
@@ -60,6 +60,32 @@ def checkpointing_mode(config: KitConfig) -> str:
     if not isinstance(config, Recipe) or BUDGET_OVERRIDES_RECOMPUTE.matches(used):
         return "none"
     return "full" if SELECTIVE_BECOMES_FULL.matches(used) else config.parallel.recompute
+
+
+def continues_in_process(config: KitConfig) -> bool:
+    """Return whether the workers of an elastic run change members without restarting. That needs whole replicas."""
+    parallel = config.parallel if isinstance(config, Recipe) else None
+    has_mesh = parallel is not None and (parallel.spreads or is_fixed_layout(parallel))
+    return config.membership.on_failure == "continue" and not has_mesh
+
+
+def restart_hosts(recipe: Recipe, host_of_rank: Sequence[int], lost: Collection[int], fewest: int) -> list[int]:
+    """Return each rank's host after a restart without the `lost` hosts, or an empty list if none is possible.
+
+    The last hosts are left out too until the mesh is valid. Host 0 coordinates restarts, so it must remain.
+
+    Args:
+        fewest: MIN of `--hosts MIN:MAX`, or 0 for a fixed number of hosts.
+    """
+    hosts = sorted(set(host_of_rank) - set(lost))
+    for count in range(len(hosts), fewest - 1, -1) if fewest and 0 in hosts else ():
+        remaining = [host for host in host_of_rank if host in hosts[:count]]
+        try:
+            check_compatibility(recipe, world_size=len(remaining))
+        except ConfigError:
+            continue
+        return remaining
+    return []
 
 
 def restart_world_size(recipe: Recipe, workers: int, lost: int) -> int:

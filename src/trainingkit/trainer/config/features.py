@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 
+from trainingkit.parallel.section import ParallelSection
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.balance.setting import is_adaptive_split
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
@@ -43,11 +44,16 @@ class Feature(enum.Enum):
     RESTARTS = "run.restarts"
     MIN_WORKERS = "run.min_workers"
     GRACE = "run.grace_s"
+    MIN_HOSTS = "membership.min_hosts"
+    RESTART_ON_FAILURE = "membership.on_failure = 'restart'"
+    FIXED_LAYOUT = "parallel.replicate or parallel.auto"
 
     # The configuration alone does not determine these. The code that observes one passes it in.
     ATTACH = "attach()"
     COMPRESS = "compress()"
     NO_OPTIMIZER = "compress() without an optimizer"
+    HOST_RANGE = "--hosts MIN:MAX"
+    OWN_LAUNCHER = "workers that TrainingKit starts"
     ISLANDS = "sync.islands"
     CHANGING_FORMATS = "fp16 or emulated formats that precision.compute chooses at run time"
     NO_BLOCKS = "a model without repeated blocks"
@@ -85,11 +91,18 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
         Feature.AUTO_COMPILE: run.compile == "auto" and run.tune,
         Feature.RESTARTS: run.restarts > 0,
         Feature.MIN_WORKERS: run.min_workers is not None,
+        Feature.MIN_HOSTS: config.membership.min_hosts > 0,
+        Feature.RESTART_ON_FAILURE: config.membership.on_failure == "restart",
         Feature.GRACE: run.grace_s != type(run).model_fields["grace_s"].default,
     }
     if isinstance(config, Recipe):
         used |= _recipe_features(config)
     return {feature for feature, is_used in used.items() if is_used}
+
+
+def is_fixed_layout(parallel: ParallelSection) -> bool:
+    """Return whether the layout is chosen for one number of ranks."""
+    return bool(parallel.auto) or parallel.replicate is not None
 
 
 def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
@@ -99,6 +112,7 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.TENSOR: parallel.tensor > 1,
         Feature.PIPELINE: parallel.pipeline > 1,
         Feature.EXPERT: parallel.expert > 1,
+        Feature.FIXED_LAYOUT: is_fixed_layout(parallel) and not parallel.spreads,
         Feature.ZBV: parallel.pipeline > 1 and parallel.schedule == "zbv",
         Feature.BOUNDARY: parallel.boundary != "none",
         Feature.RECOMPUTE: parallel.recompute != "none",

@@ -44,6 +44,9 @@ HOST_KEYS = (
     "snapshot.staging",
     "journal.fsync_s",
     "journal.queue_mb",
+    "membership.start_s",
+    "membership.wait_s",
+    "membership.backlog_mb",
 )
 """Settings and sections that each host chooses for itself."""
 

@@ -39,6 +39,7 @@ from trainingkit.trainer.config.sections import (
     BatchSection,
     EvalSection,
     JournalSection,
+    MembershipSection,
     MemorySection,
     RunSection,
     SnapshotSection,
@@ -88,6 +89,7 @@ class KitConfig(Section):
     sync: SyncSection = SyncSection()
     snapshot: SnapshotSection = SnapshotSection()
     journal: JournalSection = JournalSection()
+    membership: MembershipSection = MembershipSection()
     trackers: list[dict[str, Any]] = Field(default=[], description="experiment trackers, each a table with `kind`")
 
     @field_validator("trackers", mode="before")

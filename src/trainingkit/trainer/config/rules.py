@@ -101,6 +101,15 @@ NO_COMPILE = Rule(
     "Use replicas or parallel.shard, in bf16 or fp32 and without checkpointing. A script can call torch.compile.",
 )
 
+HOST_RANGE_RESTARTS = Rule(
+    Status.DEGRADED,
+    F.HOST_RANGE,
+    (*MESH, F.FIXED_LAYOUT, F.RESTART_ON_FAILURE),
+    "When a host is lost, the others restart from the newest snapshot on a valid mesh. The first host must survive, "
+    "and no host can join later.",
+    "Use whole replicas to continue without a restart.",
+)
+
 RULES: tuple[Rule, ...] = (
     Rule(
         Status.REFUSED,
@@ -279,16 +288,25 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.MIN_WORKERS,
-        MESH,
-        "A restart drops whole replicas only, and restarts lost workers if no smaller mesh is allowed.",
+        (*MESH, F.FIXED_LAYOUT),
+        "After a failure all workers restart from the newest snapshot. A restart drops whole replicas only, and "
+        "restarts lost workers if no smaller mesh is allowed.",
         "Leave parallel.replicate unset, and make run.min_workers a multiple of the ranks per replica.",
+    ),
+    HOST_RANGE_RESTARTS,
+    Rule(
+        Status.DEGRADED,
+        F.MIN_HOSTS,
+        (*MESH, F.FIXED_LAYOUT, F.RESTART_ON_FAILURE, F.OWN_LAUNCHER),
+        "The setting has no effect.",
+        "With `trainingkit train`, pass --hosts MIN:MAX. Under another launcher, use whole replicas.",
     ),
     Rule(
         Status.DEGRADED,
         F.ATTACH,
         (F.RESTARTS, F.MIN_WORKERS, F.GRACE),
         "Launcher settings have no effect, because TrainingKit does not start the script's workers.",
-        "Use torchrun's options, such as --max-restarts and --nnodes MIN:MAX.",
+        "Set membership.min_hosts, or use torchrun's options, such as --max-restarts and --nnodes MIN:MAX.",
     ),
     Rule(
         Status.REFUSED,

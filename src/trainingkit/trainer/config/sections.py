@@ -170,6 +170,30 @@ class JournalSection(Section):
     queue_mb: float = Field(default=64.0, gt=0, description="write queue size in MB; training waits when it is full")
 
 
+class MembershipSection(Section):
+    """The `[membership]` table: how workers leave and join a run with `--hosts MIN:MAX` or `--workers MIN:MAX`."""
+
+    on_failure: Literal["continue", "restart"] = Field(
+        default="continue",
+        description="'continue': surviving workers keep their state; 'restart': they restart from the last snapshot",
+    )
+    min_hosts: int = Field(
+        default=0,
+        ge=0,
+        description="in `attach` or under another launcher: fewest hosts to continue with; 0: the hosts are fixed",
+    )
+    grace_s: float = Field(default=60.0, ge=4, description="seconds without a heartbeat before a worker is dropped")
+    start_s: float = Field(
+        default=60.0, ge=0, description="seconds that MIN ready hosts wait for another one before training starts"
+    )
+    wait_s: float = Field(
+        default=3600.0, gt=0, description="seconds to wait for hosts, while too few remain, before the run stops"
+    )
+    backlog_mb: float = Field(
+        default=256.0, ge=0, description="host memory per worker for recent messages, from which a peer can catch up"
+    )
+
+
 def _is_size(text: str) -> bool:
     """Return whether `text` is a positive size in bytes."""
     try:

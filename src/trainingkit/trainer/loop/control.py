@@ -28,6 +28,7 @@ class Control(NamedTuple):
         save: `kit.request_save` was called.
         snapshot_due: The time between snapshots has elapsed.
         defer_snapshot: `kit.keep` holds tensors that the script may update after `kit.step`.
+        admit: A worker is ready to join.
         has_gradient: The loss requires a gradient.
         weight: The denominator of the mean loss.
         weighted_loss: The mean loss times `weight`.
@@ -40,6 +41,7 @@ class Control(NamedTuple):
     save: float = 0.0
     snapshot_due: float = 0.0
     defer_snapshot: float = 0.0
+    admit: float = 0.0
     has_gradient: float = 0.0
     weight: float = 0.0
     weighted_loss: float = 0.0

@@ -67,6 +67,7 @@ class DataPosition:
         self._loader: ResumableLoader | None = None
         self.in_epochs = False
         self._next_pass = 0
+        self._moved = False
         self.ended = False
 
     def state_dict(self) -> dict[str, Any]:
@@ -86,6 +87,19 @@ class DataPosition:
         if self._loader is not None:
             self._loader.rewind(batches)
 
+    def opening(self, loader: Iterable[Any]) -> dict[str, Any]:
+        """Return the position from which `batches` is about to start, in the format of `state_dict`."""
+        return self.state_dict() | {"feed": self._loader_state or self._wrap(loader).state_dict()}
+
+    def resize(self, ranks: int, position: Mapping[str, Any] | None) -> None:
+        """Continue with another number of ranks. With a `position`, the next call of `batches` starts there."""
+        self._ranks = ranks
+        if position is not None:
+            self._epoch, self._loader = position["epoch"], None
+            self._loader_state = position["feed"] and {**position["feed"], "mark": None}  # this rank's batches change
+            self._generators = LoaderGenerators(position["loader_random"] or {})
+            self._moved = True
+
     def epochs(self, count: int, finished: Callable[[], bool]) -> Iterator[int]:
         """Yield the remaining epoch numbers until `finished()`. See `Kit.epochs`."""
         self.in_epochs = True
@@ -93,8 +107,9 @@ class DataPosition:
             self._notify("resume", f"Nothing left to do: all {count} epochs are done.")
         try:
             while self._epoch < count and not finished():
+                self._moved = False
                 yield self._epoch
-                if not finished():
+                if not (finished() or self._moved):
                     self._epoch += 1
                     self._loader = self._loader_state = None
         finally:
@@ -123,20 +138,22 @@ class DataPosition:
 
     def _open(self, loader: Iterable[Any]) -> ResumableLoader:
         """Start the next pass over the loader, or resume the interrupted one."""
-        first = self._epoch if self.in_epochs else self._next_pass
-        self._loader = ResumableLoader(
-            loader,
-            passes=1 if self._single_pass else None,
-            first=first,
-            ranks=self._ranks,
-            own=self._generators,
-            notify=lambda text: self._notify("data", text),
-        )
+        self._loader, self._moved = self._wrap(loader), False
         if self._loader_state is not None:
             self._loader.load_state_dict(self._loader_state)
             self._loader_state = None
         self._next_pass = self._loader.first + 1
         return self._loader
+
+    def _wrap(self, loader: Iterable[Any]) -> ResumableLoader:
+        return ResumableLoader(
+            loader,
+            passes=1 if self._single_pass else None,
+            first=self._epoch if self.in_epochs else self._next_pass,
+            ranks=self._ranks,
+            own=self._generators,
+            notify=lambda text: self._notify("data", text),
+        )
 
     def _all_ranks_have_batch(self, batch: Any) -> bool:
         """Return whether every rank has a next batch."""

@@ -54,6 +54,7 @@ class StepEngine:
         is_local_step: Whether the current or latest step is a local one, on which each rank decides alone.
         keeps_inputs: Whether micro-batches are kept for a retry.
         loss_in_backward: Whether the loss is known only after backward, as in a pipeline.
+        unreported: The attempt whose update has been applied, until the caller has reported its step.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class StepEngine:
         probe: OptimizerProbe | None = None,
     ) -> None:
         self.is_local_step = False
+        self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
         self.keeps_inputs = (state.compute.runs_low or is_gpu(session.device)) and state.parallel is None
         self.loss_in_backward = state.parallel is not None and state.parallel.stages is not None
@@ -184,7 +186,7 @@ class StepEngine:
         else:
             loss, self._tokens = readback.wait()
         self._sync.report_loss(loss)
-        self._session.check_peers()
+        self._session.check_peers(exchanged=not self.is_local_step)
         return Attempt(
             step=state.step + 1,
             loss=loss,
@@ -193,6 +195,7 @@ class StepEngine:
             is_retry=self._is_retry,
             out_of_memory=self._memory.caught,
             micro_batches=self._inputs,
+            tokens=int(self._tokens),
             mispredicted=self._on_gpu and not self._denominators.verify(),
         )
 
@@ -205,7 +208,7 @@ class StepEngine:
         state, clock, tokens = self._state, self._clock, int(self._tokens)
         lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        stats = self._commit() if skip_reason is None else self._abort()
+        stats = self._commit(attempt) if skip_reason is None else self._abort()
         clock.add(("update",), self._update_began, clock.mark())
         if stats.waited_s:
             clock.move("update", "stall", stats.waited_s)
@@ -336,10 +339,12 @@ class StepEngine:
         self._inputs.append(micro_batch)
         self._input_bytes += batch_bytes(micro_batch.batch)
 
-    def _commit(self) -> SyncStats:
+    def _commit(self, attempt: Attempt) -> SyncStats:
         state = self._state
         apply_update(state.updates, state.rate)
         state.clipper.commit()
+        self.unreported = attempt
+        self._buffers.discard_backup()
         if self.is_local_step and state.config.frees_gradients_early:
             clear_gradients(state.optimizer)
         return self._sync.commit()

@@ -63,6 +63,11 @@ class RecipeSchedule:
         self._update += 1
         self._apply()
 
+    def set_total(self, total: int) -> None:
+        """Change the number of updates in the whole run."""
+        self._total = total
+        self._apply()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the update count and the peak rates."""
         return {"update": self._update, "peaks": self._peaks}

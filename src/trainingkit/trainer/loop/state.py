@@ -76,13 +76,15 @@ class TrainState:
         parallel: The model's placement on a device mesh, or None.
         kept: The objects given to `kit.keep`, and the callbacks that have a state.
         step: The number of completed optimizer steps, including those before a resume.
-        start_step: The value of `step` when this loop started.
+        start_step: The value of `step` when this loop started, or when its members last changed.
         skipped_in_a_row: The number of consecutive skipped updates.
         stopped: What interrupted the run, such as the name of a signal, or None.
         finished_early: Whether the ranks have agreed to a `kit.request_stop`.
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
         save_request: Whether this rank has a pending `kit.request_save`.
         can_restart: Whether the caller starts a new loop if this one stops for one of `RESTART_REASONS`.
+        rollback_step: The step to which a planned rollback returns, or None.
+        admitting: Whether the ranks have agreed to admit a worker before the next step.
     """
 
     config: KitConfig
@@ -109,6 +111,8 @@ class TrainState:
     finish_request: str | None = None
     save_request: bool = False
     can_restart: bool = False
+    rollback_step: int | None = None
+    admitting: bool = False
 
     def __post_init__(self) -> None:
         self.history = StepHistory(scaler=self.scaler, clip=self.clipper, spikes=self.spikes, updates=self.updates)

@@ -68,6 +68,8 @@ class StepRunner:
                 while isinstance(verdict, Retry):
                     if runtime.journal is not None:
                         runtime.journal.discard_step()
+                    if runtime.backlog is not None:
+                        runtime.backlog.discard_step()
                     if not verdict.micro_batches:
                         self._state.position.rewind(self._state.config.step.accumulate)
                         self._state.clock.restart()
@@ -93,6 +95,19 @@ class StepRunner:
             state.finished_early = True
             self._events.notify("early_stop", state.finish_request or "Stopping at the request of another rank.")
 
+    def report_interrupted(self) -> None:
+        """Count a step whose update was applied before a lost rank interrupted it. Its metrics are this rank's."""
+        attempt, self._engine.unreported = self._engine.unreported, None
+        if attempt is None:
+            return
+        state = self._state
+        state.step = attempt.step
+        seconds, phases = state.clock.lap()
+        lr = max((float(group["lr"]) for group in state.optimizer.param_groups), default=0.0)
+        metrics = StepMetrics(state.step, attempt.loss, attempt.tokens, lr, attempt.grad_norm, seconds, phases)
+        metrics.local_loss, metrics.local_tokens = attempt.loss, attempt.tokens
+        self._events.step_end(metrics)
+
     def _decide(self) -> tuple[Attempt, Verdict, StepResult]:
         """Ask the guards about the accumulated gradient, then apply or discard it."""
         attempt = self._engine.reduce()
@@ -107,6 +122,9 @@ class StepRunner:
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         self._accept_requests(attempt, verdict, result)
         metrics = self._measure(attempt, result)
+        self._engine.unreported = None
+        if runtime.backlog is not None:
+            runtime.backlog.add(state.step, result)
         events.step_end(metrics)
         if result.reason is not None:
             events.notify("abort", f"Step {state.step} was aborted: {result.reason}.")
@@ -131,6 +149,7 @@ class StepRunner:
             state.stopped = self._stop.requested or "a request to another rank"
         elif control.finish:
             self.finish_early()
+        state.admitting = control.admit > 0
         # Local steps receive the sums one step late, so a request that was just served arrives a second time.
         self._saves_on_request = control.save > 0 and not (attempt.is_local and self._saves_on_request)
         if self._saves_on_request:

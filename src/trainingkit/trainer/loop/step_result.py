@@ -32,6 +32,7 @@ class Attempt:
         out_of_memory: Whether this rank ran out of memory. If so, `grad_norm` is NaN.
         micro_batches: The inputs, or nothing if the engine did not keep them for a retry.
         mispredicted: Whether this rank predicted a loss denominator wrongly. If so, `grad_norm` is NaN.
+        tokens: The number of tokens on this rank.
     """
 
     step: int
@@ -42,6 +43,7 @@ class Attempt:
     out_of_memory: bool
     micro_batches: Sequence[MicroBatch]
     mispredicted: bool = False
+    tokens: int = 0
 
 
 @dataclass(slots=True)

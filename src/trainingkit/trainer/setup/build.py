@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from trainingkit.cluster.islands import FEWEST_RANKS
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.records import StartRecord
 from trainingkit.device import device_clock
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.placing import ParallelModel
@@ -33,7 +35,7 @@ from trainingkit.sync.step_ddp import StepDDP
 from trainingkit.trainer.balance.build import make_balance
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.callbacks.recorder import Recorder, start_record
+from trainingkit.trainer.callbacks.recorder import Recorder
 from trainingkit.trainer.callbacks.timelines import Timelines
 from trainingkit.trainer.callbacks.tracking import Tracking
 from trainingkit.trainer.config.recipe import KitConfig
@@ -120,18 +122,28 @@ def _make_scaler(model: nn.Module) -> LossScaler:
     return LossScaler()
 
 
-def builtin_callbacks(state: TrainState, session: Session, sync: Sync, events: Dispatcher) -> list[Callback]:
-    """Return the callbacks that record every run."""
+def builtin_callbacks(
+    state: TrainState, session: Session, events: Dispatcher, describe: Callable[[], StartRecord]
+) -> list[Callback]:
+    """Return the callbacks that record every run. `describe` returns the current attempt's start record."""
     return [
-        Recorder(session.run.metrics(session.rank), start_record(state, session, sync), events.warn_unwritable),
-        Timelines(state, session.run.timeline(session.rank), session.device, events.warn_unwritable),
+        Recorder(session.run, describe, events.warn_unwritable),
+        Timelines(state, session.run, session.device, events.warn_unwritable),
         *([Tracking()] if state.config.trackers else []),
     ]
 
 
-def make_replica_sync(state: TrainState, session: Session) -> tuple[Sync, dist.ProcessGroup | None]:
-    """Return the synchronizer between replicas, and the group of ranks that hold the same buffers as this one."""
+def make_replica_sync(
+    state: TrainState, session: Session, *, islands: str | None = None
+) -> tuple[Sync, dist.ProcessGroup | None]:
+    """Return the synchronizer between replicas, and the group of ranks that hold the same buffers as this one.
+
+    Args:
+        islands: Replaces `sync.islands`.
+    """
     model, optimizer, config, parallel = state.local_model, state.optimizer, state.config, state.parallel
+    if islands is not None:
+        config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
         sync = make_sync(model, optimizer, session, config, group=session.group, bucket_views=not is_script)

@@ -22,14 +22,18 @@ from trainingkit.trainer.setup.session import Session
 BATCH_SIZES = "batch_sizes.json"
 
 
-def with_total_steps(recipe: Recipe, info: DataInfo, session: Session) -> Recipe:
-    """Return the recipe with `run.steps` derived from `run.epochs`, if that is set. Every rank must call this."""
+def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: int | None = None) -> Recipe:
+    """Return the recipe with `run.steps` derived from `run.epochs`, if that is set. Every rank must call this.
+
+    Args:
+        step: The step after which the members have changed, or -1 on a new member. The default is the newest snapshot.
+    """
     if recipe.run.epochs is None:
         return recipe
     path = session.run.root / BATCH_SIZES
     saved = [place.step for place in places(session.run.snapshots) if judge(place, contents=False).problem is None]
     epoch_samples = info.train_samples * session.data_ranks / session.data_shard[1]
-    local = [max(saved, default=0), _read_history(path), epoch_samples]
+    local = [max(saved, default=0) if step is None else step, _read_history(path), epoch_samples]
     gathered = all_gather_json(local, session.control_group)
     # The newest snapshot counts. With `data.per_host` the longest epoch counts, and other hosts repeat their data.
     resume_step, history, _ = max(gathered)

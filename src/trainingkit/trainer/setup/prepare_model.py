@@ -89,6 +89,8 @@ def prepare_model(
     observed = (
         model_features(model) | format_features(config, session) | ({Feature.ATTACH} if corpus is None else set())
     )
+    if session.place.launcher == "trainingkit":
+        observed.add(Feature.OWN_LAUNCHER)
     check_compatibility(config, world_size=session.world_size, observed=observed)
     recipe = config if isinstance(config, Recipe) else None
     if notice := chunk_loss(

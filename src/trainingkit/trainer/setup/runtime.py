@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +35,7 @@ from trainingkit.trainer.loop.local_steps import settle
 from trainingkit.trainer.loop.rng import random_state, set_random_state
 from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.membership.backlog import Backlog
 from trainingkit.trainer.setup.build import make_replica_sync
 from trainingkit.trainer.setup.session import Session
 
@@ -49,12 +51,14 @@ class Handover:
         usual_weight: See `StepEngine.usual_weight`.
         random: The state of the global random generators, from which reconnecting may draw.
         checkpointer: See `Checkpointer.state_dict`.
+        islands: Replaces `sync.islands`, after the members have changed.
     """
 
     sync: dict[str, Any]
     usual_weight: float
     random: dict[str, Any]
     checkpointer: dict[str, Any]
+    islands: str | None = None
 
 
 class Runtime:
@@ -64,6 +68,7 @@ class Runtime:
 
     Args:
         handover: The result of `suspend` on the runtime that this one replaces.
+        backlog: Keeps the recent messages of an elastic run.
     """
 
     def __init__(
@@ -73,15 +78,30 @@ class Runtime:
         events: Dispatcher,
         stop: StopRequest,
         handover: Handover | None = None,
+        backlog: Backlog | None = None,
     ) -> None:
         self.session = session
         self._state = state
         self._events = events
         self._stop = stop
         self.collectives = Collectives(lambda: session.control_group)
-        self.sync, buffer_group = make_replica_sync(state, session)
+        self.sync, buffer_group = make_replica_sync(state, session, islands=handover.islands if handover else None)
         self.buffers = ModelBuffers(state.model, buffer_group)
-        self._open_storage()
+        self.backlog = backlog
+        with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later
+            on_error.callback(remove_reducer, self.sync.module)
+            on_error.callback(self.sync.close)
+            self._open_storage()
+            on_error.callback(self.saving.close)
+            self._build_step()
+            on_error.callback(self.engine.close)
+            if handover is not None:
+                self._take_over(handover)
+            on_error.pop_all()
+
+    def _build_step(self) -> None:
+        state, session, events = self._state, self.session, self._events
+        self._has_backlog = self.backlog is not None and self.backlog.listen(self.sync, state, session.world_size)
         self.engine = StepEngine(
             state,
             session,
@@ -90,7 +110,7 @@ class Runtime:
             self.collectives,
             requests=self._requests,
             notify=partial(events.notify, "device"),
-            probe=self._probe_optimizer if self.journal is not None else None,
+            probe=self._probe_optimizer if self.journal is not None or self._has_backlog else None,
         )
         self.rollback = RollbackPlanner(
             session,
@@ -100,12 +120,13 @@ class Runtime:
             notify=events.notify,
         )
         self.guards = self._make_guards()
-        if handover is not None:
-            self.sync.load_state_dict(handover.sync)
-            self.engine.restore_usual_weight(handover.usual_weight)
-            self.checkpointer.load_state_dict(handover.checkpointer)
-            self._align_history()
-            set_random_state(handover.random)
+
+    def _take_over(self, handover: Handover) -> None:
+        self.sync.load_state_dict(handover.sync)
+        self.engine.restore_usual_weight(handover.usual_weight)
+        self.checkpointer.load_state_dict(handover.checkpointer)
+        self._align_history()
+        set_random_state(handover.random)
 
     def restore(self) -> StartPoint:
         """Load the newest snapshot into the state and replay the journal, if the run folder has them."""
@@ -151,6 +172,18 @@ class Runtime:
         if self.journal is not None:
             self._remove_empty_segment()
         return handover
+
+    def salvage(self) -> dict[str, Any]:
+        """Close the runtime at any point of a step, without collectives, and return `Sync.salvage`.
+
+        The collectives in flight must have finished or been interrupted.
+        """
+        self.abort()
+        self.checkpointer.abandon()
+        sync_state = self.sync.salvage()
+        remove_reducer(self.sync.module)
+        self.engine.cancel()
+        return sync_state
 
     def close(self) -> None:
         """Wait for pending writes, then stop the threads and remove the hooks.
@@ -243,11 +276,13 @@ class Runtime:
             save=state.save_request,
             snapshot_due=self.checkpointer.requests_snapshot(),
             defer_snapshot=state.kept.holds_tensors(),
+            admit=self.backlog is not None and self.session.has_joiner(),
             speeds=state.balance.figures(),
         )
 
     def _probe_optimizer(self) -> tuple[tuple[Mapping[str, Any], ...], Callable[[], dict[str, int]]]:
-        optimizer, probes = self._state.optimizer, self.journal is not None and self.journal.probes
+        optimizer = self._state.optimizer
+        probes = self._has_backlog or (self.journal is not None and self.journal.probes)
         return get_hyperparameters(optimizer), start_probe(optimizer) if probes else dict
 
     def _align_history(self) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import shutil
 import socket
+import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,9 +18,12 @@ import torch.distributed as dist
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
-from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.group_sockets import GROUP_SOCKETS
+from trainingkit.cluster.groups import close_groups, new_group
 from trainingkit.cluster.interface import own_address
 from trainingkit.cluster.machine import has_fast_bf16, host_key
+from trainingkit.cluster.membership.elastic import Elastic
+from trainingkit.cluster.membership.membership import Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.peerwatch import PeerWatch
 from trainingkit.cluster.rank import ALONE, Place, find_place
@@ -26,7 +31,7 @@ from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks
 from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.cluster.torchprivate import default_store, master_address
 from trainingkit.core import decisions, outcome, records
-from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import capture_output, to_file
 from trainingkit.core.runfolder import RunFolder, new_run_path
@@ -38,6 +43,7 @@ from trainingkit.recovery.journal import slots
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.setup.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
+from trainingkit.trainer.setup.heartbeats import find_elastic, joining_membership, joining_place, start_membership
 from trainingkit.trainer.setup.lost_rank import LostRankHandler
 from trainingkit.trainer.tuning.run_tuner import make_tuner
 from trainingkit.tuning import Tuner
@@ -63,6 +69,8 @@ class Session:
         notes: (event, text) pairs to show the user at the start.
         peers: Detects dead ranks for backends that do not (NCCL).
         loss_group: On GPUs, a Gloo group for the thread that sums the loss.
+        membership: Names silent workers on other hosts and, in an elastic run, agrees on new members.
+        joins: For a worker that has yet to join a running job, its run folder. `run` is a temporary one until then.
         on_close: Releases the log file and the folder lock.
         on_leave: Destroys the process groups.
     """
@@ -83,6 +91,8 @@ class Session:
     notes: tuple[tuple[str, str], ...] = ()
     peers: PeerWatch | None = None
     loss_group: dist.ProcessGroup | None = None
+    membership: Membership | None = None
+    joins: RunFolder | None = None
     on_close: Callable[[], None] = lambda: None
     on_leave: Callable[[], None] = lambda: None
 
@@ -118,10 +128,25 @@ class Session:
             return self.place.local_rank, self.place.local_world_size
         return self.data_rank, self.data_ranks
 
-    def check_peers(self) -> None:
-        """Raise `PeerLost` if another rank has died, which invalidates the results of recent collectives."""
+    @property
+    def is_elastic(self) -> bool:
+        """Whether the members may change while this process trains."""
+        return self.membership is not None and self.membership.elastic is not None
+
+    def has_joiner(self) -> bool:
+        """Return whether this is rank 0 of an elastic run, and a worker is ready to be admitted."""
+        return self.rank == 0 and self.membership is not None and self.is_elastic and self.membership.has_joiner()
+
+    def check_peers(self, *, exchanged: bool = True) -> None:
+        """Raise `PeerLost` if another rank has died, which invalidates the results of recent NCCL collectives.
+
+        Args:
+            exchanged: Whether the caller is about to use such results.
+        """
         if self.peers is not None:
             self.peers.check()
+        if exchanged and self.membership is not None and self.membership.interrupted and is_gpu(self.device):
+            raise PeerLost("The collectives were aborted, because another rank was lost.")
 
     def watched(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that converts errors caused by a dead rank into a `PeerLost` that names it."""
@@ -148,6 +173,7 @@ def open_session(
     capture: bool = False,
     joins: bool = False,
     optimizer: torch.optim.Optimizer | None = None,
+    place: Place | None = None,
 ) -> Session:
     """Join the other ranks, check that their settings match, and set up this process.
 
@@ -157,16 +183,22 @@ def open_session(
             process as TrainingKit's own, which is ended if it hangs after the loss of a rank.
         joins: The launcher already holds the folder lock. Otherwise each disk's leader holds it for the session.
         optimizer: A script's optimizer, whose hyperparameters must also match on all ranks.
+        place: This process's place in an earlier session, if members have changed since the launcher assigned one.
 
     Raises:
         ClusterError, ConfigError, RunFolderError: If the rendezvous, the settings or the folder fail their checks.
     """
-    found_ranks = find_ranks(find_place(), join_s=config.sync.join_s)
-    place = found_ranks.place if found_ranks else ALONE
+    elastic = find_elastic(config)
     if config.run.deterministic:
         prepare_deterministic_matmuls()
+    if elastic is not None and elastic.join and place is None:
+        return _open_joining(config, elastic, run, capture=capture)
+    GROUP_SOCKETS.reset(enabled=elastic is not None)
+    with GROUP_SOCKETS.recording():
+        found_ranks = find_ranks(place or find_place(), join_s=config.sync.join_s)
+    place = found_ranks.place if found_ranks else ALONE
     chosen = agree_device(config.run.device, found_ranks)
-    backend = "gloo" if chosen.device.type == "cpu" else "cpu:gloo,cuda:nccl"
+    backend = backend_for(chosen.device)
     joined = found_ranks.open(timeout_s=config.sync.timeout_s, backend=backend) if found_ranks else None
     number = next(_OPENED)
     if joined is not None:
@@ -177,13 +209,52 @@ def open_session(
         disks = detect_disks(folder.root, joined.store, place.rank, place.world_size) if joined else Disks.single()
     with contextlib.ExitStack() as closing:
         _lock_folder(folder, joined, place, disks, closing, joins=joins, join_s=config.sync.join_s)
-        _clear_outcomes(folder, disks)
+        clear_outcomes(folder, disks)
         closing.callback(to_file(folder.log(place.rank)))
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
         session = _set_up(config, folder, joined, place, chosen, disks, capture=capture)
-        peers = _watch_peers(joined, session, closing, deadline_s=config.run.grace_s if capture else None)
-        return dataclasses.replace(session, peers=peers, on_close=closing.pop_all().close)
+        membership = start_membership(config, elastic, found_ranks, session.device) if found_ranks else None
+        if membership is not None:
+            closing.callback(membership.close)
+        deadline_s = config.run.grace_s if capture else None
+        peers = None if elastic else _watch_peers(joined, session, closing, deadline_s=deadline_s)
+        return dataclasses.replace(session, peers=peers, membership=membership, on_close=closing.pop_all().close)
+
+
+def backend_for(device: torch.device) -> str:
+    """Return the backend of the model's process group."""
+    return "gloo" if device.type == "cpu" else "cpu:gloo,cuda:nccl"
+
+
+def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *, capture: bool) -> Session:
+    """Set up a worker that starts alone, in a temporary folder, so that the running members need not wait for it."""
+    place = joining_place()
+    chosen = agree_device(config.run.device, None, first_index=place.local_rank)
+    folder = run or RunFolder((config.run.folder or new_run_path(RUNS, config.name)).absolute())
+    folder.create()
+    with contextlib.ExitStack() as closing:
+        scratch = RunFolder(Path(closing.enter_context(tempfile.TemporaryDirectory())))
+        scratch.create()
+        with contextlib.suppress(OSError):
+            shutil.copy(folder.choices, scratch.choices)
+        log = folder.logs_folder / f"joined-{place.local_rank}.log"
+        closing.callback(to_file(log))
+        if capture:
+            capture_output(log, keep_stdout=place.local_rank == 0)
+        if config.run.deterministic:
+            closing.enter_context(deterministic_algorithms())
+        session = _set_up(config, scratch, None, place, chosen, Disks.single(), capture=False)
+        membership = joining_membership(config, elastic, place, session.device)
+        closing.callback(membership.close)
+        return dataclasses.replace(
+            session,
+            attempt=2,  # the run has begun, so settings that depend on the number of ranks are not errors
+            membership=membership,
+            joins=folder,
+            on_leave=close_groups,
+            on_close=closing.pop_all().close,
+        )
 
 
 def _set_up(
@@ -339,7 +410,7 @@ def _lock_folder(
         raise refusal or RunFolderError(problem, field="run.folder", found=where, next_step=next_step)
 
 
-def _clear_outcomes(folder: RunFolder, disks: Disks) -> None:
+def clear_outcomes(folder: RunFolder, disks: Disks) -> None:
     """Remove the previous attempt's outcomes. The disk's leader also removes those of ranks that are not on it."""
     folder.outcome(disks.rank).unlink(missing_ok=True)
     for rank in outcome.read(folder) if disks.is_leader else ():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,11 +22,14 @@ from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
 from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.lr_schedule import LrSchedule
+from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.loop.update import apply_update, repeat_clipping
 from trainingkit.trainer.setup.session import Session
 
 NORM_TOLERANCE = 1e-4
 """Relative tolerance of the gradient norm, whose summation order depends on the number of threads."""
+
+Decode = Callable[[list[BucketMessages]], dict[str, torch.Tensor]]
 
 
 @dataclass(frozen=True)
@@ -41,13 +45,20 @@ class ReplayTarget:
 
 
 def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
+    """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
+    messages = loop.sync.gradient_messages
+    assert messages is not None
+    apply_recorded(loop, step, session.world_size, messages.mean_again)
+
+
+def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, decode: Decode) -> None:
     """Decode and clip one step's gradients, then step the optimizer and the LR schedule.
 
     Raises:
         CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
     """
     if step.numbers["committed"]:
-        _put_gradients(loop, step, session.world_size)
+        _put_gradients(loop.model, step, decode(_recorded_messages(step, ranks)))
         _clip(loop.model, step)
         for group, lr in zip(loop.optimizer.param_groups, step.numbers["lrs"], strict=True):
             _set_rate(group, float.fromhex(lr))
@@ -88,12 +99,9 @@ def _changed_setting_error(step: int, name: str) -> CheckpointError:
     )
 
 
-def _put_gradients(loop: ReplayTarget, step: Step, ranks: int) -> None:
-    messages = loop.sync.gradient_messages
-    assert messages is not None
-    found = messages.mean_again(_recorded_messages(step, ranks))
+def _put_gradients(model: nn.Module, step: Step, found: dict[str, torch.Tensor]) -> None:
     absent = set(step.shared["absent"])
-    for parameter, name in parameter_names(inner(loop.model)).items():
+    for parameter, name in parameter_names(inner(model)).items():
         if name in found and name not in absent:
             gradient = torch.empty_like(parameter)
             gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(found.pop(name))

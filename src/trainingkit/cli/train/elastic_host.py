@@ -1,0 +1,73 @@
+"""One host of `train --hosts MIN:MAX`: its workers, and the door through which further hosts join."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from trainingkit.cli.train.elastic_job import ElasticJob
+from trainingkit.cli.train.host_record import HostRecord
+from trainingkit.cli.train.memory_kill import MemoryKills
+from trainingkit.cli.train.offer import Offer, shared_table
+from trainingkit.cli.train.restart import judge_elastic
+from trainingkit.cli.train.run import print_line
+from trainingkit.cluster.hosts.address import Address
+from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.hosts.door import Door
+from trainingkit.cluster.membership.elastic import Elastic
+from trainingkit.cluster.rank import HostSlot
+from trainingkit.core import exitcodes
+from trainingkit.core.errors import RunFolderError
+from trainingkit.core.outcome import Verdict
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.config.recipe import Recipe, resolved_text
+
+
+def run_elastic_host(
+    recipe: Recipe,
+    run: RunFolder,
+    offer: Offer,
+    slot: HostSlot,
+    *,
+    port: int,
+    owns_folder: bool,
+    should_kill: Callable[[], bool] = bool,
+) -> Verdict:
+    """Train until this host's workers have ended. They join the offer's `members`, if it has any.
+
+    Args:
+        port: The preferred port of the door.
+        should_kill: See `ElasticJob.run`.
+    """
+    job = ElasticJob(recipe, Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)), print_line)
+    own_offer = replace(offer, recipe=shared_table(recipe), resuming=True)
+
+    def current_offer() -> dict[str, Any] | None:
+        return asdict(replace(own_offer, members=job.addresses)) if job.members else None
+
+    def record_position() -> None:
+        hosts = list(dict.fromkeys(member.host_id for member in job.members))
+        if owns_folder and job.host_id in hosts:
+            record = replace(HostRecord.read(run), min_hosts=offer.min_hosts, hosts=offer.max_hosts)
+            with contextlib.suppress(RunFolderError):  # a full disk must not stop training
+                replace(record, position=hosts.index(job.host_id)).write(run)
+
+    kills = MemoryKills(recipe, run)
+    with contextlib.closing(Door(Address(slot.local_addr, port), current_offer)) as door:
+        print_line(f"Hosts can join with: trainingkit join {door.address}")
+        with tempfile.TemporaryDirectory() as folder:
+            recipe_file = Path(folder, "recipe.toml")  # on a shared disk, the stored recipe has another host's paths
+            recipe_file.write_text(resolved_text(recipe), encoding="utf-8")
+            paths = (run.root, recipe_file)
+            result = job.run(paths, recipe.workers, slot, should_kill=should_kill, on_change=record_position)
+    if not (result.outcomes or result.crashed):
+        return Verdict(exitcodes.FAILED, "failed", "Another host failed before training began. See its output.")
+    verdict = kills.explained(judge_elastic(result).verdict, result.crashed)
+    if verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
+        other = next(member for member in job.members if member.host_id != job.host_id)
+        print_line(f"The other hosts may still be training. To return: trainingkit join {other.ip}")
+    return replace(verdict, message=printable(verdict.message))

@@ -1,0 +1,346 @@
+"""`Membership`: one worker's view of who belongs to the run."""
+
+from __future__ import annotations
+
+import functools
+import socket
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict, replace
+
+import torch
+
+from trainingkit.cluster.group_sockets import GROUP_SOCKETS
+from trainingkit.cluster.groups import abort_collectives
+from trainingkit.cluster.hosts.address import Address
+from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.membership.elastic import Elastic
+from trainingkit.cluster.membership.heartbeats import Heartbeats, Peer
+from trainingkit.cluster.membership.roster import (
+    Member,
+    Phase,
+    Roster,
+    Status,
+    has_abandoned,
+    joiners,
+    next_status,
+    was_dropped,
+)
+from trainingkit.cluster.store import serve_store
+from trainingkit.cluster.torchprivate import TCPStore
+from trainingkit.core.errors import ClusterError, PeerLost
+from trainingkit.core.units import format_seconds
+from trainingkit.device import is_gpu
+
+NAME_AFTER_S = 3.0
+"""The silence after which a peer is named on screen."""
+POLL_S = 0.25
+REMINDER_S = 60.0
+
+Notify = Callable[[str, Sequence[str]], None]
+"""Receives a message, and the names of the hosts that it is about."""
+
+
+class Dropped(PeerLost):
+    """The other members have continued without this worker."""
+
+
+@functools.cache
+def own_store(ip: str) -> TCPStore:
+    """Return the store that this process serves on `ip`. It is never closed, because peers may still be using it."""
+    return serve_store(ip)
+
+
+class Membership:
+    """Watches the other workers, and agrees with them on new members. Call `begin` or `introduce` first.
+
+    Args:
+        ip: The address at which the other hosts reach this one.
+        elastic: None for a run of fixed size, in which silent peers are only named.
+        grace_s: The silence after which a peer is dropped.
+        device: The device whose NCCL collectives are aborted when a member is lost.
+        port: The preferred port for heartbeats. If it is in use, a free one is taken.
+
+    Attributes:
+        notify: Called from any thread.
+        on_download: Called from a background thread with the status of a worker that asks this one for its state.
+        interrupted: Whether the collectives of the current roster have been interrupted.
+    """
+
+    def __init__(
+        self,
+        ip: str,
+        elastic: Elastic | None,
+        *,
+        grace_s: float,
+        notify: Notify,
+        device: torch.device,
+        port: int = 0,
+    ) -> None:
+        self.elastic = elastic
+        self.notify = notify
+        self.on_download: Callable[[Status], None] | None = None
+        self.interrupted = False
+        self._ip = ip
+        self._port = port
+        self._grace_s = grace_s
+        self._device = device
+        self._aborting: threading.Thread | None = None
+        self._named: set[str] = set()
+        self._downloads: set[tuple[str, int]] = set()
+        self._beats = self._listen()
+
+    @property
+    def member(self) -> Member:
+        """This worker."""
+        return self._beats.status.member
+
+    @property
+    def roster(self) -> Roster:
+        """The roster that this worker has adopted last."""
+        return self._beats.status.rosters[-1]
+
+    def begin(self, members: Sequence[Member]) -> None:
+        """Start as one of the first members of a run."""
+        with self._beats.changed:
+            first = Roster(1, tuple(members))
+            self._beats.watch(*members)
+            self._beats.publish(replace(self._beats.status, phase=Phase.TRAINING, generation=1, pending=(first,)))
+            self.confirm()
+
+    def introduce(self, addresses: Iterable[Address]) -> None:
+        """Contact a running job through the first of `addresses` that answers. Raise ClusterError if none does."""
+        problems = []
+        for address in addresses:
+            try:
+                self._beats.introduce(address)
+                return
+            except (OSError, ValueError) as error:
+                reason = (error.strerror or str(error)) if isinstance(error, OSError) else "not a worker"
+                problems.append(f"{address} ({reason})")
+        raise ClusterError(
+            "No worker of the run answers.",
+            found=", ".join(problems[:8]),
+            next_step="Check that the run is still training, and that all TCP ports are open between the hosts.",
+        )
+
+    def start_over(self) -> None:
+        """Become a new worker that is not a member, after the others have dropped this one."""
+        known = [peer.member for peer in self._beats.peers.values() if not peer.exited]
+        self._beats.close()
+        self._named.clear()
+        self._beats = self._listen()
+        self._beats.watch(*known)
+
+    def confirm(self) -> None:
+        """Record that all members have adopted the current roster, which its first collective proves."""
+        with self._beats.changed:
+            self._beats.publish(replace(self._beats.status, confirmed=self.roster, pending=()))
+        if self.elastic is not None:
+            self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
+
+    @property
+    def has_roster(self) -> bool:
+        """Whether this worker has adopted a roster since it started, or started over."""
+        return bool(self._beats.status.rosters)
+
+    def abandon(self) -> None:
+        """Make the collectives of the current roster fail on this worker. The others notice, and do the same."""
+        with self._beats.changed:
+            self._interrupt()
+        if self._aborting is not None:
+            self._aborting.join(self._grace_s)
+
+    def has_exited(self, member: Member) -> bool:
+        """Return whether a worker's process is known to have ended."""
+        peer = self._beats.peers.get(member.id)
+        return peer is None or peer.exited
+
+    def wait_for_interruption(self, timeout_s: float) -> bool:
+        """Return whether the collectives have been interrupted, waiting up to `timeout_s` for it."""
+        with self._beats.changed:
+            return self._beats.changed.wait_for(lambda: self.interrupted, timeout_s)
+
+    def has_joiner(self) -> bool:
+        """Return whether a worker is ready and could be admitted."""
+        assert self.elastic is not None
+        with self._beats.changed:
+            heard = self._beats.heard()
+            members = [self._beats.status, *(heard[key] for key in self.roster.ids if key in heard)]
+            return bool(joiners(members, heard, self.elastic.has_room))
+
+    def running_members(self) -> list[Member]:
+        """For a worker that is not a member, wait until it hears from a running job, and return the members it hears.
+
+        Raises:
+            ClusterError: If all known members have exited or are silent.
+        """
+        with self._beats.changed:
+            while True:
+                heard = self._beats.heard()
+                rosters = [status.confirmed for status in heard.values() if status.confirmed]
+                newest = max(rosters, key=lambda roster: roster.generation, default=Roster(0, ()))
+                peers = self._beats.peers
+                unheard = [key for key, peer in peers.items() if not (peer.status or self._beats.is_lost(peer))]
+                if not unheard:
+                    break
+                self._beats.changed.wait(POLL_S)
+        members = [member for member in newest.members if member.id in heard]
+        if not members:
+            raise ClusterError(
+                "The run has ended, or none of its workers can be reached.",
+                next_step="Check the other hosts. To continue a run that has stopped, use `trainingkit resume`.",
+            )
+        return members
+
+    def request_download(self, donor: Member) -> int:
+        """Ask a member for the training state, and return the number of the request."""
+        with self._beats.changed:
+            status = self._beats.status
+            self._beats.publish(replace(status, donor=donor.id, request=status.request + 1))
+            return status.request + 1
+
+    def agree(self, phase: Phase, *, patience_s: float, check: Callable[[float], None]) -> Roster:
+        """Wait until the workers have agreed on a roster that includes this one, and return it.
+
+        Args:
+            phase: `REGROUPING`, `PAUSING` or `READY`.
+            patience_s: How long to wait for a member that has heartbeats but does not stop training.
+            check: Called regularly with the seconds waited so far. It may raise an error to give up.
+
+        Raises:
+            Dropped: If the others have continued without this worker.
+        """
+        assert self.elastic is not None
+        beats, began_s, reminded_s = self._beats, time.monotonic(), NAME_AFTER_S - REMINDER_S
+        with beats.changed:
+            beats.publish(replace(beats.status, phase=phase))
+            while True:
+                if was_dropped(beats.status, [peer.status for peer in beats.peers.values() if peer.status]):
+                    raise Dropped("The other workers have continued without this one.")
+                waited_s, heard = time.monotonic() - began_s, beats.heard()
+                if waited_s > patience_s:
+                    heard = {key: each for key, each in heard.items() if not self._is_stuck(each)}
+                exited = {key for key, peer in beats.peers.items() if peer.exited and peer.doubted_at is None}
+                if not self._awaits_first_status():
+                    beats.publish(next_status(beats.status, heard, exited, self.elastic.has_room))
+                if beats.status.phase == Phase.TRAINING:
+                    GROUP_SOCKETS.cut()
+                    GROUP_SOCKETS.reset()
+                    self.interrupted = False
+                    return self.roster
+                if waited_s > reminded_s + REMINDER_S:
+                    reminded_s = waited_s
+                    self._explain_wait(heard, exited)
+                if phase == Phase.READY:
+                    self.running_members()
+                check(waited_s)
+                beats.changed.wait(POLL_S)
+
+    def close(self) -> None:
+        """Leave the run. Safe to call twice."""
+        self._beats.close()
+        GROUP_SOCKETS.reset(enabled=False)
+
+    def _listen(self) -> Heartbeats:
+        family = socket.AF_INET6 if ":" in self._ip else socket.AF_INET
+        try:
+            listener = socket.create_server((self._ip, self._port), family=family, backlog=socket.SOMAXCONN)
+        except OSError:
+            listener = socket.create_server((self._ip, 0), family=family, backlog=socket.SOMAXCONN)
+        member = Member(
+            id=uuid.uuid4().hex[:12],
+            host=socket.gethostname(),
+            host_id=(self.elastic and self.elastic.host_id) or host_key(),
+            ip=self._ip,
+            port=listener.getsockname()[1],
+            store_port=own_store(self._ip).port if self.elastic else 0,
+        )
+        status = Status(member, Phase.STARTING)
+        self._beats = Heartbeats(listener, status, grace_s=self._grace_s, on_change=self._on_change)
+        self._beats.start()
+        return self._beats
+
+    def _awaits_first_status(self) -> bool:
+        """Return whether a member has not been heard yet, but is still within its grace period."""
+        peers = (self._beats.peers.get(member.id) for member in self._beats.status.candidates)
+        return any(peer and peer.status is None and not self._beats.is_lost(peer) for peer in peers)
+
+    def _is_stuck(self, peer: Status) -> bool:
+        return peer.phase == Phase.TRAINING and peer.generation <= self._beats.status.generation
+
+    def _on_change(self) -> None:
+        status, peers = self._beats.status, self._beats.peers
+        if not status.rosters:
+            return
+        members = [peers[key] for key in self.roster.ids if key in peers]
+        self._name_silent(members)
+        if self.elastic is None or status.phase != Phase.TRAINING:
+            return
+        if any(self._disrupts(peer) for peer in members):
+            self._interrupt()
+        for peer in self._beats.heard().values() if self.on_download else ():
+            if peer.donor == status.member.id and (peer.member.id, peer.request) not in self._downloads:
+                self._downloads.add((peer.member.id, peer.request))
+                assert self.on_download is not None
+                self.on_download(peer)
+
+    def _interrupt(self) -> None:
+        if self.interrupted:
+            return
+        self.interrupted = True
+        GROUP_SOCKETS.cut()
+        if is_gpu(self._device):  # on its own thread, because an abort may block, and heartbeats must continue
+            self._aborting = threading.Thread(target=abort_collectives, args=(self._device,), daemon=True)
+            self._aborting.start()
+
+    def _disrupts(self, peer: Peer) -> bool:
+        return self._beats.is_lost(peer) or (peer.status is not None and has_abandoned(peer.status, self.roster))
+
+    def _name_silent(self, members: Sequence[Peer]) -> None:
+        silent = [peer for peer in members if not peer.exited and peer.silent_s >= NAME_AFTER_S]
+        returned = [peer for peer in members if peer.member.id in self._named and peer.silent_s < NAME_AFTER_S]
+        if any(peer.member.id not in self._named and peer.silent_s >= NAME_AFTER_S for peer in silent):
+            self._named |= {peer.member.id for peer in silent}
+            limit = (
+                f" It is dropped after {format_seconds(self._grace_s)} (membership.grace_s)." if self.elastic else ""
+            )
+            self._tell(f"Waiting for {{}}: no heartbeat for {NAME_AFTER_S:g} s.{limit}", silent)
+        if returned:
+            self._named -= {peer.member.id for peer in returned}
+            self._tell("The heartbeats of {} are back.", returned)
+
+    def _explain_wait(self, heard: dict[str, Status], exited: set[str]) -> None:
+        status, peers = self._beats.status, self._beats.peers
+        others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
+        if status.phase == Phase.READY:
+            self.notify("Waiting to be admitted. That needs a free place, and a link to every other host.", ())
+        elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
+            self._tell("Waiting for {} to finish computing.", busy)
+        elif lost := [peer for peer in others if self._beats.is_lost(peer)]:
+            self._tell(
+                "Training is paused: without {}, this side has no majority, and the other side may be training. "
+                "If those hosts are down for good, stop this command and use `trainingkit resume`.",
+                lost,
+            )
+
+    def _tell(self, template: str, peers: Sequence[Peer]) -> None:
+        members = [peer.member for peer in peers]
+        self.notify(template.format(describe(members, self.roster)), host_names(members))
+
+
+def host_names(members: Iterable[Member]) -> list[str]:
+    """Return the name of each of the members' hosts, once."""
+    return list({member.host_id: printable(member.host) for member in members}.values())
+
+
+def describe(members: Sequence[Member], roster: Roster) -> str:
+    """Name members by host, with their ranks in `roster`, as in "h1 (ranks 2, 3) and h2 (rank 4)"."""
+    parts = []
+    for host_id, name in {member.host_id: printable(member.host) for member in members}.items():
+        ranks = [str(rank) for rank, each in enumerate(roster.members) if each in members and each.host_id == host_id]
+        parts.append(f"{name} (rank{'s' if len(ranks) > 1 else ''} {', '.join(ranks)})" if ranks else name)
+    return " and ".join(parts)

@@ -1,0 +1,192 @@
+"""The rules by which workers agree on a new set of members.
+
+The first member that can still be heard leads. Once all members that it hears have stopped training and follow it, it
+proposes a roster, and each of them adopts it. A roster is confirmed when its process group has formed.
+
+At most one side of a partition continues, by dynamic voting (Jajodia and Mutchler, 1990): a proposal needs a quorum of
+the last confirmed roster, and of each roster adopted since, because other members may have confirmed one of those.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+
+class Phase(enum.StrEnum):
+    """What a worker is doing."""
+
+    TRAINING = "training"
+    PAUSING = "pausing"
+    """It has stopped between two steps, as all members have agreed to, so that a worker can join."""
+    REGROUPING = "regrouping"
+    """It has abandoned its process groups after a failure."""
+    STARTING = "starting"
+    """It is not a member yet, and is downloading the training state."""
+    READY = "ready"
+    """It is not a member yet, and waits to be admitted."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """One worker process.
+
+    Args:
+        id: Unique to this process. A worker that was dropped returns under a new one.
+        host: The host's name, for messages.
+        host_id: Equal for the workers of one host.
+        port, store_port: Where it serves its heartbeats and its `TCPStore`.
+    """
+
+    id: str
+    host: str
+    host_id: str
+    ip: str
+    port: int
+    store_port: int
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The members of a run in rank order. They meet at the first member's store.
+
+    Args:
+        based_on: The generation in each member's status when this was proposed. It identifies a stale proposal.
+    """
+
+    generation: int
+    members: tuple[Member, ...]
+    based_on: tuple[int, ...] = ()
+
+    @property
+    def ids(self) -> list[str]:
+        """The members' IDs in rank order."""
+        return [member.id for member in self.members]
+
+
+@dataclass(frozen=True)
+class Status:
+    """What a worker tells all others about itself.
+
+    Args:
+        generation: That of the latest roster that it has adopted or declined.
+        pending: The rosters that it has adopted since `confirmed`.
+        leader: The member whose proposal it would adopt.
+        hears: The workers whose heartbeats reach it.
+        donor: The member from which it wants to download the training state.
+        request: Numbers its requests for a download.
+    """
+
+    member: Member
+    phase: Phase
+    generation: int = 0
+    confirmed: Roster | None = None
+    pending: tuple[Roster, ...] = ()
+    leader: str = ""
+    hears: frozenset[str] = frozenset()
+    donor: str = ""
+    request: int = 0
+
+    @property
+    def rosters(self) -> tuple[Roster, ...]:
+        """The confirmed and pending rosters, oldest first."""
+        return (self.confirmed, *self.pending) if self.confirmed else self.pending
+
+    @property
+    def candidates(self) -> list[Member]:
+        """The members of all its rosters, longest-serving first."""
+        return list(dict.fromkeys(member for roster in self.rosters for member in roster.members))
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it is a member that waits for a new roster."""
+        return self.phase in (Phase.PAUSING, Phase.REGROUPING)
+
+
+HasRoom = Callable[[Sequence[Member], Member], bool]
+"""Returns whether a run with these members may admit another one."""
+
+
+def has_quorum(present: Collection[str], roster: Roster, exited: Collection[str]) -> bool:
+    """Return whether `present` is a majority of the roster, or half of it with its first member.
+
+    Args:
+        exited: Workers that are known to be dead. They cannot be on another side, so they do not count.
+    """
+    voters = [each for each in roster.ids if each not in exited]
+    votes = sum(each in present for each in voters)
+    return 2 * votes > len(voters) or (2 * votes == len(voters) and all(each in present for each in voters[:1]))
+
+
+def was_dropped(own: Status, peers: Collection[Status]) -> bool:
+    """Return whether some peer has confirmed a newer roster without this worker."""
+    if not own.rosters:
+        return False
+    oldest = own.confirmed.generation + 1 if own.confirmed else own.pending[0].generation
+    newer = [peer.confirmed for peer in peers if peer.confirmed and peer.confirmed.generation >= oldest]
+    return any(own.member.id not in roster.ids for roster in newer)
+
+
+def has_abandoned(peer: Status, roster: Roster) -> bool:
+    """Return whether a member will not take part in the collectives of `roster`."""
+    if peer.generation < roster.generation:
+        return False
+    return peer.phase == Phase.REGROUPING or peer.rosters[-1:] != (roster,)
+
+
+def next_status(own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom) -> Status:
+    """Take one step towards an agreement. The phase of the result is `TRAINING` once a roster is adopted.
+
+    Args:
+        own: The status of a worker that is stopped or ready.
+        heard: The latest status of each worker that it hears, by ID.
+        exited: See `has_quorum`.
+    """
+    me = own.member.id
+    own = replace(own, leader=next((each.id for each in own.candidates if each.id == me or each.id in heard), ""))
+    for peer in heard.values():
+        for roster in peer.pending[-1:]:
+            if roster.members[0] == peer.member and me in roster.ids and roster.generation > own.generation:
+                is_current = roster.based_on[roster.ids.index(me)] == own.generation
+                if is_current and own.leader in (peer.member.id, ""):
+                    return _adopt(own, roster)
+                own = replace(own, generation=roster.generation)
+    proposal = _propose(own, heard, exited, has_room) if own.leader == me else None
+    return _adopt(own, proposal) if proposal else own
+
+
+def joiners(members: Sequence[Status], heard: Mapping[str, Status], has_room: HasRoom) -> list[Status]:
+    """Return the ready workers that can be admitted beside `members`."""
+    chosen = list(members)
+    for peer in heard.values():
+        if peer.phase == Phase.READY and _reaches_all(peer, chosen):
+            chosen += [peer] if has_room([each.member for each in chosen], peer.member) else []
+    return chosen[len(members) :]
+
+
+def _propose(own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom) -> Roster | None:
+    chosen = [own]
+    for peer in (heard[member.id] for member in own.candidates if member.id in heard):
+        if not peer.rosters or not _reaches_all(peer, chosen):
+            continue
+        if not peer.is_stopped or peer.leader != own.member.id:
+            return None
+        chosen.append(peer)
+    present = {each.member.id for each in chosen}
+    newest = max((each.confirmed.generation for each in chosen if each.confirmed), default=0)
+    rosters = [roster for each in chosen for roster in each.rosters if roster.generation >= newest]
+    if not all(has_quorum(present, roster, exited) for roster in rosters):
+        return None
+    if all(each.phase == Phase.PAUSING for each in chosen):
+        chosen += joiners(chosen, heard, has_room)
+    based_on = tuple(each.generation for each in chosen)
+    return Roster(max(based_on) + 1, tuple(each.member for each in chosen), based_on)
+
+
+def _reaches_all(peer: Status, others: Sequence[Status]) -> bool:
+    return all(peer.member.id in each.hears and each.member.id in peer.hears for each in others)
+
+
+def _adopt(own: Status, roster: Roster) -> Status:
+    return replace(own, phase=Phase.TRAINING, generation=roster.generation, pending=(*own.pending, roster), donor="")

@@ -1,0 +1,402 @@
+"""Run the operations of a training loop so that a change of members can interrupt any of them.
+
+After a failure every worker closes its runtime, agrees on the new members, merges the state and builds a new runtime.
+Members may have been interrupted in different operations, but at most one collective operation apart. One that the
+others had completed returns their result, and any other is repeated. An interrupted step is repeated with new batches.
+
+Workers are admitted only while a batch is being fetched, which is also where a new worker's loop begins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import math
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from typing import Any, Protocol, TypeVar
+
+from trainingkit.cluster import groups
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.cluster.garbage_collection import unfreeze_gc
+from trainingkit.cluster.hosts.address import Address
+from trainingkit.cluster.membership.elastic import JOIN
+from trainingkit.cluster.membership.membership import POLL_S, REMINDER_S, Dropped, Membership
+from trainingkit.cluster.membership.roster import Member, Phase, Roster
+from trainingkit.core.errors import ClusterError, PeerLost
+from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.device import is_gpu
+from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
+from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
+from trainingkit.trainer.balance.build import make_balance
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.rank_changes import seed_new_rank
+from trainingkit.trainer.config.recipe import Recipe
+from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
+from trainingkit.trainer.loop.rng import random_state
+from trainingkit.trainer.loop.state import TrainState
+from trainingkit.trainer.loop.step import StepRunner
+from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.membership import introduction
+from trainingkit.trainer.membership.backlog import Backlog
+from trainingkit.trainer.membership.download import Donor, Download
+from trainingkit.trainer.membership.loaders import reshard
+from trainingkit.trainer.membership.merge import Merged, merge
+from trainingkit.trainer.membership.notices import report_change
+from trainingkit.trainer.membership.progress import Progress
+from trainingkit.trainer.membership.replica import Replica, SharedState
+from trainingkit.trainer.membership.session import CONNECT_S, reopen_session
+from trainingkit.trainer.membership.stored import load_stored
+from trainingkit.trainer.setup.epochs import with_total_steps
+from trainingkit.trainer.setup.runtime import Handover, Runtime
+from trainingkit.trainer.setup.session import Session
+
+BLAME_S = 1.0
+"""How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
+MAX_FAILURES = 8
+"""The limit on consecutive failures without a completed step or a change of members."""
+TOO_FEW = "a lack of workers"
+
+T = TypeVar("T")
+_END = object()
+
+
+class Loop(Protocol):
+    """The parts of a `Kit` that a change replaces."""
+
+    session: Session
+
+    def parts(self) -> tuple[Runtime, StepRunner]:
+        """Return the current runtime and its runner."""
+        ...
+
+    def install(self, runtime: Runtime) -> None:
+        """Continue on a new runtime."""
+        ...
+
+
+class MembershipChanges:
+    """Keeps one worker's loop running while the members change.
+
+    Attributes:
+        backlog: To be passed to every runtime.
+        is_in_step_with_others: False from this worker's admission until its next batch. The members are then fetching
+            a batch, so it must not start another collective operation.
+    """
+
+    def __init__(
+        self, loop: Loop, state: TrainState, membership: Membership, events: Dispatcher, stop: StopRequest
+    ) -> None:
+        assert membership.elastic is not None
+        self._loop, self._state, self._events, self._stop = loop, state, events, stop
+        self._membership, self._elastic = membership, membership.elastic
+        self._section, self._timeout_s = state.config.membership, state.config.sync.timeout_s
+        self.backlog = Backlog(round(1e6 * self._section.backlog_mb))
+        self.is_in_step_with_others = True
+        self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
+        self._progress = Progress(0, state.position.state_dict(), is_current=False)
+        self._extras: dict[str, Any] = {}
+        self._pretrained: Mapping[str, str] = {}
+        self._roster: Roster | None = None
+        self._in_pass = self._must_reopen = self._has_changed = False
+        self._failures = 0
+
+    def begin(self) -> None:
+        """Start as one of the first members, once the state has been restored. All of them call this."""
+        state, runtime = self._state, self._loop.parts()[0]
+        self._progress = Progress(state.step, state.position.state_dict())
+        self._roster = self._membership.roster
+        introduction.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
+        self._offer_downloads(runtime)
+        if not self._elastic.host_id:  # otherwise the launcher says how to join
+            own = self._membership.member
+            self._events.notify("membership", f"To add a worker, start it with {JOIN}={Address(own.ip, own.port)}")
+
+    def join(self) -> None:
+        """Download the state of a running job, wait to be admitted, and install the first runtime."""
+        session = self._loop.session
+        assert session.joins is not None
+        self._membership.introduce(self._elastic.join)
+        self._pretrained = pretrained_digests(self._state.model)
+        empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
+        self._change(load_stored(empty, session.joins), Phase.READY, time.monotonic())
+
+    def run(self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
+        """Run a collective operation that is neither a step nor a fetch. Its result must be a JSON value.
+
+        Args:
+            otherwise: Replaces it unless `is_in_step_with_others`.
+        """
+        while self.is_in_step_with_others:
+            try:
+                result = operation()
+            except Exception as error:
+                self._check_recoverable(error)
+            else:
+                self._progress.results.append(result)
+                return result
+            if completed := self._recover():
+                self._progress.results.append(completed[0])
+                return completed[0]
+        return otherwise()
+
+    def step(self, micro_batch: Callable[[], float]) -> float:
+        """Run one micro-batch. If it is interrupted, return NaN, and the next batch starts a step."""
+        try:
+            loss = micro_batch()
+        except Exception as error:
+            self._check_recoverable(error)
+        else:
+            self._mark_step()
+            return loss
+        self._recover()
+        return math.nan
+
+    def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
+        """Yield the batches of `open_pass()`, which is called again at the saved position after each change."""
+        self.reshard(loader)
+        self._progress.position = self._state.position.opening(loader)
+        self._in_pass, self._must_reopen, batches = True, True, None
+        try:
+            while True:
+                self.is_in_step_with_others = True
+                try:
+                    if batches is not None and not self._must_reopen:
+                        self._between_steps()
+                    if batches is None or self._must_reopen:
+                        batches = self._reopen(loader, batches, open_pass)
+                        continue
+                    batch = next(batches, _END)
+                except Exception as error:
+                    self._check_recoverable(error)
+                else:
+                    if batch is _END:
+                        break
+                    yield batch
+                    continue
+                if self._recover():
+                    break
+            self._progress.results.append(None)
+        finally:
+            self._in_pass = False
+
+    def reshard(self, loader: Any) -> None:
+        """Give a loader this worker's current share of the data, if the members have ever changed."""
+        if self._has_changed:
+            reshard(loader, self._loop.session)
+
+    def _reopen(
+        self, loader: Iterable[Any], old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]
+    ) -> Generator[Any]:
+        if old is not None:
+            old.close()
+        self.reshard(loader)
+        batches = open_pass()
+        self._must_reopen = False
+        return batches
+
+    def _mark_step(self) -> None:
+        state = self._state
+        if state.step != self._progress.step:
+            self._progress = Progress(state.step, state.position.state_dict())
+            self._failures = 0
+            if state.step == state.start_step + 1:
+                self._donor.hello["state_bytes"] = introduction.state_bytes(state)
+
+    def _check_recoverable(self, error: Exception) -> None:
+        """Raise `error` again unless a lost worker has caused it."""
+        is_lost = isinstance(error, PeerLost) or (
+            isinstance(error, RuntimeError) and self._membership.wait_for_interruption(BLAME_S)
+        )
+        self._failures += 1
+        if not is_lost or self._failures > MAX_FAILURES:
+            raise error
+        LOG.info("interrupted after step %d: %s", self._state.step, error)
+
+    @cpu_default_device()
+    def _between_steps(self) -> None:
+        """Serve downloads, admit the workers that are ready, and wait while there are too few members."""
+        state, runtime = self._state, self._loop.parts()[0]
+        if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
+            return
+        self._donor.between_steps(self._views)
+        if not state.admitting and (shortage := self._elastic.shortage(self._membership.roster.members)):
+            self._wait_for_workers(runtime, shortage)
+        if state.admitting:
+            began_s = time.monotonic()
+            runtime.saving.save_due()
+            runtime.engine.wait_for_control()
+            runtime.sync.rest()
+            runtime.checkpointer.wait()
+            runtime.collectives.barrier()
+            self._change(self._salvage(), Phase.PAUSING, began_s)
+
+    def _wait_for_workers(self, runtime: Runtime, shortage: str) -> None:
+        """Save, then wait until a worker is ready or the run should stop."""
+        state, began_s, reminded_s = self._state, time.monotonic(), -math.inf
+        with state.clock.excluded():
+            runtime.saving.save(state.step, wait=True)
+            while not (state.admitting or state.stopped):
+                waited_s = time.monotonic() - began_s
+                if waited_s > reminded_s + REMINDER_S:
+                    reminded_s, left = waited_s, format_seconds(max(0.0, self._section.wait_s - waited_s))
+                    text = f"Only {shortage} remain. Step {state.step} is saved. Waiting up to {left} for one to join."
+                    self._events.notify("waiting", text)
+                time.sleep(POLL_S)
+                self._donor.between_steps(self._views)
+                flags = self._stop.asked(), waited_s > self._section.wait_s, self._loop.session.has_joiner()
+                stop, expired, ready = runtime.collectives.sum(*flags)
+                state.admitting = bool(ready and not stop)
+                if stop or (expired and not ready):
+                    state.stopped = self._stop.requested or ("a request to another rank" if stop else TOO_FEW)
+
+    def _views(self) -> tuple[SharedState, dict[str, Any]]:
+        shared = SharedState.of(self._state, self._loop.parts()[0].sync.state_views(), self._pretrained)
+        return shared, self._progress.describe(self._state) | {"results": []}
+
+    @cpu_default_device()
+    def _recover(self) -> list[Any]:
+        """Continue after a failure. Return the result of the interrupted operation in a list, if a member has it."""
+        began_s = time.monotonic()
+        self._membership.abandon()
+        self._loop.parts()[1].report_interrupted()
+        self._mark_step()
+        step, done = self._progress.step, len(self._progress.results)
+        lead = self._change(self._salvage(), Phase.REGROUPING, began_s).lead
+        return lead["results"][done : done + 1] if step == lead["step"] and self.is_in_step_with_others else []
+
+    def _salvage(self) -> Replica:
+        runtime = self._loop.parts()[0]
+        self._remember(runtime)
+        replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
+        self.backlog.release()
+        return replica
+
+    def _change(self, replica: Replica, phase: Phase, began_s: float) -> Merged:
+        """Agree on new members and install a runtime for them, however often further failures interrupt that."""
+        membership, seen = self._membership, self._roster
+        while True:
+            try:
+                if phase == Phase.READY:
+                    self._download(replica)
+                    began_s = time.monotonic()
+                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._check_patience)
+                if seen is None or roster.ids != seen.ids:
+                    seen, self._failures = roster, 0
+                runtime, merged = self._rebuild(replica)
+                break
+            except Dropped:
+                self._tell("The other workers have continued without this one. It joins them again.")
+                membership.start_over()
+                self._progress.is_current, self._roster, phase = False, None, Phase.READY
+                replica.forget_own_work()
+            except Exception as error:
+                self._check_recoverable(error)
+                if membership.has_roster:
+                    membership.abandon()
+                    phase = Phase.REGROUPING
+        self._install(runtime)
+        report_change(
+            self._events, membership, self._roster, replica, merged, self._progress, time.monotonic() - began_s
+        )
+        self._events.flush_if_started()
+        self._roster = roster
+        return merged
+
+    def _check_patience(self, waited_s: float) -> None:
+        if (self._stop.asked() and waited_s > BLAME_S + CONNECT_S) or waited_s > self._section.wait_s:
+            why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
+            raise ClusterError(
+                f"The workers had not agreed on new members when {why}.",
+                next_step="If the other hosts are still training, join them with `trainingkit join ADDRESS`. "
+                "Otherwise continue with `trainingkit resume`.",
+            )
+
+    def _download(self, replica: Replica) -> None:
+        members, own = self._membership.running_members(), self._membership.member
+        donor: Member = next((each for each in members if each.host_id == own.host_id), members[-1])
+        download = Download(self._membership, donor, timeout_s=self._timeout_s)
+        try:
+            hello = download.hello()
+            introduction.check_and_prepare(hello, donor, self._state, self._loop.session)
+            self._pretrained = replica.omitted = hello[PRETRAINED]
+            size = format_bytes(hello["state_bytes"])
+            self._tell(f"Catching up with {donor.host} while the run continues. The full training state is {size}.")
+            download.update(replica, self._progress)
+        finally:
+            with contextlib.suppress(PeerLost):
+                download.close()
+
+    def _rebuild(self, replica: Replica) -> tuple[Runtime, Merged]:
+        state, loop = self._state, self._loop
+        is_new = not self._extras
+        replica.use_global_weights()
+        unfreeze_gc()
+        if is_gpu(loop.session.device) or state.config.memory.budget is not None:
+            gc.collect()  # elsewhere the old buckets are freed a few steps later, which keeps the pause short
+        groups.discard_groups()
+        with groups.connecting_within(CONNECT_S):
+            session = loop.session = reopen_session(loop.session, self._membership, timeout_s=self._timeout_s)
+            assert session.control_group is not None
+            was_current = self._progress.is_current
+            merged = merge(replica, self._progress, self.backlog, session.control_group, self._extras, is_new=is_new)
+            self._extras = merged.lead["extras"]
+            if not was_current:
+                self.is_in_step_with_others = False
+                state.position.resize(session.world_size, self._progress.position)
+                seed_new_rank(state.config.run.seed, session.rank, state.step)
+            if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
+                state.config = with_total_steps(
+                    state.config, state.data, session, step=state.step if was_current else -1
+                )
+            balance = make_balance(session, state.config, self._events.defer)
+            sync_state = replica.sync_state(
+                session.world_size, steps_ahead=merged.steps_ahead, as_local_steps=self._loads_local_steps(session)
+            )
+            has_grown = session.world_size > self._extras["world_size"]
+            probes = state.config.sync.islands != NO_ISLANDS and (self._extras["has_islands"] or has_grown)
+            handover = Handover(
+                sync_state, 0.0, random_state(), self._extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS
+            )
+            balance.beginning_s, state.balance = state.balance.beginning_s, balance
+            return Runtime(state, session, self._events, self._stop, handover, self.backlog), merged
+
+    def _loads_local_steps(self, session: Session) -> bool:
+        codec = self._state.config.sync.codec
+        return session.world_size > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
+
+    def _install(self, runtime: Runtime) -> None:
+        state, session, config = self._state, runtime.session, self._state.config
+        if isinstance(state.rate, RecipeSchedule) and config.run.steps is not None:
+            state.rate.set_total(config.run.steps)
+        state.position.resize(session.world_size, self._progress.position if self._in_pass else None)
+        state.start_step, state.admitting, state.skipped_in_a_row = state.step, False, 0
+        # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
+        state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
+        state.clock.restart()
+        self._must_reopen = self._has_changed = True
+        introduction.store_tracker_id(session, self._extras["tracker_id"])
+        self._events.start_attempt(session.run, session.attempt)
+        self._loop.install(runtime)
+        self._offer_downloads(runtime)
+
+    def _remember(self, runtime: Runtime) -> None:
+        """Note what the next runtime takes over from this one, also on a new worker."""
+        checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
+        self._pretrained = checkpointer[PRETRAINED]
+        self._extras = {
+            "checkpointer": checkpointer,
+            "has_islands": len(runtime.sync.describe().get("islands", ())) > 1,
+            "world_size": runtime.session.world_size,
+            "tracker_id": introduction.read_tracker_id(runtime.session),
+        }
+
+    def _offer_downloads(self, runtime: Runtime) -> None:
+        self._remember(runtime)
+        self._donor.hello = introduction.describe_run(self._state, runtime, self._pretrained)
+        self._membership.on_download = self._donor.start
+
+    def _tell(self, text: str) -> None:
+        self._membership.notify(text, ())

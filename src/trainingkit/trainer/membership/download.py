@@ -1,0 +1,148 @@
+"""Bring a joining worker nearly up to date while the members keep training.
+
+The joiner and one member, its donor, form a Gloo group of their own, which the donor serves from a background thread:
+
+    hello      the donor's settings and inputs, which the joiner compares with its own
+    messages   the backlog since the joiner's state, if it exists and is smaller than the state
+    state      the tensors that differ, from a copy that the donor's training thread takes between two steps
+
+The joiner asks for messages until it is a few steps behind. `merge` closes that gap when it is admitted.
+"""
+
+from __future__ import annotations
+
+import datetime
+import math
+import queue
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from typing import Any
+
+import torch.distributed as dist
+
+from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.membership.membership import Membership, own_store
+from trainingkit.cluster.membership.roster import Member, Status
+from trainingkit.cluster.torchprivate import PrefixStore, Store, TCPStore, detached_gloo_group
+from trainingkit.core.errors import PeerLost
+from trainingkit.core.logging import LOG
+from trainingkit.sync.residual_state import on_host
+from trainingkit.trainer.membership.backlog import Backlog
+from trainingkit.trainer.membership.merge import catch_up
+from trainingkit.trainer.membership.progress import Progress
+from trainingkit.trainer.membership.replica import Replica, SharedState
+from trainingkit.trainer.membership.session import CONNECT_S
+from trainingkit.trainer.membership.transfer import send_value, tensor_bytes
+
+DONOR, JOINER = 0, 1
+NEAR_STEPS = 2
+"""A joiner asks to be admitted once a reply has at most this many entries, or no fewer than the one before."""
+MEMORY_SHARE = 0.5
+"""The donor copies its state only if that takes at most this share of its host's available memory."""
+
+_Copy = tuple[SharedState, dict[str, Any]]
+
+
+class Donor:
+    """Serves downloads on a member.
+
+    Attributes:
+        hello: The reply to "hello". Its `state_bytes` is the size of the shared state.
+    """
+
+    def __init__(self, backlog: Backlog, *, timeout_s: float) -> None:
+        self.hello: dict[str, Any] = {}
+        self._backlog = backlog
+        self._timeout_s = timeout_s
+        self._wanted: queue.SimpleQueue[Future[_Copy | None]] = queue.SimpleQueue()
+
+    def start(self, joiner: Status) -> None:
+        """Serve one download in a new thread."""
+        threading.Thread(target=self._serve, args=(joiner,), name="donor", daemon=True).start()
+
+    def between_steps(self, views: Callable[[], _Copy]) -> None:
+        """Copy the state for the downloads that wait for it. `views` returns it with `Progress.describe`."""
+        if self._wanted.empty():
+            return
+        shared, loop = views()
+        fits = tensor_bytes(shared.tensors) <= MEMORY_SHARE * available_memory()
+        copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
+        while not self._wanted.empty():
+            self._wanted.get().set_result(copy)
+
+    def _serve(self, joiner: Status) -> None:
+        member = joiner.member
+        self._backlog.downloads[member.id] = 2 * self.hello["state_bytes"]
+        try:
+            store = TCPStore(member.ip, member.store_port, timeout=datetime.timedelta(seconds=CONNECT_S))
+            group = _connect(store, member, joiner.request, DONOR, self._timeout_s)
+            while (request := send_value(None, group, source=JOINER)) is not None:
+                send_value(self._answer(request), group, source=DONOR, label=f"Sending the state to {member.host}")
+        except Exception as error:
+            LOG.warning("the download of %s has ended: %s", member.host, error)
+        finally:
+            self._backlog.downloads.pop(member.id, None)
+
+    def _answer(self, request: Mapping[str, Any]) -> Any:
+        if request["kind"] == "hello":
+            return self.hello
+        if request["kind"] == "messages":
+            return self._backlog.since(request["cursor"], max_bytes=self.hello["state_bytes"])
+        copied: Future[_Copy | None] = Future()
+        self._wanted.put(copied)
+        if (copy := copied.result(self._timeout_s)) is None:
+            return None
+        shared, loop = copy
+        return {"outline": shared.outline, "tensors": shared.missing_from(request, shared.digests()), "loop": loop}
+
+
+class Download:
+    """A joiner's connection to a donor. All methods raise PeerLost if the donor is lost."""
+
+    def __init__(self, membership: Membership, donor: Member, *, timeout_s: float) -> None:
+        own = membership.member
+        self._label = f"Downloading the state from {donor.host}"
+        try:
+            self._group = _connect(own_store(own.ip), own, membership.request_download(donor), JOINER, timeout_s)
+        except RuntimeError as error:
+            raise PeerLost(
+                f"{donor.host} did not connect to this host for the download.",
+                found=str(error).partition("\n")[0],
+                next_step="Allow all TCP ports between the hosts, and check the link with `trainingkit doctor`.",
+            ) from error
+
+    def hello(self) -> dict[str, Any]:
+        """Return the donor's `hello`."""
+        return self._ask({"kind": "hello"})
+
+    def update(self, replica: Replica, progress: Progress) -> None:
+        """Download messages or tensors until `replica` is as close to the members' state as it can get."""
+        has_copied, before = False, math.inf
+        while True:
+            entries = self._ask({"kind": "messages", "cursor": replica.cursor()}) if replica.has_optimizer else None
+            if entries is not None and catch_up(replica, entries):
+                if len(entries) <= NEAR_STEPS or len(entries) >= before:
+                    break
+                before = len(entries)
+                continue
+            copy = None if has_copied else self._ask({"kind": "state", **replica.request()})
+            if copy is None:
+                break
+            replica.load(copy["outline"], copy["tensors"])
+            replica.received_bytes += tensor_bytes(copy["tensors"])
+            progress.follow(replica.state, copy["loop"])
+            has_copied, before = True, math.inf
+
+    def close(self) -> None:
+        """Tell the donor that the download is over."""
+        send_value(None, self._group, source=JOINER)
+
+    def _ask(self, request: Mapping[str, Any]) -> Any:
+        send_value(request, self._group, source=JOINER)
+        return send_value(None, self._group, source=DONOR, label=self._label)
+
+
+def _connect(store: Store, joiner: Member, request: int, rank: int, timeout_s: float) -> dist.ProcessGroup:
+    keys = PrefixStore(f"download/{joiner.id}/{request}", store)
+    return detached_gloo_group(keys, rank, 2, connect_s=2 * CONNECT_S, timeout_s=timeout_s)

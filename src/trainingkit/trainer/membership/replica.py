@@ -1,0 +1,270 @@
+"""`Replica`: one worker's training state between two runtimes, split into what all members share and what is its own.
+
+    shared   the model, the optimizer, the second moments and the synchronizer's counters
+    own      the error-feedback residuals
+
+Under local steps, the global model and the outer momentum are shared, and the model holds the global weights for now.
+The optimizer and the local weights are then the worker's own.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from trainingkit.cluster.transfer import combined_digest, tensor_digest
+from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate, restore_training, training_tensors
+from trainingkit.recovery.journal import Step
+from trainingkit.recovery.names import inner
+from trainingkit.sync.every.state_conversion import GRADIENTS, is_local_steps
+from trainingkit.sync.message_replay import GradientDecoder, apply_round
+from trainingkit.sync.residual_state import ResidualState, extract_residuals, on_host
+from trainingkit.trainer.checkpoint.journal.optimizer_settings import PARAMETERS, probe
+from trainingkit.trainer.checkpoint.journal.replay_step import apply_recorded
+from trainingkit.trainer.loop.local_steps import AGREED, OPTIMIZER
+from trainingkit.trainer.loop.state import TrainState
+from trainingkit.trainer.membership.backlog import Cursor, Entry, global_cursor
+
+_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed")
+
+
+@dataclass(frozen=True)
+class SharedState:
+    """The tensors and JSON values that one worker can give to another.
+
+    Args:
+        outline: The JSON values, with the names of the tensors.
+    """
+
+    tensors: dict[str, Tensor]
+    outline: dict[str, Any]
+
+    @staticmethod
+    def of(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
+        """Return views of the live state, without the parameters named in `omitted`."""
+        training, rest = training_tensors(state.model, state.optimizer)
+        sync, sync_outline = detach_tensors(_shared_part(sync_state), "sync")
+        in_global_model = sync_state[AGREED]["parameters"] if is_local_steps(sync_state) else ()
+        tensors = {
+            name: tensor.detach()
+            for name, tensor in (training | sync).items()
+            if not any(name.removeprefix("model/") in each for each in (omitted, in_global_model))
+        }
+        sync_text = jsonstate.dumps(sync_outline, where="sync")  # as text, so that a transfer keeps its placeholders
+        outline = {"names": list(tensors), "training": rest, "sync": sync_text, "local_steps": bool(in_global_model)}
+        return SharedState(tensors, outline)
+
+    def digests(self) -> dict[str, str]:
+        """Return the digest of each tensor that must be equal on all members."""
+        own = OPTIMIZER if self.outline["local_steps"] else ()
+        return {name: tensor_digest(tensor) for name, tensor in self.tensors.items() if not name.startswith(own)}
+
+    def missing_from(self, request: Mapping[str, Any], digests: Mapping[str, str]) -> dict[str, Tensor]:
+        """Return the tensors that a worker lacks, given its `Replica.request` and the result of `digests`."""
+        return {
+            name: tensor
+            for name, tensor in self.tensors.items()
+            if (request["digests"].get(name) != digests[name] if name in digests else not request["has_optimizer"])
+        }
+
+
+class Replica:
+    """Holds the parts of the training state that a runtime owned, and updates the others in `state`.
+
+    Args:
+        sync_state: The result of `Runtime.salvage`, or an empty dict for a new worker.
+        omitted: The names of pretrained parameters that every host loads itself.
+        has_optimizer: Whether the optimizer's state is that of this run.
+
+    Attributes:
+        landed: Under local steps, the number of rounds in the global model.
+        received_bytes, replayed_steps: What bringing it up to date has taken so far.
+    """
+
+    def __init__(
+        self, state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str], *, has_optimizer: bool
+    ) -> None:
+        self.state = state
+        self.omitted = omitted
+        self.has_optimizer = has_optimizer
+        self.landed: int = sync_state.get("landed", 0)
+        self.received_bytes = self.replayed_steps = 0
+        local = on_host(sync_state.get("local", {}), copy=True)
+        sync_state = on_host({key: value for key, value in sync_state.items() if key != "local"}, copy=False)
+        self._shared = _shared_part(sync_state)
+        self._residuals = extract_residuals(sync_state.get(GRADIENTS, sync_state))
+        self._update = extract_residuals(sync_state.get("update", {}))
+        self._local: dict[str, Tensor] = local
+        self._tokens: list[float] = [each["tokens"] for each in sync_state.get("fragments", ())]
+        self._abandoned: dict[int, dict[str, Any]] = {
+            each["fragment"]: each for each in sync_state.get("abandoned", ())
+        }
+        self.use_global_weights()
+
+    @property
+    def takes_local_steps(self) -> bool:
+        """Whether the state is one of local steps."""
+        return is_local_steps(self._shared)
+
+    def shared(self) -> SharedState:
+        """Return views of the state that other workers may take."""
+        return SharedState.of(self.state, self._shared, self.omitted)
+
+    def request(self) -> dict[str, Any]:
+        """Describe what this replica has, for `SharedState.missing_from`."""
+        return {"digests": self.shared().digests(), "has_optimizer": self.has_optimizer}
+
+    def cursor(self) -> Cursor:
+        """Identify the state for `Backlog.since`."""
+        if self.takes_local_steps:
+            return global_cursor(self._shared[AGREED]["parameters"])
+        return self.state.step, probe(self.state.optimizer).get(PARAMETERS)
+
+    def use_global_weights(self) -> None:
+        """Under local steps, load the global weights into the model, so that it is equal on all members."""
+        parameters = dict(inner(self.state.model).named_parameters())
+        for name, flat in self._shared[AGREED]["parameters"].items() if self.takes_local_steps else ():
+            parameters[name].detach().copy_(flat.view(parameters[name].shape))
+
+    def forget_own_work(self) -> None:
+        """Drop the residuals and local steps, which the others have moved on without."""
+        self._residuals = self._update = ResidualState(own={}, answer={})
+        self._local, self._tokens, self._abandoned = {}, [], {}
+
+    def replay(self, entries: Iterable[Entry | Step]) -> None:
+        """Apply entries of a backlog, or steps of the journal."""
+        model = inner(self.state.model)
+        recorded = (each if isinstance(each, Step) or "rows" in each else _BacklogStep.of(each) for each in entries)
+        for wire, group in itertools.groupby(recorded, key=_wire_of):
+            decoder = None if wire is None else GradientDecoder(model, *wire, self._shared.get("moment", {}))
+            for each in group:
+                if isinstance(each, Step):
+                    assert decoder is not None and wire is not None
+                    self.forget_own_work()  # the residuals were sent with the step, and the new ones are lost
+                    apply_recorded(self.state, each, wire[1], decoder)
+                    self._shared["moment"], self.state.step = decoder.moment, each.step
+                else:
+                    apply_round(model, self._shared[AGREED], each["wire"], each["fragment"], each["rows"])
+                    self._follow_global_model({each["fragment"]})
+                    self.landed += 1
+                self.replayed_steps += 1
+        self.use_global_weights()
+
+    def load(self, outline: Mapping[str, Any], received: Mapping[str, Tensor]) -> None:
+        """Take over another worker's shared state, of which `received` holds the tensors that differed."""
+        own, was = self.shared(), self._shared
+        available = own.tensors | dict(received)
+        tensors = {name: available[name] for name in outline["names"] if name in available}
+        self._shared = attach_tensors(jsonstate.loads(outline["sync"], where="sync"), tensors)
+        if self.takes_local_steps and self._shared["spec"] == was.get("spec"):
+            moved = {name.removeprefix(f"sync/{AGREED}/parameters/") for name in received}
+            fragments = enumerate(self._shared["fragments"])
+            self._follow_global_model({number for number, each in fragments if moved.intersection(each["names"])})
+        elif self.takes_local_steps or is_local_steps(was) or own.tensors.keys() != tensors.keys():
+            self.forget_own_work()
+        if received or (not self.takes_local_steps and own.tensors.keys() != tensors.keys()):
+            rest, omitted = outline["training"], set(self._shared.get(AGREED, {}).get("parameters", ()))
+            if self.takes_local_steps and self.has_optimizer:
+                rest = {**rest, "optimizer": own.outline["training"]["optimizer"]}
+                tensors = {name: each for name, each in tensors.items() if not name.startswith(OPTIMIZER)}
+                tensors |= {name: each for name, each in own.tensors.items() if name.startswith(OPTIMIZER)}
+            omitted |= {name for name, _ in inner(self.state.model).named_parameters() if name in self.omitted}
+            restore_training(self.state.model, self.state.optimizer, tensors, rest, omitted=omitted)
+        self.has_optimizer = True
+        self.use_global_weights()
+
+    def sync_state(self, ranks: int, *, steps_ahead: int, as_local_steps: bool) -> dict[str, Any]:
+        """Return the state for this worker's next synchronizer. The residuals of lost ranks are lost with them.
+
+        Args:
+            steps_ahead: The steps that the run has taken beyond the counters of the shared state.
+            as_local_steps: Whether that synchronizer can load local steps. If not, it is a single process.
+        """
+        shared = self._shared
+        gradients = {**shared.get(GRADIENTS, shared), **_folded(self._residuals, ranks)}
+        if not self.takes_local_steps:
+            return gradients
+        update = _folded(self._update, ranks)
+        local = {name: self._local.get(name, flat) for name, flat in shared[AGREED]["parameters"].items()}
+        if ranks == 1:  # nothing will be sent, so the residuals go straight into the weights
+            local |= {name: local[name] - residual for name, residual in update["own"].items()}
+        if not as_local_steps:
+            for name, parameter in inner(self.state.model).named_parameters():
+                if name in local:
+                    parameter.detach().copy_(local[name].view(parameter.shape))
+            return gradients if GRADIENTS in shared else {}
+        fragments = [
+            {**each, "tokens": tokens, "since": each["since"] + steps_ahead, "flying": False, "decayed": []}
+            for each, tokens in itertools.zip_longest(shared["fragments"], self._tokens, fillvalue=0.0)
+            if isinstance(each, dict)
+        ]
+        own = {"fragments": fragments, "update": update, "local": local, "launched": {}}
+        return {**shared, **own, "steps": shared["steps"] + steps_ahead} | (
+            {GRADIENTS: gradients} if GRADIENTS in shared else {}
+        )
+
+    def _follow_global_model(self, fragments: set[int]) -> None:
+        """Finish the abandoned rounds that another member has applied. They include this worker's update."""
+        for number in fragments & self._abandoned.keys():
+            abandoned = self._abandoned.pop(number)
+            self._tokens[number] = max(0.0, self._tokens[number] - abandoned["weight"])
+            for name in self._shared["fragments"][number]["names"]:
+                local = self._local[name].float()
+                since = local - abandoned["launched"].get(name, local)
+                self._local[name] = self._shared[AGREED]["parameters"][name] + since
+                self._update["own"].pop(name, None)
+                self._update["answer"].pop(name, None)
+
+
+def state_digest(digests: Mapping[str, str]) -> str:
+    """Combine the result of `SharedState.digests`."""
+    return combined_digest(f"{name}={digest}" for name, digest in sorted(digests.items()))
+
+
+@dataclass(frozen=True)
+class _BacklogStep(Step):
+    """A step whose messages are in memory."""
+
+    blobs: Mapping[str, Tensor]
+    ranks: int
+
+    @staticmethod
+    def of(entry: Entry) -> _BacklogStep:
+        return _BacklogStep(entry["step"], 0, entry["numbers"], entry["shared"], {}, {}, entry["blobs"], entry["ranks"])
+
+    def blob(self, name: str) -> bytes | None:
+        return self.blobs[name].numpy().tobytes()
+
+
+def _wire_of(recorded: Entry | Step) -> tuple[list[Any], int] | None:
+    """Return the wire format and world size of a step of gradient exchange, or None for a sync round."""
+    if isinstance(recorded, _BacklogStep):
+        return recorded.shared["wire"], recorded.ranks
+    if isinstance(recorded, Step):
+        rows = {name.rpartition("/")[2] for each in recorded.entries.values() for name in each.blobs if "row/" in name}
+        return recorded.shared["wire"], max(1, len(rows))
+    return None
+
+
+def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
+    shared = {key: value for key, value in sync_state.items() if key not in _OWN_KEYS}
+    if GRADIENTS in shared:
+        shared[GRADIENTS] = _shared_part(shared[GRADIENTS])
+    if AGREED in shared:
+        shared[AGREED] = {**shared[AGREED], "mean": {}}
+    return shared
+
+
+def _folded(residuals: ResidualState, ranks: int) -> dict[str, Any]:
+    """Add the `answer` residuals, whose shards change owners, to `own`, which enters the mean divided by `ranks`."""
+    own = dict(residuals["own"])
+    for name, pieces in residuals["answer"].items():
+        own[name] = torch.clone(own[name])
+        for start, values in pieces:
+            own[name][start : start + values.numel()].add_(values, alpha=ranks)
+    return {"own": own, "answer": {}}

@@ -1,0 +1,10 @@
+import contextlib
+
+import pytest
+from elastic_runs import Hosts
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Hosts(tmp_path, stack)

@@ -1,0 +1,98 @@
+"""A model for elastic runs that counts in its own weights how often each sample was trained on, and injects faults.
+
+`seen` has one element per sample hash, and the loss includes the mean of the batch's elements. Under plain SGD, each
+use of a sample therefore lowers its element by lr / global batch size, whichever process computed it.
+
+The environment variable STRIKE holds `WHERE:COUNT:SIGNAL[:LOCAL_RANK]`: the signal is sent at the COUNT-th time that
+this process reaches `forward`, `backward` (after the last layers' buckets were sent), `update` or `merge` (during a
+recovery).
+At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import threading
+import zlib
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+SLOTS = 1 << 14
+WIDTH = 64
+
+
+def slot_of(tokens: Any) -> int:
+    """Return the element of `seen` that counts a sample."""
+    return zlib.crc32(np.ascontiguousarray(tokens, dtype="<i8").tobytes()) % SLOTS
+
+
+class Counting(nn.Module):
+    def __init__(self, pause_s: float = 0.0) -> None:
+        super().__init__()
+        self.table = nn.Embedding(256, WIDTH)
+        self.layers = nn.Sequential(nn.Linear(WIDTH, 128), nn.Tanh(), nn.Linear(128, WIDTH), nn.Tanh())
+        self.head = nn.Linear(WIDTH, 256)
+        self.seen = nn.Parameter(torch.zeros(SLOTS))
+        self.pause_s = pause_s
+
+    def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, Any]:
+        hidden = self.table(input_ids[:, :-1])
+        if hidden.requires_grad:
+            strike("forward")
+            hidden.register_hook(lambda _: strike("backward"))
+            threading.Event().wait(self.pause_s)
+        loss = nn.functional.cross_entropy(self.head(self.layers(hidden)).transpose(1, 2), labels[:, 1:])
+        return {"loss": loss + self.seen[[slot_of(row) for row in input_ids.numpy()]].mean()}
+
+
+_COUNTS = {where: itertools.count(1) for where in ("forward", "backward", "update", "merge", "last_bucket")}
+
+
+def is_due(where: str) -> signal.Signals | None:
+    count = next(_COUNTS[where])
+    for planned in filter(None, os.environ.get("STRIKE", "").split(",")):
+        place, number, name, *slot = planned.split(":")
+        is_replacement = '"join": [[' in os.environ.get("TRAININGKIT_ELASTIC", "") and bool(slot)
+        if (place, int(number)) == (where, count) and slot in ([], [os.environ["LOCAL_RANK"]]) and not is_replacement:
+            return signal.Signals[name]
+    return None
+
+
+def strike(where: str) -> None:
+    if (number := is_due(where)) is not None:
+        os.kill(os.getpid(), number)
+
+
+def counting(pause_s: float = 0.0) -> nn.Module:
+    """For `[model] kind = "python"`."""
+    if "STRIKE" in os.environ:
+        _install_faults()
+    return Counting(pause_s)
+
+
+def _install_faults() -> None:
+    from trainingkit.core.errors import PeerLost
+    from trainingkit.trainer.loop.engine import StepEngine
+    from trainingkit.trainer.membership import merge
+
+    copy_differences, reduce = merge._copy_differences, StepEngine.reduce
+
+    def struck_merge(*arguments: Any) -> str:
+        strike("merge")
+        return copy_differences(*arguments)
+
+    def struck_reduce(engine: StepEngine) -> Any:
+        if is_due("last_bucket") is not None:
+            engine.wait_for_control()
+            engine._session.membership.wait_for_interruption(60)  # pyright: ignore[reportOptionalMemberAccess]
+            raise PeerLost("The last message was lost with its sender.")
+        return reduce(engine)
+
+    merge._copy_differences, StepEngine.reduce = struck_merge, struck_reduce  # pyright: ignore[reportAttributeAccessIssue]
+    register_optimizer_step_pre_hook(lambda *_: strike("update"))

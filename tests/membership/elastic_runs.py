@@ -1,0 +1,195 @@
+"""Hosts of an elastic run as real processes in separate folders, and oracles for what they have trained."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import signal
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from elastic_models import SLOTS, Counting, slot_of
+
+from ranks import until
+from ranks.cli import CliRun, orphans, start_cli
+from trainingkit.core.records import EventRecord, StartRecord, read_records
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data import SampleOrder
+from trainingkit.recovery import newest_good
+from trainingkit.recovery.store import Reader
+from trainingkit.trainer.config.recipe import load_run_recipe
+
+DEADLINE_S = 45.0
+BATCH, LR = 2, 0.1
+INT4 = "all|int4(block=64)"
+RECIPE = f"""
+name = "job"
+run = {{ steps = 12, log_every = 1, threads = 1, tune = false, folder = "runs/job" }}
+model = {{ kind = "python", ref = "elastic_models.py:counting" }}
+data = {{ kind = "text", path = "text.txt", seq_len = 16 }}
+optimizer = {{ kind = "sgd", lr = {LR}, momentum = 0.0, weight_decay = 0.0 }}
+schedule = {{ kind = "constant" }}
+step = {{ clip_norm = 0.0 }}
+precision = {{ compute = "fp32" }}
+batch = {{ size = {BATCH} }}
+balance = "off"
+eval = {{ every = 5, samples = 4 }}
+snapshot = {{ every = 4 }}
+sync = {{ codec = "none", bucket_mb = 0.02 }}
+"""
+ENDLESS = ("run.steps=100000", "model.args.pause_s=0.05", "snapshot.every=50", "eval.every=20")
+
+
+def prepare(folder: Path) -> None:
+    """Write a host's inputs."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "text.txt").write_text("".join(f"{n:05d} {n * n % 9973:04d}\n" for n in range(9000)))
+    (folder / "job.toml").write_text(RECIPE)
+    shutil.copy(Path(__file__).with_name("elastic_models.py"), folder)
+
+
+def settings(*overrides: str) -> list[str]:
+    return [word for each in overrides for word in ("--set", each)]
+
+
+class Hosts:
+    """Launchers on loopback, each with a working folder of its own."""
+
+    def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
+        self.commands: dict[int, CliRun] = {}
+        self._root = root
+        self._stack = stack
+
+    def run(self, host: int) -> RunFolder:
+        return RunFolder(self._root / f"h{host}/runs/job")
+
+    def start(self, host: int, *words: str, strike: str = "", **options: Any) -> CliRun:
+        prepare(self._root / f"h{host}")
+        environment = options.pop("env", {}) | ({"STRIKE": strike} if strike else {})
+        command = self.commands[host] = start_cli(words, cwd=self._root / f"h{host}", env=environment, **options)
+        self._stack.callback(command.kill)
+        return command
+
+    def train(self, span: str, *overrides: str, strikes: Mapping[int, str] = {}, words: Sequence[str] = ()) -> None:
+        """Start MAX hosts, whose ranks follow their numbers."""
+        first = (*(words or ("train", "job.toml")), "--hosts", span, "--listen", "127.0.0.1:0", *settings(*overrides))
+        self.start(0, *first, strike=strikes.get(0, ""))
+        address = self.expect(0, r"trainingkit join (\S+)\n")[1]
+        for host in range(1, int(span.rpartition(":")[2])):
+            self.start(host, "join", address, "--allow-code", strike=strikes.get(host, ""))
+            self.expect(0, rf"(?s)( is ready\..*){{{host}}}")
+
+    def join(self, host: int, *words: str, via: int, strike: str = "") -> CliRun:
+        address = self.expect(via, r"Hosts can join with: trainingkit join (\S+)\n")[1]
+        return self.start(host, "join", address, "--allow-code", *words, strike=strike)
+
+    def expect(self, host: int, pattern: str) -> re.Match[str]:
+        command = self.commands[host]
+        with contextlib.suppress(TimeoutError, AssertionError):
+            until(
+                lambda: re.search(pattern, command.stdout()) or command.process.poll() is not None,
+                deadline_s=DEADLINE_S,
+                what=pattern,
+            )
+        match = re.search(pattern, command.stdout())
+        assert match, f"no {pattern!r} on host {host}\n{self.output()}"
+        return match
+
+    def signal(self, host: int, number: signal.Signals) -> None:
+        for process in orphans(self.commands[host].marker):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+    def finish(self, code: int, *hosts: int) -> None:
+        for host in hosts:
+            try:
+                found = self.commands[host].wait(DEADLINE_S).code
+            except TimeoutError:
+                found = None
+            assert found == code, self.output()
+
+    def output(self) -> str:
+        parts = [f"--- host {n}\n{c.stdout()[-1200:]}{c.stderr()[-2500:]}" for n, c in self.commands.items()]
+        return "\n".join(
+            parts + [f"--- {log}\n{log.read_text()[-2500:]}" for log in self._root.glob("*/runs/*/logs/*")]
+        )
+
+
+def records_of(run: RunFolder, kind: type[Any]) -> list[Any]:
+    found = (each for path in run.metrics_folder.glob("rank-*.jsonl") for each in read_records(path)[0])
+    return sorted((each for each in found if isinstance(each, kind)), key=lambda each: (each.attempt, each.time_s))
+
+
+def changes(run: RunFolder, *kinds: str) -> list[EventRecord]:
+    return [each for each in records_of(run, EventRecord) if each.event in (kinds or ("leave", "join", "regroup"))]
+
+
+def final_weights(run: RunFolder) -> tuple[int, dict[str, torch.Tensor]]:
+    snapshot, _ = newest_good(run.snapshots)
+    assert snapshot is not None
+    reader = Reader(snapshot.path)
+    weights = {name: torch.empty(spec.shape) for name, spec in reader.specs.items() if name.startswith("model/")}
+    reader.read(weights)
+    return snapshot.step, {name.removeprefix("model/"): tensor for name, tensor in weights.items()}
+
+
+def world_sizes(run: RunFolder, steps: int) -> list[int]:
+    """Return the number of workers in each step."""
+    starts = records_of(run, StartRecord)
+    return [next(s.world_size for s in reversed(starts) if s.start_step <= step) for step in range(steps)]
+
+
+def global_batches(run: RunFolder, sizes: Iterable[int]) -> list[torch.Tensor]:
+    """Return consecutive slices of the sample order, of `BATCH` samples per worker."""
+    recipe = load_run_recipe(run)
+    source = recipe.data_section().open().train
+    order, position, batches = SampleOrder(len(source), recipe.run.seed), 0, []
+    for size in sizes:
+        indices = order.indices(position, BATCH * size)
+        batches.append(torch.stack([torch.as_tensor(source.sample(int(i))["input_ids"]).long() for i in indices]))
+        position += BATCH * size
+    return batches
+
+
+def expected_seen(batches: Iterable[torch.Tensor]) -> torch.Tensor:
+    seen = torch.zeros(SLOTS)
+    for batch in batches:
+        for row in batch:
+            seen[slot_of(row.numpy())] -= LR / len(batch)
+    return seen
+
+
+def plain_training(batches: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Train in one process with plain PyTorch."""
+    torch.manual_seed(0)
+    model = Counting()
+    optimizer = torch.optim.SGD(model.parameters(), lr=LR)
+    for batch in batches:
+        optimizer.zero_grad()
+        model(batch, batch)["loss"].backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+def check_replicas(runs: Sequence[RunFolder]) -> tuple[int, dict[str, torch.Tensor]]:
+    """Check that all disks have the same final model, bit for bit, and that each change left one state."""
+    step, weights = final_weights(runs[0])
+    for run in runs:
+        other_step, other = final_weights(run)
+        assert other_step == step and all(torch.equal(weights[name], other[name]) for name in weights)
+    digests = {(each.attempt, each.detail["digest"]) for run in runs for each in changes(run)}
+    assert len(digests) == len({attempt for attempt, _ in digests})
+    return step, weights
+
+
+def check_each_sample_once(runs: Sequence[RunFolder]) -> list[int]:
+    """Check the replicas, and that the steps used the samples in order. Return the number of workers in each step."""
+    step, weights = check_replicas(runs)
+    sizes = world_sizes(runs[0], step)
+    one_use = LR / (BATCH * max(sizes))
+    torch.testing.assert_close(weights["seen"], expected_seen(global_batches(runs[0], sizes)), rtol=0, atol=one_use / 8)
+    return sizes

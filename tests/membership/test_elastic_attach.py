@@ -1,0 +1,49 @@
+"""A user's script continues when a rank is killed, and another copy of it joins."""
+
+import json
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from elastic_models import SLOTS, slot_of
+from elastic_runs import check_replicas
+
+from support.ports import reserve_port
+
+SCRIPT = (sys.executable, str(Path(__file__).with_name("elastic_script.py")))
+
+
+def start(hosts, ranks, *words, strikes):
+    port = reserve_port()
+    for rank in range(ranks):
+        job = {"RANK": str(rank), "WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        hosts.start(rank, *words, command=SCRIPT, env=job | {"LOCAL_RANK": "0"}, strike=strikes.get(rank, ""))
+
+
+@pytest.mark.long
+def test_every_epoch_uses_each_sample_once_when_rank_0_is_killed(hosts):
+    start(hosts, 3, "2", "0", strikes={0: "backward:5:SIGKILL"})
+    hosts.finish(0, 1, 2)
+    steps, weights = check_replicas([hosts.run(1), hosts.run(2)])
+    assert steps == 4 + 6 + 12
+    data = torch.randint(256, (48, 8), generator=torch.Generator().manual_seed(1))
+    expected = torch.zeros(SLOTS)
+    for epoch in range(2):
+        for position, index in enumerate(torch.randperm(48, generator=torch.Generator().manual_seed(epoch))):
+            expected[slot_of(data[index].numpy())] -= 0.1 / (6 if epoch == 0 and position < 24 else 4)
+    torch.testing.assert_close(weights["seen"], expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.long
+def test_a_script_joins_with_the_kept_state(hosts):
+    start(hosts, 2, "9999", "0.05", strikes={})
+    address = hosts.expect(0, r"TRAININGKIT_JOIN=(\S+)")[1]
+    hosts.expect(0, "step 3 ")
+    hosts.start(2, "9999", "0.05", command=SCRIPT, env={"TRAININGKIT_JOIN": address})
+    hosts.expect(0, r"(?s)has joined.*(validation loss.*){2}")
+    hosts.commands[2].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1, 2)
+    steps, _ = check_replicas([hosts.run(host) for host in range(3)])
+    assert json.loads((hosts.run(2).root.parents[1] / "result.json").read_text()) == {"steps": steps, "averaged": steps}

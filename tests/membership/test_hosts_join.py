@@ -1,0 +1,84 @@
+"""Hosts join a run that is training: new ones, restarted ones, and those that were frozen."""
+
+import shutil
+import signal
+
+import pytest
+from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, check_replicas, final_weights, records_of
+
+from trainingkit.core.records import StepRecord
+
+
+def stop(hosts, *running):
+    hosts.expect(running[-1], r"(?s)has joined\. (?!.*has joined).*(\nstep \d+/.*){3}")
+    hosts.commands[running[0]].signal(signal.SIGTERM)
+    hosts.finish(75, *running)
+
+
+def own_join(hosts, host):
+    return max(changes(hosts.run(host), "join"), key=lambda each: (each.attempt, each.detail["received_bytes"])).detail
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", [INT4, *(pytest.param(each, marks=pytest.mark.slow) for each in ("none", "auto"))])
+def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec):
+    hosts.train("1:3", *ENDLESS, f"sync.codec={codec}", strikes={0: "forward:3:SIGKILL"})
+    hosts.expect(1, "has exited")
+    shutil.rmtree(hosts.run(0).root)
+    hosts.join(0, via=2)
+    stop(hosts, 1, 2, 0)
+    sizes = check_each_sample_once([hosts.run(host) for host in range(3)])
+    assert sizes[0] == sizes[-1] == 3 and sizes.count(2) > 1
+    assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
+    assert {each.step for each in records_of(hosts.run(0), StepRecord)} == set(range(1, len(sizes) + 1))
+
+
+@pytest.mark.long
+def test_a_frozen_host_is_named_and_dropped_and_rejoins_when_it_thaws(hosts):
+    overrides = (*ENDLESS, f"sync.codec={INT4}", "membership.grace_s=5")
+    hosts.train("1:2", *overrides, strikes={1: "forward:3:SIGSTOP"})
+    hosts.expect(0, r"Waiting for \S+ \(rank 1\): no heartbeat")
+    hosts.expect(0, r"(?s)does not answer and was dropped.*step 4/")
+    hosts.signal(1, signal.SIGCONT)
+    stop(hosts, 0, 1)
+    sizes = check_each_sample_once([hosts.run(0), hosts.run(1)])
+    assert sizes[:3] == [2, 2, 1] and sizes[-1] == 2
+
+
+@pytest.mark.slow
+def test_a_restarted_host_catches_up_from_its_journal_and_the_messages_it_missed(hosts):
+    overrides = (*ENDLESS, "sync.codec=all|int2", "sync.normalise=true", "journal.steps=squeezed", "journal.fsync_s=0")
+    hosts.train("3:3", *overrides, "optimizer.momentum=0.9", strikes={1: "forward:9:SIGKILL"})
+    hosts.expect(0, "Only 2 of at least 3 hosts remain. Step 8 is saved.")
+    hosts.finish(1, 1)
+    hosts.join(1, via=0)
+    stop(hosts, 0, 2, 1)
+    check_replicas([hosts.run(host) for host in range(3)])
+    model_bytes = sum(each.nbytes for each in final_weights(hosts.run(1))[1].values())
+    assert own_join(hosts, 1)["received_bytes"] < model_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("every", ["every(3)", "every(4, tau=2, fragments=2, outer_momentum=0.5)"])
+def test_a_host_joins_under_local_steps(hosts, every):
+    hosts.train(
+        "1:3", *ENDLESS, f"sync.codec={every}|{INT4}", "optimizer.momentum=0.9", strikes={1: "forward:6:SIGKILL"}
+    )
+    hosts.finish(1, 1)
+    hosts.join(1, via=0)
+    stop(hosts, 0, 2, 1)
+    check_replicas([hosts.run(host) for host in range(3)])
+
+
+@pytest.mark.slow
+def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm_the_run(hosts):
+    hosts.train("1:2", *ENDLESS, strikes={1: "forward:2:SIGKILL"})
+    hosts.finish(1, 1)
+    hosts.join(2, "--set", "optimizer.lr=0.5", via=0)
+    hosts.finish(2, 2)
+    assert "differ in optimizer.lr" in hosts.commands[2].stderr()
+    hosts.join(3, via=0, strike="merge:1:SIGKILL")
+    hosts.finish(1, 3)
+    hosts.join(4, via=0)
+    stop(hosts, 0, 4)
+    check_each_sample_once([hosts.run(0), hosts.run(4)])

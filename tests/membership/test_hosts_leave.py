@@ -1,0 +1,114 @@
+"""Hosts and workers are killed, and the others continue in the same processes."""
+
+import pytest
+import torch
+from elastic_runs import (
+    BATCH,
+    INT4,
+    LR,
+    changes,
+    check_each_sample_once,
+    check_replicas,
+    expected_seen,
+    final_weights,
+    global_batches,
+    plain_training,
+    records_of,
+    settings,
+    world_sizes,
+)
+
+from trainingkit.core.records import StartRecord
+from trainingkit.report.rundata import read_run
+from trainingkit.report.summary import ending
+
+
+def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(hosts):
+    hosts.train("2:3", strikes={0: "forward:7:SIGKILL"})
+    hosts.finish(0, 1, 2)
+    hosts.finish(1, 0)
+    run = hosts.run(1)
+    sizes = check_each_sample_once([run, hosts.run(2)])
+    assert sizes == [3] * 6 + [2] * 6
+    torch.testing.assert_close(final_weights(run)[1], plain_training(global_batches(run, sizes)))
+    before, after = ({s.pid for s in records_of(run, StartRecord) if s.attempt == attempt} for attempt in (1, 2))
+    assert after <= before, "no process was restarted"
+    assert [(each.event, each.step, each.detail["received_bytes"]) for each in changes(run)] == [("leave", 6, 0)] * 2
+    assert "(rank 0) has exited. 2 workers continue after step 6." in hosts.commands[2].stdout()
+    report = read_run(hosts.run(2))
+    assert ending(report).status == "done" and not report.repeated_steps and not report.warnings
+    assert {record.step for rank in report.ranks for record in rank.steps} == set(range(1, 13))
+    assert "has exited" in hosts.run(2).report.read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", [INT4, pytest.param("auto", marks=pytest.mark.slow)])
+def test_a_kill_in_mid_exchange_and_another_during_the_recovery(hosts, codec):
+    strikes = {1: "backward:6:SIGKILL", 0: "merge:1:SIGKILL"}
+    hosts.train("1:4", f"sync.codec={codec}", "journal.steps=squeezed", strikes=strikes)
+    hosts.finish(0, 2, 3)
+    assert check_each_sample_once([hosts.run(2), hosts.run(3)]) == [4] * 5 + [2] * 7
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", [INT4, pytest.param("none", marks=pytest.mark.slow)])
+def test_a_survivor_that_is_one_step_behind_takes_the_newer_state(hosts, codec):
+    strikes = {0: "last_bucket:7:SIGKILL", 2: "forward:8:SIGKILL"}
+    hosts.train("2:3", f"sync.codec={codec}", f"sync.normalise={str(codec == INT4).lower()}", strikes=strikes)
+    hosts.finish(0, 0, 1)
+    assert check_each_sample_once([hosts.run(0), hosts.run(1)]) == [3] * 7 + [2] * 5
+    ahead, behind = sorted((each.detail for each in changes(hosts.run(0))), key=lambda each: each["received_bytes"])
+    model_bytes = sum(each.nbytes for each in final_weights(hosts.run(0))[1].values())
+    assert ahead["received_bytes"] == 0
+    if codec == INT4:
+        assert behind["replayed_steps"] == 1 and behind["received_bytes"] < model_bytes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("span", ["2:3", pytest.param("1:2", marks=pytest.mark.slow)])
+def test_local_steps_lose_only_the_unsynchronized_work_of_the_dead_host(hosts, span):
+    ranks = int(span[-1])
+    hosts.train(span, f"sync.codec=every(4)|{INT4}", "snapshot.every=0", strikes={0: "forward:7:SIGKILL"})
+    survivors = range(1, ranks)
+    hosts.finish(0, *survivors)
+    _, weights = check_replicas([hosts.run(host) for host in survivors])
+    batches = global_batches(hosts.run(1), world_sizes(hosts.run(1), 12))
+    (resumed_after,) = {each.step for each in changes(hosts.run(1))}
+    assert resumed_after >= 6
+    kept = [batch[BATCH:] if 4 <= step < resumed_after else batch for step, batch in enumerate(batches)]
+    torch.testing.assert_close(weights["seen"], expected_seen(kept), rtol=0, atol=LR / (BATCH * ranks) / 8)
+
+
+@pytest.mark.long
+def test_workers_of_one_host_continue_and_are_replaced_below_the_minimum(hosts):
+    strike = "forward:3:SIGKILL:0,update:6:SIGKILL:2"
+    hosts.start(0, "train", "job.toml", "--workers", "2:3", *settings(f"sync.codec={INT4}"), strike=strike)
+    hosts.finish(0, 0)
+    output = hosts.commands[0].stdout()
+    assert "Starting replacement 1 of at most 1" in output and "Only 1 of at least 2 workers remain" in output
+    assert "step 12/12" in output, "another worker takes over the console"
+    assert check_each_sample_once([hosts.run(0)]) == [3] * 2 + [2] * 10
+
+
+@pytest.mark.slow
+def test_a_run_that_dies_after_a_change_resumes_from_its_journal(hosts):
+    overrides = (f"sync.codec={INT4}", "journal.steps=squeezed", "snapshot.every=100", "journal.fsync_s=0")
+    strikes = {0: "forward:4:SIGKILL", 1: "forward:40:SIGSTOP", 2: "forward:40:SIGSTOP"}
+    hosts.train("1:3", *overrides, "run.steps=50", "model.args.pause_s=0.05", strikes=strikes)
+    hosts.expect(1, "step 38/")
+    hosts.commands[1].kill()
+    hosts.commands[2].kill()
+    hosts.start(1, "resume", "runs/job", "--hosts", "1:2", "--listen", "127.0.0.1:0")
+    hosts.start(2, "join", hosts.expect(1, r"trainingkit join (\S+)\n")[1], "--allow-code")
+    hosts.finish(0, 1, 2)
+    assert "replayed from the journal" in hosts.commands[1].stdout()
+    assert check_each_sample_once([hosts.run(1), hosts.run(2)]) == [3] * 3 + [2] * 47
+
+
+@pytest.mark.slow
+def test_epochs_are_counted_in_samples_and_the_new_first_host_takes_over(hosts):
+    hosts.train("1:2", "run.epochs=0.01", strikes={0: "forward:4:SIGKILL"})
+    hosts.finish(0, 1)
+    samples = BATCH * sum(check_each_sample_once([hosts.run(1)]))
+    wanted = 0.01 * records_of(hosts.run(1), StartRecord)[0].data["train_samples"]
+    assert wanted - 1 <= samples < wanted + BATCH + 1

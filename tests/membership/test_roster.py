@@ -1,0 +1,102 @@
+"""The rules of agreement, simulated with stale messages, partitions and crashes."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from trainingkit.cluster.membership.roster import Member, Phase, Roster, Status, has_abandoned, has_quorum, next_status
+from trainingkit.cluster.membership.roster import was_dropped as dropped
+
+
+def first_roster(count):
+    return Roster(0, tuple(Member(str(n), f"h{n}", str(n), "127.0.0.1", 1, 2) for n in range(count)))
+
+
+@pytest.mark.parametrize(
+    ("count", "present", "exited", "continues"),
+    [(2, "0", "", True), (2, "1", "", False), (2, "1", "0", True), (3, "0", "", False), (3, "12", "", True)],
+)
+def test_a_majority_or_half_with_the_first_member_continues(count, present, exited, continues):
+    assert has_quorum(set(present), first_roster(count), set(exited)) == continues
+
+
+class Simulation:
+    """Workers that see each other's statuses late, and only across links that are up."""
+
+    def __init__(self, count, seed):
+        self.random = random.Random(seed)
+        roster = first_roster(count)
+        self.workers = {m.id: Status(m, Phase.TRAINING, 0, roster, hears=frozenset(roster.ids)) for m in roster.members}
+        self.views = {key: {k: v for k, v in self.workers.items() if k != key} for key in self.workers}
+        self.exited = {key: set() for key in self.workers}
+        self.side = dict.fromkeys(self.workers, 0)
+        self.formed = [roster]
+
+    def partition(self, sides):
+        self.side = {key: self.random.randrange(sides) for key in self.side}
+
+    def crash(self):
+        victim = self.random.choice(sorted(self.workers))
+        for key in self.workers:
+            if victim in self.views[key] and self.side[key] == self.side[victim]:
+                self.views[key][victim] = self.workers[victim]  # its last status arrives before the connection ends
+                self.exited[key].add(victim)
+        del self.workers[victim]
+
+    def advance(self):
+        key, other = self.random.choice(sorted(self.workers)), self.random.choice(sorted(self.side))
+        view, own = self.views[key], self.workers[key]
+        if other != key and other in self.workers and self.side[other] == self.side[key]:
+            view[other] = self.workers[other]
+        elif other not in self.exited[key]:
+            view.pop(other, None)
+        if dropped(own, view.values()):
+            del self.workers[key]
+            return
+        heard = {k: v for k, v in view.items() if k not in self.exited[key]}
+        own, roster = replace(own, hears=frozenset(heard)), own.rosters[-1]
+        if own.phase != Phase.TRAINING:
+            own = next_status(own, heard, self.exited[key], lambda *_: True)
+        elif any(k != key and (k not in heard or has_abandoned(heard[k], roster)) for k in roster.ids):
+            own = replace(own, phase=Phase.REGROUPING)
+        elif own.pending and all(k == key or heard[k].rosters[-1] == roster for k in roster.ids):
+            own = replace(own, confirmed=roster, pending=())
+            self.formed += [] if roster in self.formed else [roster]
+        self.workers[key] = own
+
+    def run(self, steps):
+        for _ in range(steps):
+            if self.workers:
+                self.advance()
+
+    def training(self):
+        """Return the rosters of which all members are alive and training together."""
+        current = [each.rosters[-1] for each in self.workers.values() if each.phase == Phase.TRAINING]
+        return {roster for roster in current if current.count(roster) == len(roster.members)}
+
+
+def test_two_sides_never_train_at_once():
+    changes = 0
+    for seed in range(150):
+        simulation = Simulation(2 + seed % 4, seed)
+        for _ in range(6):
+            simulation.partition(simulation.random.choice([1, 2, 2, 3]))
+            for _ in range(simulation.random.randrange(12)):
+                simulation.run(10)
+                assert len({r for r in simulation.training() if r in simulation.formed}) <= 1, seed
+        generations = [roster.generation for roster in simulation.formed]
+        assert generations == sorted(set(generations)), seed
+        changes += len(generations) - 1
+    assert changes > 100
+
+
+def test_the_survivors_of_any_crashes_agree():
+    for seed in range(40):
+        simulation = Simulation(5, seed)
+        for _ in range(1 + seed % 4):
+            simulation.crash()
+            simulation.run(simulation.random.randrange(60))
+        simulation.run(800)
+        (roster,) = simulation.training()
+        assert roster.ids == sorted(simulation.workers) and len(roster.ids) == 4 - seed % 4
