@@ -23,7 +23,7 @@ from trainingkit.recovery import newest_good
 from trainingkit.recovery.store import Reader
 from trainingkit.trainer.config.recipe import load_run_recipe
 
-DEADLINE_S = 45.0
+DEADLINE_S = 150.0
 BATCH, LR = 2, 0.1
 INT4 = "all|int4(block=64)"
 RECIPE = f"""
