@@ -258,6 +258,6 @@ def test_uneven_parts_are_the_same_batches(counts: list[int], threads: int, n: i
 
 def test_a_batch_is_dealt_whole() -> None:
     loader = Loader(Numbers(9), 2, 3, 0, 2, threads=0)
-    for wrong in ([1, 2], [4], [4, 0]):
+    for wrong in ([1, 2], [4], [5, -1]):
         with pytest.raises(ConfigError, match="batch sizes are invalid"):
             loader.deal(wrong)

@@ -39,6 +39,17 @@ def test_memory_limits_hold_where_they_leave_room(several: list[Speed], samples:
         assert all(count <= limit for count, limit in zip(found, most, strict=True))
 
 
+@settings(deadline=None, max_examples=100)
+@given(several=st.lists(speeds, min_size=2, max_size=4), more=st.integers(0, 5), data=st.data())
+def test_no_other_split_with_idle_ranks_finishes_earlier(several: list[Speed], more: int, data: st.DataObject) -> None:
+    samples, optional = len(several) + more, data.draw(st.sets(st.integers(0, len(several) - 1)))
+    found = deal(samples, several, optional=optional)
+    assert sum(found) == samples and all(count or rank in optional for rank, count in enumerate(found))
+    choices = [range(0 if rank in optional else 1, samples + 1) for rank in range(len(several))]
+    others = [counts for counts in itertools.product(*choices) if sum(counts) == samples]
+    assert step_s(found, several) <= min(step_s(counts, several) for counts in others) * (1 + 1e-9)
+
+
 class Machines:
     """Ranks of given speeds (samples a second by step), as the follower sees them."""
 
@@ -50,15 +61,19 @@ class Machines:
         self._noise = noise
         self._random = random.Random(5)
 
-    def run(self, steps: int, *, overhead: float = 0.5, update_s: float = 0.02) -> None:
-        follower = BatchSplitPolicy(len(self.counts))
+    def run(
+        self, steps: int, *, overhead: float = 0.5, update_s: float = 0.02, update: float = 0.0, may_idle: bool = False
+    ) -> None:
+        """`update` adds the time of so many samples to the update, which then slows down with the machine."""
+        follower = BatchSplitPolicy(len(self.counts), may_idle=range(len(self.counts) if may_idle else 0))
         waiting: list[StepTiming] = []
         for step in range(1, steps + 1):
             works = []
             for rank, count in enumerate(self.counts):
                 sample_s = 1 / self._speed(rank, step) * (1 + self._noise * abs(self._random.gauss(0, 1)))
-                growing_s = (count + overhead) * sample_s
-                works.append(StepTiming(step, count, (0.0, growing_s / 3, growing_s * 2 / 3), update_s))
+                growing_s = (count + overhead) * sample_s if count else 0.0
+                fixed_s = update_s + update * sample_s
+                works.append(StepTiming(step, count, (0.0, growing_s / 3, growing_s * 2 / 3), fixed_s))
             self.spent_s += max(work.samples_s + work.fixed_s for work in works)
             move = follower.observe(waiting, left=steps - step) if waiting else None  # figures are a step old
             waiting = works
@@ -105,6 +120,40 @@ def test_a_straggler_for_a_second_is_no_slow_machine() -> None:
     machines = Machines(lambda rank, step: 8.0 if rank == 1 and step % 50 in (20, 21) else 40.0)
     machines.run(300)
     assert machines.moves == {}
+
+
+def test_a_rank_that_delays_every_step_gets_no_samples_and_its_trials_cost_little() -> None:
+    machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
+    machines.run(6000, update=0.1, may_idle=True)
+    first, trial, again, *_ = machines.moves.values()
+    assert first.counts[3] == again.counts[3] == 0 and "no samples go to rank 3" in first.reason
+    assert trial.counts[3] == 1 and trial.reason == "checking whether rank 3 recovered"
+    without = Machines(lambda rank, step: 40.0, ranks=3, batch=33)
+    without.run(6000, update=0.1)
+    assert machines.spent_s < 1.07 * without.spent_s, "2% for trials, and 4% for the steps before the first change"
+
+
+@pytest.mark.parametrize(("update", "within"), [(0.2, 30), (0.0, 1300)])
+def test_an_idle_rank_that_recovers_gets_its_share_back(update: float, within: int) -> None:
+    """A faster update reveals the recovery at once. Otherwise the next trial does."""
+    machines = Machines(lambda rank, step: 1.0 if rank == 3 and step <= 50 else 40.0)
+    machines.run(50 + within, update=update, may_idle=True)
+    assert [move.counts[3] for move in machines.moves.values()][:2] == [0, 1]
+    assert machines.counts == (8, 8, 8, 8)
+
+
+def test_a_rank_that_contributes_keeps_its_samples() -> None:
+    machines = Machines(lambda rank, step: 10.0 if rank == 3 else 40.0, noise=0.1)
+    machines.run(200, may_idle=True)
+    assert all(min(move.counts) > 0 and "without" not in move.reason for move in machines.moves.values())
+
+
+@pytest.mark.parametrize(("may_idle", "update", "count"), [(False, 0.0, 1), (True, 2.0, 0)])
+def test_a_rank_that_still_delays_the_run_is_named(may_idle: bool, update: float, count: int) -> None:
+    machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
+    machines.run(20, update=update, may_idle=may_idle)
+    (move,) = machines.moves.values()
+    assert move.counts[3] == count and move.reason.endswith("the run would be faster without rank 3")
 
 
 def test_no_share_grows_beyond_a_ranks_memory() -> None:

@@ -99,15 +99,17 @@ class Loader:
     def deal(self, counts: Sequence[int]) -> None:
         """Give rank r `counts[r]` samples of each following global batch. All ranks call this after the same batch.
 
+        A rank without samples gets empty dicts as batches.
+
         Raises:
-            ConfigError: If the counts are not positive or do not add up to the global batch size.
+            ConfigError: If the counts are negative or do not add up to the global batch size.
         """
-        if len(counts) != self.world_size or sum(counts) != self.global_batch or min(counts) < 1:
+        if len(counts) != self.world_size or sum(counts) != self.global_batch or min(counts) < 0:
             raise ConfigError(
                 "These per-rank batch sizes are invalid.",
                 field="counts",
                 found=list(counts),
-                expected=f"{self.global_batch} samples over {self.world_size} ranks, each at least one",
+                expected=f"{self.global_batch} samples over {self.world_size} ranks, none negative",
                 next_step="Pass one batch size per rank.",
             )
         if tuple(counts) != self.counts:
@@ -185,7 +187,7 @@ class _Fetch:
 
     def __call__(self, number: int) -> Batch:
         position = self.first + number * self.stride
-        return gather(self.source, self.indices(position, self.count), position)
+        return gather(self.source, self.indices(position, self.count), position) if self.count else {}
 
 
 def _in_turn(n: int, start: int, count: int) -> np.ndarray:

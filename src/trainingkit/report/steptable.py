@@ -23,7 +23,7 @@ class StepTable:
         attempt: int64, the attempt that took the step.
         time_s: Unix time at the end of the step.
         elapsed_s: seconds of training until the end of the step; pauses between attempts do not count.
-        loss: mean over ranks weighted by their tokens; NaN when a rank's loss was not finite.
+        loss: mean over ranks weighted by their tokens; NaN when the loss of a rank with tokens was not finite.
         tokens: summed over ranks.
         step_s: mean over ranks.
         tokens_per_s: all ranks' tokens by the slowest rank's seconds.
@@ -84,7 +84,7 @@ def build(ranks: Sequence[RankData]) -> StepTable:
     time_s = total([r.time_s for r in rows]) / count
     with np.errstate(divide="ignore", invalid="ignore"):
         rate = np.where(slowest > 0, total(tokens) / slowest, np.nan)
-        mean_loss = total(loss * weight) / total(weight)
+        mean_loss = total(np.where(weight > 0, loss * weight, 0.0)) / total(weight)
     return StepTable(
         step=step,
         attempt=attempt,

@@ -7,14 +7,14 @@ sum contains every rank's values. They describe the previous step, and a new spl
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import torch.distributed as dist
 
 from trainingkit.core.errors import StepError
 from trainingkit.sync.control import ControlSum, max_over_ranks
-from trainingkit.trainer.balance.dealing import Speed, deal
+from trainingkit.trainer.balance.dealing import Speed, deal, with_a_sample
 from trainingkit.trainer.balance.following import BatchSplitPolicy, SplitChange
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
 from trainingkit.trainer.balance.memory import Memory
@@ -78,6 +78,7 @@ class LoadBalancer:
         memory: Estimates the largest batch that fits on this rank.
         known: Speeds that are known before the first step.
         earlier: The cache in which this rank stores speeds for later runs.
+        may_idle: The ranks that can take a step without samples. The loader must then yield empty batches.
         name: Formats a rank for messages.
         notify: Called with (event, text) to show a message.
 
@@ -97,6 +98,7 @@ class LoadBalancer:
         memory: Memory | None = None,
         known: KnownSpeeds | None = None,
         earlier: SpeedCache | None = None,
+        may_idle: Collection[int] = (),
         name: Callable[[int], str] = "rank {}".format,
         notify: Callable[[str, str], None] = lambda event, text: None,
     ) -> None:
@@ -114,7 +116,8 @@ class LoadBalancer:
         self._rank = rank
         self._ranks = ranks
         self._manual_shares = None if isinstance(setting, str) else list(setting)
-        self._follower = BatchSplitPolicy(ranks, name=name) if is_adaptive_split(setting) and ranks > 1 else None
+        adapts = is_adaptive_split(setting) and ranks > 1
+        self._follower = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
         self._loader: SplittableLoader | None = None
         self._warned = False
         self._counts: tuple[int, ...] | None = None
@@ -126,15 +129,23 @@ class LoadBalancer:
         return 0 if self._follower is None else self._ranks * WIDTH
 
     @property
+    def is_idle(self) -> bool:
+        """Whether this rank's current batch is empty, so that it skips forward and backward."""
+        return self._loader is not None and self._loader.counts[self._rank] == 0
+
+    @property
     def can_repeat(self) -> bool:
         """Whether a step that ran out of memory can be retried with a different split."""
         return self._follower is not None and isinstance(self._loader, RewindableLoader)
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
-        """Restore the split from a snapshot if it was saved with the same number of ranks."""
+        """Restore the split from a snapshot if it was saved with the same number of ranks.
+
+        A rank that was idle gets one sample, because its speed must be measured again.
+        """
         counts = (saved or {}).get(STATE) or ()
         if self._follower is not None and len(counts) == self._ranks:
-            self._counts = tuple(int(count) for count in counts)
+            self._counts = with_a_sample([int(count) for count in counts], range(self._ranks))
         if saved is not None:
             self._known = None
 
@@ -283,7 +294,7 @@ class LoadBalancer:
                 expected="a smaller batch",
                 next_step="Lower batch.size, and raise step.accumulate by the same factor.",
             )
-        new = deal(samples, [Speed(1.0 / count) for count in counts], limits)
+        new = deal(samples, [Speed(1.0 / max(count, 1)) for count in counts], limits)
         self._follower.told(new)
         return new
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+
+from torch import nn
 
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
@@ -28,13 +30,19 @@ BLOCKS = "blocks by stage"
 
 
 def make_balance(
-    session: Session, config: KitConfig, notify: Callable[[str, str], None], *, stages: StagePartition | None = None
+    session: Session,
+    config: KitConfig,
+    notify: Callable[[str, str], None],
+    *,
+    stages: StagePartition | None = None,
+    may_idle: Collection[int] = (),
 ) -> LoadBalancer:
     """Create the load balancer for this session. Every rank must call this.
 
     Args:
         notify: Called with (event, text) to show a message.
         stages: The stage partition, if the model is pipeline-parallel.
+        may_idle: The result of `ranks_that_may_idle`.
 
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
@@ -70,9 +78,21 @@ def make_balance(
         memory=memory,
         known=known,
         earlier=earlier if session.rank == 0 else None,
+        may_idle=may_idle,
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,
     )
+
+
+def ranks_that_may_idle(model: nn.Module, ranks: int) -> range:
+    """Return the ranks that can skip this model's forward pass.
+
+    SyncBatchNorm communicates in forward. Other buffers, such as BatchNorm's statistics, are those of rank 0.
+    """
+    if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+        return range(0)
+    has_buffers = not model.state_dict().keys().isdisjoint(name for name, _ in model.named_buffers())
+    return range(1 if has_buffers else 0, ranks)
 
 
 def _workload_hash(config: KitConfig) -> str:

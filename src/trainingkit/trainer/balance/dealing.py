@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.plainsum import plain_sum
@@ -22,41 +22,63 @@ class Speed:
         sample_s: Seconds per sample. Must be positive.
         fixed_s: Seconds that do not depend on the batch size.
         error: The relative uncertainty of the estimate.
+        pass_s: The part of `fixed_s` that belongs to forward and backward, which a rank without samples skips.
     """
 
     sample_s: float
     fixed_s: float = 0.0
     error: float = 0.0
+    pass_s: float = 0.0
 
     def seconds(self, samples: int) -> float:
         """Return the predicted time for a batch of `samples`."""
-        return self.fixed_s + self.sample_s * samples
+        return self.fixed_s + self.sample_s * samples if samples else self.fixed_s - self.pass_s
 
 
-def deal(samples: int, speeds: Sequence[Speed], most: Sequence[float] | None = None) -> tuple[int, ...]:
-    """Return per-rank batch sizes that sum to `samples`, with at least one sample per rank.
+def deal(
+    samples: int, speeds: Sequence[Speed], most: Sequence[float] | None = None, *, optional: Collection[int] = ()
+) -> tuple[int, ...]:
+    """Return per-rank batch sizes that sum to `samples`, by default with at least one sample per rank.
 
     The arithmetic is deterministic, so every rank computes the same split.
 
     Args:
         samples: The global batch size. Must be at least the number of ranks.
         most: Each rank's memory limit in samples. Samples beyond the sum of the limits are assigned by speed.
+        optional: Ranks that get no sample if the others would finish it sooner.
 
     >>> deal(32, [Speed(1 / 4), Speed(1 / 4), Speed(1 / 4), Speed(1.0)])
     (10, 10, 10, 2)
+    >>> deal(8, [Speed(1.0), Speed(20.0)], optional=[1])
+    (8, 0)
     """
     assert samples >= len(speeds), (samples, speeds)
     limits = [max(1.0, limit) for limit in most] if most is not None else [math.inf] * len(speeds)
+    fewest = [0 if rank in optional else 1 for rank in range(len(speeds))]
     end_s = ideal_step_seconds(samples, speeds)
     counts = [
-        int(min(max(1.0, (end_s - speed.fixed_s) // speed.sample_s), limit))
-        for speed, limit in zip(speeds, limits, strict=True)
+        int(min(max(least, (end_s - speed.fixed_s) // speed.sample_s), limit))
+        for speed, least, limit in zip(speeds, fewest, limits, strict=True)
     ]
     if sum(counts) > samples:
-        counts = [1] * len(speeds)
+        counts = fewest
     _assign_greedily(samples - sum(counts), counts, speeds, limits)
     _assign_greedily(samples - sum(counts), counts, speeds, [math.inf] * len(speeds))
     return tuple(counts)
+
+
+def with_a_sample(counts: Sequence[int], ranks: Collection[int]) -> tuple[int, ...]:
+    """Move one sample from the largest batch to each of `ranks` that has none.
+
+    >>> with_a_sample((5, 3, 0, 0), [2])
+    (4, 3, 1, 0)
+    """
+    new = list(counts)
+    for rank in ranks:
+        if not new[rank]:
+            new[new.index(max(new))] -= 1
+            new[rank] = 1
+    return tuple(new)
 
 
 def ideal_step_seconds(samples: int, speeds: Sequence[Speed]) -> float:

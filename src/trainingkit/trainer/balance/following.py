@@ -2,17 +2,19 @@
 
 The split changes if the slowest rank would finish significantly earlier and the remaining steps repay the cost of the
 change. Brief slowdowns are ignored: a new speed must last about a second, or more than half of `MAX_WINDOW` steps.
+A rank that delays the step even with one sample gets none, apart from occasional trials (`idle.py`).
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.units import format_seconds
-from trainingkit.trainer.balance.dealing import Speed, deal, ideal_step_seconds, step_s
+from trainingkit.trainer.balance.dealing import Speed, deal, ideal_step_seconds, step_s, with_a_sample
+from trainingkit.trainer.balance.idle import IdleRank
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds
 from trainingkit.trainer.balance.speed import KINDS, Overhead, SpeedEstimate, StepTiming
 
@@ -22,6 +24,8 @@ MIN_LATER_GAIN = 0.02
 """The relative gain that is required to adjust a split that is already unequal."""
 ERROR_MARGIN = 2.0
 """Standard errors of the slowest rank's speed that are added to the required gain."""
+IDLE_SLOWDOWN = 2.0
+"""A rank loses its last sample only if it is this many times slower than the fastest, which rules out noise."""
 COST_S = 0.5
 """The cost of changing the split: prefetched batches are read again and buffers are reallocated."""
 HORIZON = 200
@@ -53,11 +57,16 @@ class BatchSplitPolicy:
 
     Args:
         name: Formats a rank for messages.
+        may_idle: The ranks that can take a step without samples.
     """
 
-    def __init__(self, ranks: int, *, name: Callable[[int], str] = "rank {}".format) -> None:
-        overhead = Overhead()
-        self._estimates = [SpeedEstimate(overhead) for _ in range(ranks)]
+    def __init__(
+        self, ranks: int, *, name: Callable[[int], str] = "rank {}".format, may_idle: Collection[int] = ()
+    ) -> None:
+        self._overhead = Overhead()
+        self._estimates = [SpeedEstimate(self._overhead) for _ in range(ranks)]
+        self._may_idle = may_idle
+        self._idle: dict[int, IdleRank] = {}
         self._name = name
         self._seen = 0
         self._pending: tuple[int, ...] | None = None
@@ -75,16 +84,30 @@ class BatchSplitPolicy:
         self._seen += 1
         if self._seen <= WARMUP_STEPS:
             return None
-        for estimate, work in zip(self._estimates, works, strict=True):
-            estimate.add(work)
+        step_now_s = max(work.samples_s + work.fixed_s for work in works)
+        for rank, work in enumerate(works):
+            if work.samples:
+                self._estimates[rank].add(work)
+            elif rank in self._idle:
+                self._idle[rank].add(work.fixed_s, step_now_s)
         counts = tuple(work.samples for work in works)
         if self._pending not in (None, counts):
             return None  # These timings predate the latest split.
         self._pending = None
-        step_now_s = max(work.samples_s + work.fixed_s for work in works)
         if self._seen % math.ceil(INTERVAL_S * len(works) / max(step_now_s, 1e-3)):
             return None
-        return self._better_split(counts, _window_length(step_now_s), left, most)
+        self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
+        return self._trial(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
+
+    def _trial(self, counts: tuple[int, ...]) -> SplitChange | None:
+        """Give one sample to each idle rank that is due for a trial, and discard its old timings."""
+        due = [rank for rank, idle in self._idle.items() if not counts[rank] and idle.trial_due]
+        if not due:
+            return None
+        for rank in due:
+            self._estimates[rank] = SpeedEstimate(self._overhead)
+        self._pending = with_a_sample(counts, due)
+        return SplitChange(self._pending, f"checking whether {' and '.join(map(self._name, due))} recovered")
 
     def _better_split(
         self, counts: tuple[int, ...], steps: int, left: int | None, most: Sequence[float] | None
@@ -98,7 +121,7 @@ class BatchSplitPolicy:
         worth = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
         if now_s - ideal_step_seconds(samples, speeds) <= worth * now_s:
             return None
-        new = deal(samples, speeds, most)
+        new = self._deal(counts, speeds, most)
         limits = most or [math.inf] * len(new)
         fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
@@ -107,7 +130,19 @@ class BatchSplitPolicy:
         if not (fits and clearly and gain_s * min(left or HORIZON, HORIZON) > COST_S):
             return None
         self._pending = new
-        return SplitChange(new, self._explain(speeds, steps, now_s, now_s - gain_s))
+        for rank in range(len(new)):
+            if counts[rank] and not new[rank]:
+                self._idle.setdefault(rank, IdleRank(speeds[rank], COST_S)).restart(speeds[rank])
+        return SplitChange(new, self._explain(speeds, steps, now_s, new))
+
+    def _deal(self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None) -> tuple[int, ...]:
+        """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
+        everyone = deal(sum(counts), speeds, most)
+        fastest_s = min(speed.seconds(1) for speed in speeds)
+        slow = [rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s]
+        without = deal(sum(counts), speeds, most, optional=slow) if slow else everyone
+        gain = MIN_GAIN if all(counts) else 0.0
+        return without if step_s(without, speeds) < (1 - gain) * step_s(everyone, speeds) else everyone
 
     def begin(self, known: KnownSpeeds, counts: Sequence[int], most: Sequence[float]) -> SplitChange | None:
         """Return a split based on cached or probed speeds, if it clearly beats the current one.
@@ -131,17 +166,27 @@ class BatchSplitPolicy:
 
     def settled_speeds(self) -> list[Speed] | None:
         """Return every rank's speed, or None until the current split has lasted `MAX_WINDOW` steps."""
-        if any(estimate.steps < MAX_WINDOW for estimate in self._estimates):
+        if any(each.steps < MAX_WINDOW for rank, each in enumerate(self._estimates) if rank not in self._idle):
             return None
-        return [speed for each in self._estimates if (speed := each.speed(MAX_WINDOW)) is not None]
+        speeds = [speed for each in self._estimates if (speed := each.speed(MAX_WINDOW)) is not None]
+        return speeds if len(speeds) == len(self._estimates) else None
 
     def told(self, counts: tuple[int, ...]) -> None:
         """Register a split that was chosen elsewhere, and make no decision until timings reflect it."""
         self._pending = counts
 
-    def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, then_s: float) -> str:
+    def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, new: Sequence[int]) -> str:
+        then_s = step_s(new, speeds)
         took = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
-        return f"{self.slowest(speeds, steps)}; {took}"
+        parts = [self.slowest(speeds, steps), took]
+        if idle := [rank for rank, count in enumerate(new) if not count]:
+            names = " and ".join(map(self._name, idle))
+            parts.append(f"no samples go to {names}, where even one would delay the step")
+        last = max(range(len(new)), key=lambda rank: speeds[rank].seconds(new[rank]))
+        others = [speed for rank, speed in enumerate(speeds) if rank != last]
+        if new[last] <= 1 and step_s(deal(sum(new), others), others) < (1 - MIN_GAIN) * then_s:
+            parts.append(f"the run would be faster without {self._name(last)}")
+        return "; ".join(parts)
 
     def slowest(self, speeds: Sequence[Speed], steps: int) -> str:
         """Describe the slowest rank, the phase in which it is slow, and when that began. For example:

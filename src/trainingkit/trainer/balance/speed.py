@@ -132,8 +132,8 @@ class SpeedEstimate:
         length, noise_s = self._steady_window(times, steps)
         sample_s = max(statistics.median(times[-length:]), LEAST_S)
         fixed_s = statistics.median([work.fixed_s for work in list(self._recent)[-length:]])
-        fixed_s += self._overhead.samples * sample_s
-        return Speed(sample_s, fixed_s, error=noise_s / math.sqrt(length) / sample_s)
+        pass_s = self._overhead.samples * sample_s
+        return Speed(sample_s, fixed_s + pass_s, error=noise_s / math.sqrt(length) / sample_s, pass_s=pass_s)
 
     def phases(self, steps: int) -> tuple[float, ...]:
         """Return the seconds per sample in each phase of `KINDS`."""

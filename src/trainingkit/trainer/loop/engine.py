@@ -142,10 +142,14 @@ class StepEngine:
             self._scales.begin(self._weights)
         last = done == self._accumulate - 1
         with detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
-            loss = self._memory.run(self._forward, loss_fn, batch)
+            is_idle = state.balance.is_idle
+            loss = None if is_idle else self._memory.run(self._forward, loss_fn, batch)
             if loss is None:
                 loss = self._nan_loss()
-            self._count(loss, batch, weight)
+            if is_idle:
+                self._weights.append(0.0)
+            else:
+                self._count(loss, batch, weight)
             if last:
                 self._weigh_ranks()
             if last and not self.loss_in_backward:

@@ -32,7 +32,7 @@ from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.plain import bucket_size_mb, trainable, wrap
 from trainingkit.sync.single_process import SingleProcess
 from trainingkit.sync.step_ddp import StepDDP
-from trainingkit.trainer.balance.build import make_balance
+from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.callbacks.recorder import Recorder
@@ -65,7 +65,6 @@ def build_state(
     """Build the state of a run before its first step. All ranks call it."""
     local_model, stages = (parallel.parts, parallel.stages) if parallel else (model, None)
     clock = PhaseClock(device_clock(session.device))
-    balance = make_balance(session, config, events.defer, stages=stages)
     compute = build_compute(
         config.precision,
         session.compute,
@@ -75,6 +74,10 @@ def build_state(
         gather=partial(collectives.gather, doing="choosing number formats"),
         resumed=session.attempt > 1,
     )
+    # A script's loop body needs a real batch, and a precision policy observes every rank's forward pass.
+    can_idle = data is not None and parallel is None and compute.policy is None
+    may_idle = ranks_that_may_idle(model, session.world_size) if can_idle else ()
+    balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
     updates = make_updates(
         optimizer,
         parameter_names(local_model),

@@ -1,0 +1,105 @@
+"""A rank that slows the run down gets no samples until it recovers, and the result is that of plain PyTorch."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from small_runs import Net, config, events, open_rank
+from test_balance import Words, loss_of
+from test_local_step_shares import small_model
+from torch import nn
+
+from ranks import Context, Pool
+from support.clocks import shifted_step_clock
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.loader import Loader
+from trainingkit.report.rundata import read_run
+from trainingkit.report.steptable import build as step_table
+from trainingkit.trainer.balance.build import ranks_that_may_idle
+from trainingkit.trainer.kit import Kit
+
+STEPS, RECOVERS, SIZE, ACCUMULATE, LR = 40, 16, 3, 2, 0.3
+SAMPLE_S, SLOWDOWN = 100.0, 30.0
+"""Seconds on a shifted clock, against which the load of the test machine is negligible."""
+
+
+def train(context: Context, folder: str, codec: str, steps: int, data: bool = True) -> dict[str, Any]:
+    """Train while rank 0 is slow for `RECOVERS` steps. Return the samples of each micro-batch and the weights."""
+    model, seen, offset_s = small_model(), [], [0.0]
+
+    def work(samples: float) -> None:
+        offset_s[0] += samples * SAMPLE_S * (SLOWDOWN if kit.rank == 0 and kit.step_number < RECOVERS else 1.0)
+
+    def timed_loss(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        work(len(batch["labels"]))
+        return loss_of(module, batch)
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=LR)
+    optimizer.register_step_pre_hook(lambda *_: work(0.1))
+    sections = {"run": {"steps": steps}, "step": {"accumulate": ACCUMULATE, "clip_norm": 0}}
+    settings = config(sync={"codec": codec, "islands": "off"}, balance="auto", **sections)  # type: ignore[arg-type]
+    info = DataInfo("words", "custom", "0", "not stated", 100, 0) if data else None
+    with (
+        shifted_step_clock(lambda: offset_s[0]),
+        Kit(open_rank(context, Path(folder)), model, optimizer, settings, data=info) as kit,
+    ):
+        for batch in kit.batches(Loader(Words(), SIZE, 3, kit.rank, kit.world_size, threads=0)):
+            seen.append(batch["input_ids"].tolist() if batch else [])
+            kit.step(timed_loss, batch)
+    return {"seen": seen, "weights": nn.utils.parameters_to_vector(model.parameters()).detach()}
+
+
+def plain_pytorch(ranks: int) -> tuple[list[Any], torch.Tensor]:
+    """Return the global micro-batches and the weights after training on them in one process."""
+    model, seen = small_model(), []
+    optimizer, loader = torch.optim.SGD(model.parameters(), lr=LR), Loader(Words(), SIZE * ranks, 3, threads=0)
+    for _ in range(STEPS):
+        batches = [next(loader) for _ in range(ACCUMULATE)]
+        seen += [batch["input_ids"].tolist() for batch in batches]
+        optimizer.zero_grad()
+        loss_of(model, {key: torch.cat([batch[key] for batch in batches]) for key in batches[0]}).backward()
+        optimizer.step()
+    return seen, nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+@pytest.mark.parametrize(
+    ("codec", "ranks", "within"), [("none", 2, 1e-5), ("all|int4(block=64)", 3, 0.02), ("every(4)|none", 2, 0.1)]
+)
+@pytest.mark.long_variants
+def test_a_slow_rank_idles_and_returns(pool: Pool, tmp_path: Path, codec: str, ranks: int, within: float) -> None:
+    ends = pool.run(train, ranks, str(tmp_path), codec, STEPS)
+    sizes = [len(batch) for batch in ends[0]["seen"][::ACCUMULATE]]
+    assert sizes[0] == sizes[-1] == SIZE and sizes[RECOVERS - 1] == 0
+    samples, weights = plain_pytorch(ranks)
+    by_rank = zip(*(end["seen"] for end in ends), strict=True)
+    assert [[sample for batch in batches for sample in batch] for batches in by_rank] == samples
+    assert all(torch.equal(end["weights"], ends[0]["weights"]) for end in ends)
+    assert (ends[0]["weights"] - weights).abs().max() < within
+    said = [text for _, event, text in events(tmp_path) if event == "balance"]
+    assert "no samples go to rank 0 (" in said[0] and "Checking whether rank 0 (" in said[1]
+    table = step_table(read_run(RunFolder(tmp_path)).ranks)
+    assert table.committed.all() and all(map(math.isfinite, table.loss))
+
+
+def test_a_rank_that_was_idle_resumes_with_one_sample(pool: Pool, tmp_path: Path) -> None:
+    before = pool.run(train, 2, str(tmp_path), "none", 12)
+    after = pool.run(train, 2, str(tmp_path), "none", STEPS)
+    assert before[0]["seen"][-1] == [] and len(after[0]["seen"][0]) == 1
+    assert torch.allclose(after[0]["weights"], plain_pytorch(2)[1], atol=1e-5)
+
+
+def test_a_script_always_gets_a_real_batch_and_is_told_about_the_slow_rank(pool: Pool, tmp_path: Path) -> None:
+    ends = pool.run(train, 2, str(tmp_path), "none", 12, False)
+    assert min(map(len, ends[0]["seen"])) == 1
+    assert any("the run would be faster without rank 0 (" in text for _, _, text in events(tmp_path))
+
+
+def test_ranks_whose_forward_pass_others_depend_on_never_idle() -> None:
+    assert list(ranks_that_may_idle(Net(norm=False), 3)) == [0, 1, 2]
+    assert list(ranks_that_may_idle(Net(), 3)) == [1, 2]
+    assert list(ranks_that_may_idle(nn.SyncBatchNorm.convert_sync_batchnorm(Net()), 3)) == []
