@@ -20,6 +20,7 @@ from trainingkit.parallel.stage_cut import StagePartition
 def found(balanced: float) -> Found:
     """Six rounds at 4:4:4:1: the equal split has four samples a second, and the ideal is 13."""
     rates = {"off": [4.0] * 6, "auto": [balanced] * 6, "every": [12.4] * 6}
+    rates |= {"auto without slowest": [12.0] * 6, "every without slowest": [11.8] * 6}
     idle = {"off": [0.56] * 6, "auto": [0.04] * 6, "every": [0.02] * 6}
     shares = [(100, [8, 8, 8, 8]), (106, [9, 9, 9, 5]), (109, [10, 10, 10, 2])]
     even = Setting([1, 1, 1, 1], [], [], {"off": [13.0] * 6, "auto": [13.0] * 6}, idle, 10, [(10, [8] * 4)])
@@ -30,6 +31,8 @@ def test_figures_become_checks() -> None:
     checks = {each.name: each for each in result_of(found(12.6), command="c").checks}
     assert checks["vs_plain@1:1:1:1"].value == 1.0
     assert checks["vs_equal_split@4:4:4:1"].value == pytest.approx(3.15)
+    assert checks["vs_dropping_slowest@4:4:4:1"].value == pytest.approx(12.6 / 12.0)
+    assert checks["vs_dropping_slowest@4:4:4:1, every(4)"].value == pytest.approx(12.4 / 11.8)
     assert checks["of_ideal@4:4:4:1"].value == pytest.approx(12.6 / 13)
     assert checks["of_apart@4:4:4:1"].value == pytest.approx(12.6 / 12.8)
     assert checks["mean_idle@4:4:4:1"].value == 0.04
@@ -38,6 +41,19 @@ def test_figures_become_checks() -> None:
     assert checks["steps_to_balance@4:4:4:1"].value == 9
     assert all(each.holds for each in checks.values())
     assert not result_of(found(12.0), command="c").holds
+
+
+def test_results_are_labeled_with_measured_speeds() -> None:
+    measured = found(12.6)
+    measured.settings[1].alone = [7.4, 7.2, 7.4, 1.0]
+    result = result_of(measured, command="c")
+    assert result.rows[1]["measured_speeds"] == "7.4:7.2:7.4:1.0" and "7.4:7.2:7.4:1.0" in result.notes[0]
+
+
+def test_the_rival_leaves_out_the_slowest_worker_and_keeps_the_global_batch() -> None:
+    spec = BalanceSpec(speeds=[[4, 1, 3, 2]], cores=10)
+    assert spec.caps_without_slowest(0) == [4, 3, 2, 1]
+    assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(spec.overrides("auto without slowest"))
 
 
 def test_stages_have_a_check_and_a_row() -> None:
@@ -70,4 +86,4 @@ def test_a_small_run_ends_with_a_result(tmp_path: Path) -> None:
     assert ended.value.code in (0, 1)
     [row] = read(json).rows
     assert row["speeds"] == "3:1"
-    assert row["ideal_per_s"] > 0
+    assert row["ideal_per_s"] > 0 and row["without_slowest_per_s"] > 0

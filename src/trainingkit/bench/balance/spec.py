@@ -18,6 +18,8 @@ SCALES: dict[str, dict[str, Any]] = {
 }
 EQUAL, AUTO, LOCAL = "off", "auto", "every"
 """The contenders: equal batches, automatic balancing, and automatic balancing with local steps."""
+DROPPED = {AUTO: "auto without slowest", LOCAL: "every without slowest"}
+"""The rival of each balanced contender: the same settings and global batch, on all workers but the slowest."""
 LOCAL_STEPS = 4
 EVEN_WEIGHT = 0.5
 """The time given to a configuration with equal speeds, relative to one with unequal speeds."""
@@ -61,13 +63,21 @@ class BalanceSpec(Section):
         row = self.speeds[setting]
         return [self.cores * speed / sum(row) for speed in row]
 
+    def caps_without_slowest(self, setting: int) -> list[float]:
+        """Return the same limits with the lowest one moved to the last worker, which a rival leaves out."""
+        caps = self.caps(setting)
+        caps.append(caps.pop(caps.index(min(caps))))
+        return caps
+
     def overrides(self, contender: str) -> list[str]:
         """Return a contender's overrides of the default recipe."""
         size = SCALES[self.scale]
         model = {name: size[name] for name in ("layers", "hidden", "feed_forward", "heads", "kv_heads")}
         settings = {f"model.{name}": value for name, value in model.items()}
-        settings |= {"data.seq_len": size["seq_len"], "batch.size": size["batch"], "workers": self.ranks}
-        codec = f"every({LOCAL_STEPS})|{self.codec}" if contender == LOCAL else self.codec
+        workers = self.ranks - 1 if contender in DROPPED.values() else self.ranks
+        batch = round(size["batch"] * self.ranks / workers)
+        settings |= {"data.seq_len": size["seq_len"], "batch.size": batch, "workers": workers}
+        codec = f"every({LOCAL_STEPS})|{self.codec}" if contender in (LOCAL, DROPPED[LOCAL]) else self.codec
         settings |= {"balance": repr(NO_BALANCE if contender == EQUAL else AUTO_BALANCE), "sync.codec": repr(codec)}
         settings |= {"eval.every": 0, "snapshot.every": 0, "run.log_every": 0}
         return [f"{name}={value}" for name, value in settings.items()]
@@ -95,9 +105,19 @@ class Setting:
     shares: list[tuple[int, list[int]]] = field(default_factory=list)
 
     @property
+    def name(self) -> str:
+        """The ratio of the CPU limits, such as "4:4:4:1"."""
+        return ":".join(f"{speed:g}" for speed in self.speeds)
+
+    @property
     def ideal(self) -> float:
         """Total samples per second without any waiting."""
         return sum(self.alone)
+
+    @property
+    def measured_speeds(self) -> list[float]:
+        """Each worker's measured speed as a multiple of the slowest worker's."""
+        return [rate / min(self.alone) for rate in self.alone]
 
     def pace(self, shares: list[int]) -> float:
         """Predict the samples per second for given batch sizes from the workers' individual speeds."""

@@ -1,7 +1,8 @@
 """The worker of the load-balancing benchmark: `python -m trainingkit.bench.balance.worker FOLDER`.
 
 Three runs alternate in the same processes: equal batches, `balance = "auto"`, and automatic balancing with local steps.
-CPU limits set the workers' speeds, and change during training.
+Two rivals repeat the balanced runs without the slowest worker. CPU limits set the workers' speeds, and change during
+training.
 """
 
 from __future__ import annotations
@@ -17,9 +18,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from trainingkit.bench.balance.spec import AUTO, EQUAL, LOCAL, LOCAL_STEPS, BalanceSpec, Found, Setting
+from trainingkit.bench.balance.spec import AUTO, DROPPED, EQUAL, LOCAL, LOCAL_STEPS, BalanceSpec, Found, Setting
 from trainingkit.bench.training import STEPS, Training
 from trainingkit.cluster.cpucap import CpuCap, capped
+from trainingkit.cluster.disks import Disks
+from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.largest import largest
 from trainingkit.cluster.rank import ALONE
@@ -29,12 +32,13 @@ from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.trainer.config.recipe import Recipe, load_recipe
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.loop.step import WARM_STEPS
+from trainingkit.trainer.setup.session import Session, open_session
 
 ALONE_S = 4.0
 """The minimum time for measuring a worker on its own."""
 ADAPTING_STEPS = 12
-TURN_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS}
+TURN_STEPS = {EQUAL: 1, AUTO: 4, DROPPED[AUTO]: 4, LOCAL: LOCAL_STEPS, DROPPED[LOCAL]: LOCAL_STEPS}
 STARTING_S = 20.0
 """Time reserved for worker startup and the last round, since the time limit covers the whole command."""
 MOST_ROUNDS = 8
@@ -53,7 +57,10 @@ class Worker:
         facts = {"cores": spec.cores, "scale": spec.scale, "codec": spec.codec}
         self._found = Found(facts=facts)
         self._session = open_session(self._recipe(EQUAL), run=RunFolder(folder.path / "meeting"))
-        self._trainings = {name: self._training(name) for name in TURN_STEPS}
+        self._trainings = {name: self._training(name) for name in (EQUAL, AUTO, LOCAL)}
+        self._others = self._session_without_last_rank()
+        if self._others is not None:
+            self._trainings |= {name: self._training(name, session=self._others) for name in DROPPED.values()}
 
     def run(self) -> None:
         """Measure all speed configurations in order."""
@@ -67,51 +74,70 @@ class Worker:
     def _recipe(self, contender: str, *more: str) -> Recipe:
         return load_recipe("default", [*self._spec.overrides(contender), f"run.steps={STEPS}", *more])
 
-    def _training(self, contender: str, folder: str = "", *settings: str) -> Training:
+    def _training(self, contender: str, folder: str = "", *settings: str, session: Session | None = None) -> Training:
         run = RunFolder(self._folder.path / folder / contender)
         run.create()
-        return Training(dataclasses.replace(self._session, run=run), self._recipe(contender, *settings))
+        return Training(dataclasses.replace(session or self._session, run=run), self._recipe(contender, *settings))
+
+    def _session_without_last_rank(self) -> Session | None:
+        """Return a session of all ranks but the last one, or None on that rank."""
+        session, ranks = self._session, self._spec.ranks - 1
+        if session.rank == ranks:
+            return None
+        if ranks == 1:
+            return self._session_alone()
+        timeout_s = self._recipe(EQUAL).sync.timeout_s
+        groups = {name: new_group(range(ranks), timeout_s) for name in ("group", "control_group", "snapshot_group")}
+        place = dataclasses.replace(session.place, world_size=ranks, local_world_size=ranks)
+        return dataclasses.replace(session, place=place, disks=Disks.single(session.rank, ranks), **groups)
+
+    def _session_alone(self) -> Session:
+        nobody = {"group": None, "control_group": None, "snapshot_group": None}
+        return dataclasses.replace(self._session, place=ALONE, disks=Disks.single(), **nobody)
 
     def _setting(self, number: int, cap: CpuCap) -> None:
         """Measure individual speeds, let the balancer adapt, then run trials until the deadline."""
         setting = Setting(self._spec.speeds[number], first_step=self._trainings[AUTO].kit.step_number)
         cap.change(self._spec.caps(number)[self._session.rank])
-        name = ":".join(f"{speed:g}" for speed in setting.speeds)
         if len(set(setting.speeds)) == 1:
             cap.change(1.0)  # what is built is not measured
             short = {each: self._training(each, f"short-{number}", f"batch.size={EVEN_BATCH}") for each in EVEN_STEPS}
             for training in short.values():
                 training.take(ADAPTING_STEPS)
             cap.change(self._spec.caps(number)[self._session.rank])
-            self._turns(setting, short, EVEN_STEPS, f"timing at {name}", self._spec.ends[number], most=None)
+            self._turns(setting, short, EVEN_STEPS, number, cap, most=None)
             return
-        self._tell(f"each worker alone at {name}", 0.0)
+        self._tell(f"each worker alone at {setting.name}", 0.0)
         setting.alone, setting.apart = self._alone(number, cap)
-        self._tell(f"balancing at {name}", 0.0)
-        for contender in (AUTO, LOCAL):
-            self._trainings[contender].take(ADAPTING_STEPS)
-        self._turns(
-            setting, self._trainings, TURN_STEPS, f"timing at {name}", self._spec.ends[number], most=MOST_ROUNDS
-        )
+        self._tell(f"balancing at {setting.name}", 0.0)
+        for contender in (AUTO, LOCAL, *DROPPED.values()):
+            self._set_cap(cap, number, contender)
+            self._turn(self._trainings.get(contender), ADAPTING_STEPS)
+        self._turns(setting, self._trainings, TURN_STEPS, number, cap, most=MOST_ROUNDS)
+
+    def _set_cap(self, cap: CpuCap, number: int, contender: str) -> None:
+        caps = self._spec.caps_without_slowest(number) if contender in DROPPED.values() else self._spec.caps(number)
+        cap.change(caps[self._session.rank])
 
     def _turns(
         self,
         setting: Setting,
         trainings: Mapping[str, Training],
         steps: Mapping[str, int],
-        doing: str,
-        end_s: float,
+        number: int,
+        cap: CpuCap,
         *,
         most: int | None,
     ) -> None:
         """Run rounds of trials, reversing the contenders' order every other round, and save each round."""
         self._found.settings.append(setting)
-        taken_s, rounds = 0.0, 0
+        taken_s, rounds, end_s = 0.0, 0, self._spec.ends[number]
         while rounds != most and (rounds == 0 or self._largest(self._passed_s + taken_s) < end_s):
             began_s = self._passed_s
-            self._tell(doing, min(1.0, began_s / end_s))
+            self._tell(f"timing at {setting.name}", min(1.0, began_s / end_s))
             for contender in list(steps)[:: -1 if rounds % 2 else 1]:
-                rate, idle = self._turn(trainings[contender], steps[contender])
+                self._set_cap(cap, number, contender)
+                rate, idle = self._turn(trainings.get(contender), steps[contender])
                 setting.rates.setdefault(contender, []).append(rate)
                 setting.idle.setdefault(contender, []).append(idle)
             if setting.alone:
@@ -142,22 +168,28 @@ class Worker:
     def _training_alone(self, number: int, samples: int) -> Training:
         run = RunFolder(self._folder.path / f"alone-{number}-{self._session.rank}")
         run.create()
-        nobody = {"group": None, "control_group": None, "snapshot_group": None}
-        session = dataclasses.replace(self._session, place=ALONE, run=run, **nobody)
+        session = dataclasses.replace(self._session_alone(), run=run)
         training = Training(session, self._recipe(EQUAL, f"batch.size={samples}", "workers=1"))
-        training.take(2)
+        training.take(WARM_STEPS)  # the last of these collects garbage, which takes a throttled worker seconds
         return training
 
-    def _turn(self, training: Training, steps: int) -> tuple[float, float]:
-        """Run a trial, and return total samples per second and the mean fraction of time spent waiting."""
+    def _turn(self, training: Training | None, steps: int) -> tuple[float, float]:
+        """Run a trial, and return total samples per second and the mean fraction of time spent waiting.
+
+        Args:
+            training: None on a rank that the contender leaves out.
+        """
         dist.barrier(group=self._session.group)
         began_s = time.perf_counter()
-        training.take(steps)
-        seconds = self._largest(time.perf_counter() - began_s)
-        records, _ = read_records(training.run.metrics(self._session.rank))
-        taken = [record for record in records if isinstance(record, StepRecord)][-steps:]
-        idle = sum(record.phases.get("stall", 0.0) for record in taken) / seconds
-        return training.recipe.batch.size * self._spec.ranks * steps / seconds, self._sum(idle) / self._spec.ranks
+        if training is not None:
+            training.take(steps)
+        seconds = self._largest(0.0 if training is None else time.perf_counter() - began_s)
+        samples, stall_s = 0, 0.0
+        if training is not None:
+            records, _ = read_records(training.run.metrics(self._session.rank))
+            taken = [record for record in records if isinstance(record, StepRecord)][-steps:]
+            samples, stall_s = training.recipe.batch.size * steps, sum(each.phases.get("stall", 0.0) for each in taken)
+        return self._sum(samples) / seconds, self._sum(stall_s) / seconds / self._sum(training is not None)
 
     def _shares(self, since: int) -> list[tuple[int, list[int]]]:
         rows = decisions.read(self._trainings[AUTO].run.decisions)
