@@ -107,6 +107,11 @@ def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: boo
     _run_batch("tc", far, None)
 
 
+def connect_link(link: Link, *, connected: bool) -> None:
+    """Attach a link to its switch, or detach it."""
+    _run_batch("ip", [f"link set {link.far} " + (f"master {link.far_switch}" if connected else "nomaster")], None)
+
+
 def has_netem() -> bool:
     """Test for netem support on the parent namespace's loopback device."""
     lines = ["qdisc add dev lo root netem delay 1ms", "qdisc del dev lo root"]

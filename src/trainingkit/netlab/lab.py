@@ -241,6 +241,14 @@ class Lab:
         uplinks = [index for index, link in enumerate(plan_links(self.spec)) if link.host is None]
         self._set_rate(uplinks, parse_rate(rate, field="rate"))
 
+    def set_connected(self, host: int, connected: bool) -> None:
+        """Cut or restore a host's link. A cut link drops all packets, but the host's interface stays up."""
+        self._request({"do": "connect", "host": self._validate_host(host), "connected": connected})
+
+    def signal_host(self, host: int, number: int) -> None:
+        """Signal every process on a host. SIGKILL simulates a crash of all its programs, and SIGSTOP a freeze."""
+        self._request({"do": "signal_host", "host": self._validate_host(host), "signal": int(number)})
+
     def _set_rate(self, links: list[int], rate_bps: int | None) -> None:
         self._request({"do": "rate", "links": links, "rate_bps": rate_bps})
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab import linux, wire
-from trainingkit.netlab.build import Network, enter_host, shape_link
+from trainingkit.netlab.build import Network, connect_link, enter_host, shape_link
 from trainingkit.netlab.plan import DEVICE, host_name
 from trainingkit.netlab.relay import load_counters
 
@@ -40,6 +40,8 @@ class Server:
         self._handlers: dict[str, Callable[[dict[str, Any], list[int]], dict[str, Any]]] = {
             "run": self._run,
             "signal": self._signal,
+            "signal_host": self._signal_host,
+            "connect": self._connect,
             "rate": self._rate,
             "counters": self._counters,
             "relay": self._relay,
@@ -114,6 +116,23 @@ class Server:
                 os.kill(pid, request["signal"])
         return {}
 
+    def _signal_host(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        """Stop all of the host's processes first, so that none reacts to the end of another or starts a new one."""
+        space = os.fstat(self._network.hosts[request["host"]].net)
+        stopped: set[int] = set()
+        while found := _processes_in(space) - stopped:
+            _signal_all(found, signal.SIGSTOP)
+            stopped |= found
+        _signal_all(stopped, request["signal"])
+        if request["signal"] not in (signal.SIGSTOP, signal.SIGKILL):
+            _signal_all(stopped, signal.SIGCONT)
+        return {}
+
+    def _connect(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        link = next(link for link in self._network.links if link.host == request["host"])
+        connect_link(link, connected=request["connected"])
+        return {}
+
     def _rate(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         for index in request["links"]:
             shape_link(self._network, self._network.links[index], request["rate_bps"])
@@ -181,6 +200,22 @@ def read_device(table: str, device: str) -> dict[str, Any]:
         found="not in /proc/net/dev",
         next_step="Create a new lab; a program in it has removed the device.",
     )
+
+
+def _processes_in(namespace: os.stat_result) -> set[int]:
+    """Return the IDs of the lab's processes in a network namespace."""
+    found = set()
+    for folder in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has ended
+            if os.path.samestat((folder / "ns/net").stat(), namespace):
+                found.add(int(folder.name))
+    return found
+
+
+def _signal_all(pids: set[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def _do_nothing(_number: int, _frame: Any) -> None:
