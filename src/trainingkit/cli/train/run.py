@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
 import signal
@@ -125,10 +126,13 @@ def _join(recipe: Recipe, run: RunFolder | None, place: Place) -> int:
     from trainingkit.trainer.trainer import Trainer
 
     result = Trainer(recipe, run=run).fit()
+    # When the first rank exits with 75, `srun --kill-on-bad-exit` sends SIGTERM to those that are still exiting.
+    atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
     if place.rank != 0 and not result.leads_disk:
         return result.exit_code
-    here = {rank: found for rank, found in outcome.read(result.run).items() if rank < place.world_size}
-    code = conclude(result.run, outcome.verdict(here, 0, {}))
+    with ignore_stop_signals():
+        here = {rank: found for rank, found in outcome.read(result.run).items() if rank < place.world_size}
+        code = conclude(result.run, outcome.verdict(here, 0, {}))
     return result.exit_code if code == exitcodes.PREEMPTED else code
 
 
