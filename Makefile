@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: bench-auto bench-balance bench-precision bench-changes help venv dev train finetune test check lint style format test-long test-cover test-gpu test-slow test-pretrained acceptance bench-network bench-codec bench-quality bench-frontier bench-planner bench-advise bench-exchange bench-recovery bench-parallel bench-time-to-loss bench-update bench-memory clean
+.PHONY: bench-auto bench-balance bench-precision bench-changes help venv dev train finetune test check lint style format test-long test-cover test-gpu test-slow test-pretrained acceptance bench-network bench-codec bench-quality bench-frontier bench-planner bench-advise bench-exchange bench-recovery bench-parallel bench-headline bench-time-to-loss bench-update bench-memory clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -164,6 +164,10 @@ bench-memory: $(VENV)/.runtime ## check memory predictions and budgets on six sm
 bench-precision: $(VENV)/.runtime ## compare automatic precision with fp32 in quality, memory and overhead; eight minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench precision --json benchmarks/results/precision.json $(ARGS)
+
+bench-headline: $(VENV)/.runtime ## time to a target loss against stock PyTorch on slow links; in parts: ARGS="--cases lora"
+	@mkdir -p benchmarks/results
+	@$(BIN)/trainingkit bench headline --json benchmarks/results/headline.json $(ARGS)
 
 bench-time-to-loss: $(VENV)/.runtime ## measure the time to reach plain DDP's loss on slow links; hours, or in parts: ARGS="--part curves --budget 60"
 	@mkdir -p benchmarks/results

@@ -18,6 +18,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "claims": claims.render,
     "recipe-keys": recipe_keys.render,
     "results": results.full,
+    "headline": results.headline,
     "network-codecs": results.network_codecs,
     "network-auto": results.network_auto,
     "recovery-losses": results.recovery_losses,
@@ -38,7 +39,7 @@ def main() -> None:
     old = {page: page.read_text(encoding="utf-8") for page in sorted(DOCS.rglob("*.md"))}
     changed = {page: new for page, text in old.items() if (new := _PART.sub(_regenerate, text)) != text}
     if not check:
-        plots = {DOCS / "benchmarks" / name: svg for name, svg in results.frontier_plots().items()}
+        plots = {DOCS / "benchmarks" / name: svg for name, svg in results.plots().items()}
         for path, text in (changed | plots).items():
             path.write_text(text, encoding="utf-8")
     elif changed:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
+from trainingkit.bench.render.headline_svg import headline_svg
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.pictures import pictures
 from trainingkit.bench.result import Result, read
@@ -39,9 +40,17 @@ def full(*names: str) -> str:
     return "\n\n".join(kept)
 
 
-def frontier_plots() -> dict[str, str]:
-    """Return the plots of the frontier page by file name."""
-    return pictures([load("frontier"), load("frontier-3-seeds")])
+def plots() -> dict[str, str]:
+    """Return the plots of the benchmark pages by file name."""
+    chart = {"headline.svg": headline_svg(load("headline"))} if (RESULTS / "headline.json").is_file() else {}
+    return pictures([load("frontier"), load("frontier-3-seeds")]) | chart
+
+
+def headline() -> str:
+    """Render the headline result with its chart, or say that none is stored."""
+    if not (RESULTS / "headline.json").is_file():
+        return "**No result is stored yet**, so this page makes no claim about speed."
+    return f"![Seconds from launch to the target loss](headline.svg)\n\n{full('headline')}"
 
 
 def network_codecs(*names: str) -> str:

@@ -97,6 +97,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     from trainingkit.cli.bench.exchange import bench_exchange
     from trainingkit.cli.bench.frontier import bench_frontier
     from trainingkit.cli.bench.gpu import bench_gpu
+    from trainingkit.cli.bench.headline import bench_headline
     from trainingkit.cli.bench.memory import bench_memory
     from trainingkit.cli.bench.network import bench_codec, bench_network, bench_page
     from trainingkit.cli.bench.parallel import bench_parallel
@@ -111,6 +112,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     benches |= {"frontier": bench_frontier, "changes": bench_changes, "advise": bench_advise, "page": bench_page}
     benches |= {"planner": bench_planner, "time-to-loss": bench_time_to_loss, "recovery": bench_recovery}
     benches |= {"parallel": bench_parallel, "balance": bench_balance, "update": bench_update}
+    benches |= {"headline": bench_headline}
     benches |= {"precision": bench_precision, "memory": bench_memory, "gpu": bench_gpu}
     return benches
 

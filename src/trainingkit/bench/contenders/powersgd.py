@@ -29,6 +29,27 @@ def rank_4(model: nn.Module, setting: Setting) -> Contender:
     return _build(model, setting, rank=4)
 
 
+def from_first_step(model: nn.Module, setting: Setting, *, rank: int) -> Contender:
+    """Build PowerSGD without the two uncompressed steps, which take minutes for a large model on a slow link.
+
+    The hook asks for them because DDP reorders its bucket after the first step. Its state is cleared there instead.
+    """
+    ddp = data_parallel(model, setting.group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=False)
+    state = PowerSGDState(setting.group, matrix_approximation_rank=rank, batch_tensors_with_same_shape=True)
+    state.start_powerSGD_iter = 0
+    state.orthogonalization_epsilon = 1e-8  # Half of LoRA's first gradients are zero, which would give NaN.
+    ddp.register_comm_hook(state, powerSGD_hook)
+    sent_bytes = _SentBytes(state, dense_ring_bytes(model, setting.ranks), setting.ranks)
+
+    def finish() -> int:
+        if state.iter == 1:
+            for tensors in (state.error_dict, state.p_memory_dict, state.q_memory_dict):
+                tensors.clear()
+        return sent_bytes()
+
+    return Contender(f"PowerSGD rank {rank}", ddp, finish=finish)
+
+
 def _build(model: nn.Module, setting: Setting, *, rank: int) -> Contender:
     ddp = data_parallel(model, setting.group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=False)
     state = PowerSGDState(setting.group, matrix_approximation_rank=rank, start_powerSGD_iter=DENSE_STEPS)

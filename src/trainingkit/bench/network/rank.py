@@ -20,7 +20,7 @@ from trainingkit.bench.contender import Builder, Contender, Setting
 from trainingkit.bench.contender_lookup import builder_of
 from trainingkit.bench.naming import read_name
 from trainingkit.bench.network.interfaces import sent_bytes
-from trainingkit.bench.network.spec import AGAIN, NetworkSpec
+from trainingkit.bench.network.spec import AGAIN, NetworkSpec, Scale
 from trainingkit.bench.paired import ContenderFailed
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.largest import largest
@@ -83,15 +83,17 @@ class Rank:
 
     Args:
         compute: "bf16" or "fp32".
+        workload: Replaces the scale that `spec` names and the standard library's bytes.
     """
 
-    def __init__(self, spec: NetworkSpec, joined: JoinedRanks, compute: str) -> None:
+    def __init__(
+        self, spec: NetworkSpec, joined: JoinedRanks, compute: str, workload: tuple[Scale, Corpus] | None = None
+    ) -> None:
         self.spec = spec
         self.joined = joined
         self.compute = compute
         self.world_size = dist.get_world_size(joined.group)
-        self.scale = spec.job()
-        self.corpus: Corpus = choose(SOURCES, {"kind": "stdlib", "seq_len": self.scale.seq_len}, field="data").open()
+        self.scale, self.corpus = workload or _stdlib_workload(spec.job())
         self._order = SampleOrder(len(self.corpus.train), spec.seed)
         self._lead_s = LEAST_LEAD_S
 
@@ -223,6 +225,10 @@ class Rank:
         self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - asked_s), self._lead_s / 2))
         time.sleep(max(0.0, start_s - now_s))
         return start_s
+
+
+def _stdlib_workload(scale: Scale) -> tuple[Scale, Corpus]:
+    return scale, choose(SOURCES, {"kind": "stdlib", "seq_len": scale.seq_len}, field="data").open()
 
 
 def warming(step: int) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trainingkit.bench.render.frontier_tables import frontier_tables
+from trainingkit.bench.render.headline_tables import headline_tables
 from trainingkit.bench.render.minutes_tables import minutes_tables
 from trainingkit.bench.render.tables import rows_table
 from trainingkit.bench.result import Result
@@ -21,6 +22,8 @@ def has_minutes(result: Result) -> bool:
 
 def row_tables(result: Result) -> list[Table]:
     """Build the tables for a result's rows."""
+    if result.bench == "headline":
+        return headline_tables(result)
     if has_minutes(result):
         return minutes_tables(result)
     return frontier_tables(result) if has_frontier(result) else [rows_table(result)]

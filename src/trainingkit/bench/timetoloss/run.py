@@ -58,7 +58,7 @@ class Asked:
     def __post_init__(self) -> None:
         for given, known, option in ((self.parts, PARTS, "--part"), (self.groups, tuple(GROUPS), "--groups")):
             for name in given:
-                _check_known(name, known, option)
+                check_known(name, known, option)
         for name in self.only:
             builder_of(read_name(name, field="--only").way)
             optimizer_of(name)
@@ -138,7 +138,8 @@ def _do(spec: TimeToLossSpec, asked: Asked, cache: Path, find: Find, show: Show,
         lab_check.run_in_lab(spec, (BASELINE, spec.winner), cache, find, whole=True, show=show)
 
 
-def _check_known(name: str, known: Sequence[str], option: str) -> None:
+def check_known(name: str, known: Sequence[str], option: str) -> None:
+    """Raise `ConfigError` with a suggestion if `name` is not among the choices of a command-line option."""
     if name in known:
         return
     close = nearest(name, list(known))
