@@ -16,13 +16,14 @@ import pytest
 
 from ranks import until
 from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
+from trainingkit.core.units import parse_bytes
 from trainingkit.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
 
 ROOT = Path(__file__).parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-STEPS, STOP_AFTER = 20, 4
+STEPS, STOP_AFTER, KILL_AFTER = 20, 4, 10
 SHORT_RUN = (f"run.steps={STEPS}", "batch.size=2", "optimizer.lr=0.002", "eval.samples=8", "run.log_every=1")
 DEADLINE_S = 600
 ENVIRONMENT = {
@@ -80,15 +81,15 @@ def records(run, kind):
     return [row for row in rows if row["kind"] == kind]
 
 
-def test_finetune_stop_resume_and_export_from_the_second_host(installed, tmp_path):
+def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(installed, tmp_path):
     cached_model = resolve(MODEL, field="model", files=(*METADATA_FILES, *WEIGHT_FILES)).path.parents[1]
     with Lab(LabSpec(hosts=2, link="10mbit", disks=tmp_path / "disks")) as lab:
 
         def trainingkit(host, name, *words):
             return Command(lab, host, tmp_path / f"{name}.log", installed / "trainingkit", *words)
 
-        def start_both(name, *words):
-            first = trainingkit(0, name, *words, "--hosts", "2")
+        def start_both(name, hosts, *words):
+            first = trainingkit(0, name, *words, "--hosts", hosts)
             return first, trainingkit(1, f"{name}-join", "join", first.expect(r"trainingkit join (\S+)\s")[1])
 
         def link_bytes():
@@ -100,7 +101,8 @@ def test_finetune_stop_resume_and_export_from_the_second_host(installed, tmp_pat
             subprocess.run([sys.executable, ROOT / "examples/make_chats.py", disk.work / "chats.jsonl"], check=True)
 
         overrides = [word for setting in SHORT_RUN for word in ("--set", setting)]
-        first, second = start_both("train", "train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *overrides)
+        train = ("train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *overrides)
+        first, second = start_both("train", "2", *train)
         first.expect(r"step +0\b.*loss")
         before_training = link_bytes()
         first.expect(rf"step +{STOP_AFTER}/")
@@ -110,8 +112,14 @@ def test_finetune_stop_resume_and_export_from_the_second_host(installed, tmp_pat
 
         (first_run,) = (lab.disk(0).work / "runs").iterdir()
         run = Path("runs", first_run.name)
-        for command in start_both("resume", "resume", run):
-            command.finish(0)
+        # With a MIN of 1 the first host would finish this short run before the second is back.
+        first, second = start_both("resume", "2:2", "resume", run)
+        first.expect(rf"step +{KILL_AFTER}/")
+        second.process.kill()
+        first.expect(r"h1 \(rank 1\) has exited")
+        second = trainingkit(1, "rejoin", "join", lab.address(0))
+        assert "h1 (rank 1) has joined" in first.finish(0)
+        catch_up_bytes = parse_bytes(re.search(r"received (.*) to catch up", second.finish(0))[1], field="received")
 
         lab.erase_disk(0)
         trainingkit(1, "export", "export", run, "my-model", "--merge").finish(0)
@@ -128,8 +136,9 @@ def test_finetune_stop_resume_and_export_from_the_second_host(installed, tmp_pat
         )
         print(f"Validation loss: {losses[0]:.3f} before, {losses[-1]:.3f} after")
         assert before_training < 1_000_000
-        # Apart from TCP's overhead only gradients cross the link, also while saving and resuming.
-        assert link_bytes() < 1.2 * gradient_bytes + 2_000_000
+        # Apart from TCP's overhead only gradients and the catch-up cross the link, also while saving and resuming.
+        assert link_bytes() < 1.2 * (gradient_bytes + catch_up_bytes) + 2_000_000
+        assert catch_up_bytes < gradient_bytes
         assert [row["step"] for row in steps] == list(range(1, STEPS + 1))
         assert losses[-1] < losses[0] / 2
         assert "Ahoy" in answer

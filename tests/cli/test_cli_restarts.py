@@ -71,7 +71,8 @@ def test_four_three_two_four(tmp_path: Path) -> None:
     """Two deaths in one command, then a resume with all of them: no sample twice, none missed."""
     path = witnessed(tmp_path, workers=4, steps=14, codec="all|int4(block=64)")
     faults = [Fault(3, 5, "kill"), Fault(2, 6, "kill")]
-    finished = ended(run_cli(["train", str(path), "--workers", "2:4"], cwd=tmp_path, faults=faults))
+    words = ["train", str(path), "--workers", "2:4", "--set", "membership.on_failure=restart"]
+    finished = ended(run_cli(words, cwd=tmp_path, faults=faults))
     assert "Restart 1 of at most 2. 3 of 4 workers continue." in finished.stdout
     assert "Restart 2 of at most 2. 2 of 3 workers continue." in finished.stdout
     ended(run_cli(["resume", "run", "--set", "run.steps=17"], cwd=tmp_path))

@@ -91,14 +91,16 @@ class DataPosition:
         """Return the position from which `batches` is about to start, in the format of `state_dict`."""
         return self.state_dict() | {"feed": self._loader_state or self._wrap(loader).state_dict()}
 
-    def resize(self, ranks: int, position: Mapping[str, Any] | None) -> None:
-        """Continue with another number of ranks. With a `position`, the next call of `batches` starts there."""
+    def resize(self, ranks: int) -> None:
+        """Continue with another number of ranks."""
         self._ranks = ranks
-        if position is not None:
-            self._epoch, self._loader = position["epoch"], None
-            self._loader_state = position["feed"] and {**position["feed"], "mark": None}  # this rank's batches change
-            self._generators = LoaderGenerators(position["loader_random"] or {})
-            self._moved = True
+
+    def move_to(self, position: Mapping[str, Any]) -> None:
+        """Let the next call of `batches` start at an earlier `state_dict`, which may be another rank's."""
+        self._epoch, self._loader = position["epoch"], None
+        self._loader_state = position["feed"] and {**position["feed"], "mark": None}  # this rank's batches change
+        self._generators = LoaderGenerators(position["loader_random"] or {})
+        self._moved = True
 
     def epochs(self, count: int, finished: Callable[[], bool]) -> Iterator[int]:
         """Yield the remaining epoch numbers until `finished()`. See `Kit.epochs`."""

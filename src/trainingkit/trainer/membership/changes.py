@@ -93,7 +93,8 @@ class MembershipChanges:
         self._loop, self._state, self._events, self._stop = loop, state, events, stop
         self._membership, self._elastic = membership, membership.elastic
         self._section, self._timeout_s = state.config.membership, state.config.sync.timeout_s
-        self.backlog = Backlog(round(1e6 * self._section.backlog_mb))
+        has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
+        self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self.is_in_step_with_others = True
         self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
         self._progress = Progress(0, state.position.state_dict(), is_current=False)
@@ -176,7 +177,7 @@ class MembershipChanges:
                         break
                     yield batch
                     continue
-                if self._recover():
+                if self._recover(is_fetch=True):
                     break
             self._progress.results.append(None)
         finally:
@@ -232,6 +233,7 @@ class MembershipChanges:
             runtime.checkpointer.wait()
             runtime.collectives.barrier()
             self._change(self._salvage(), Phase.PAUSING, began_s)
+            self._return_to_position()
 
     def _wait_for_workers(self, runtime: Runtime, shortage: str) -> None:
         """Save, then wait until a worker is ready or the run should stop."""
@@ -257,7 +259,7 @@ class MembershipChanges:
         return shared, self._progress.describe(self._state) | {"results": []}
 
     @cpu_default_device()
-    def _recover(self) -> list[Any]:
+    def _recover(self, *, is_fetch: bool = False) -> list[Any]:
         """Continue after a failure. Return the result of the interrupted operation in a list, if a member has it."""
         began_s = time.monotonic()
         self._membership.abandon()
@@ -265,7 +267,14 @@ class MembershipChanges:
         self._mark_step()
         step, done = self._progress.step, len(self._progress.results)
         lead = self._change(self._salvage(), Phase.REGROUPING, began_s).lead
-        return lead["results"][done : done + 1] if step == lead["step"] and self.is_in_step_with_others else []
+        completed = lead["results"][done : done + 1] if step == lead["step"] and self.is_in_step_with_others else []
+        if not (is_fetch and completed):  # a fetch has a result only at the end of the pass
+            self._return_to_position()
+        return completed
+
+    def _return_to_position(self) -> None:
+        if self._in_pass:
+            self._state.position.move_to(self._progress.position)
 
     def _salvage(self) -> Replica:
         runtime = self._loop.parts()[0]
@@ -345,7 +354,7 @@ class MembershipChanges:
             self._extras = merged.lead["extras"]
             if not was_current:
                 self.is_in_step_with_others = False
-                state.position.resize(session.world_size, self._progress.position)
+                state.position.move_to(self._progress.position)
                 seed_new_rank(state.config.run.seed, session.rank, state.step)
             if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
                 state.config = with_total_steps(
@@ -371,7 +380,7 @@ class MembershipChanges:
         state, session, config = self._state, runtime.session, self._state.config
         if isinstance(state.rate, RecipeSchedule) and config.run.steps is not None:
             state.rate.set_total(config.run.steps)
-        state.position.resize(session.world_size, self._progress.position if self._in_pass else None)
+        state.position.resize(session.world_size)
         state.start_step, state.admitting, state.skipped_in_a_row = state.step, False, 0
         # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
         state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
