@@ -30,7 +30,7 @@ from trainingkit.device import is_gpu
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
-from trainingkit.trainer.balance.build import make_balance
+from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.rank_changes import seed_new_rank
 from trainingkit.trainer.config.recipe import Recipe
@@ -360,7 +360,10 @@ class MembershipChanges:
                 state.config = with_total_steps(
                     state.config, state.data, session, step=state.step if was_current else -1
                 )
-            balance = make_balance(session, state.config, self._events.defer)
+            may_idle = ranks_that_may_idle(
+                state.model, session.world_size, is_script=state.data is None, policy=state.compute.policy
+            )
+            balance = make_balance(session, state.config, self._events.defer, may_idle=may_idle)
             sync_state = replica.sync_state(
                 session.world_size, steps_ahead=merged.steps_ahead, as_local_steps=self._loads_local_steps(session)
             )

@@ -74,9 +74,8 @@ def build_state(
         gather=partial(collectives.gather, doing="choosing number formats"),
         resumed=session.attempt > 1,
     )
-    # A script's loop body needs a real batch, and a precision policy observes every rank's forward pass.
-    can_idle = data is not None and parallel is None and compute.policy is None
-    may_idle = ranks_that_may_idle(model, session.world_size) if can_idle else ()
+    replicas = 0 if parallel else session.world_size
+    may_idle = ranks_that_may_idle(model, replicas, is_script=data is None, policy=compute.policy)
     balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
     updates = make_updates(
         optimizer,
