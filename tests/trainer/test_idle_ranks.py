@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, config, events, open_rank
+from small_runs import Net, config, events, open_alone, open_rank
 from test_balance import Words, loss_of
 from test_local_step_shares import small_model
 from torch import nn
 
 from ranks import Context, Pool
 from support.clocks import shifted_step_clock
+from trainingkit.cluster.rank import Place
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
@@ -22,6 +24,7 @@ from trainingkit.report.rundata import read_run
 from trainingkit.report.steptable import build as step_table
 from trainingkit.trainer.balance.build import ranks_that_may_idle
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.membership.loaders import reshard
 
 STEPS, RECOVERS, SIZE, ACCUMULATE, LR = 40, 16, 3, 2, 0.3
 SAMPLE_S, SLOWDOWN = 100.0, 30.0
@@ -103,3 +106,11 @@ def test_ranks_whose_forward_pass_others_depend_on_never_idle() -> None:
     assert list(ranks_that_may_idle(Net(norm=False), 3)) == [0, 1, 2]
     assert list(ranks_that_may_idle(Net(), 3)) == [1, 2]
     assert list(ranks_that_may_idle(nn.SyncBatchNorm.convert_sync_batchnorm(Net()), 3)) == []
+
+
+def test_a_member_that_keeps_its_rank_also_returns_to_equal_batches(tmp_path: Path) -> None:
+    """Otherwise it would disagree about the samples with a member that has just joined."""
+    loader = Loader(Words(), SIZE, 3, 0, 2, threads=0)
+    loader.deal((0, 2 * SIZE))
+    reshard(loader, dataclasses.replace(open_alone(tmp_path), place=Place(0, 2, 0, 2, "torchrun")))
+    assert loader.counts == (SIZE, SIZE)

@@ -18,8 +18,7 @@ def reshard(loader: Any, session: Session) -> None:
     if isinstance(loader, HostLoader):
         loader.resize_host(*session.data_shard)
     if isinstance(loader, Loader):
-        if (loader.rank, loader.world_size) != (session.rank, session.world_size):
-            loader.resize(session.rank, session.world_size)
+        loader.resize(session.rank, session.world_size)  # with the same rank too, to discard an unequal split
         return
     for sampler in iter_samplers(loader):
         if isinstance(sampler, DistributedSampler):
