@@ -101,7 +101,10 @@ def test_numbers_alone_make_a_situation_that_survives_json():
     assert facts.situation.window.hide_s == pytest.approx(4 / 3)
     assert all(load.code_s == 0 for load in facts.situation.loads)
     for level, load in zip(facts.situation.levels, facts.situation.loads, strict=True):
-        assert plain.sent_bytes / load.sent_bytes == pytest.approx(level.ratio, rel=0.01), level
+        if level.low_rank:  # seven other ranks get factors of matrices about 2200 wide, in one collective
+            assert load.trips == 1 and level.ratio / 2 < plain.sent_bytes / load.sent_bytes < level.ratio, level
+        else:
+            assert plain.sent_bytes / load.sent_bytes == pytest.approx(level.ratio, rel=0.01), level
 
 
 def test_codecs_are_timed_where_that_is_asked_for():

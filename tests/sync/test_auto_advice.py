@@ -56,7 +56,7 @@ def test_where_nothing_hides_it_says_what_would_help():
     found = advise(situation(5), max_ratio=10.0)
     assert found.chosen.allowed and not found.chosen.hides
     assert "It still waits" in found.sentences[1]
-    assert str(LEVELS[-1]) in found.sentences[1]
+    assert "Once a run has proved stable, " in found.sentences[1]
     assert "step.accumulate" in found.sentences[1]
 
 
@@ -70,7 +70,7 @@ def test_limits_are_the_controllers():
 
 def test_it_says_when_one_rank_alone_would_be_faster():
     """Four ranks' batches take one rank 4 * 2 + 0.1 s."""
-    assert "One rank alone would be faster: 8.1 s" in advise(situation(0.5)).sentences[-2]
+    assert "One rank alone would be faster: 8.1 s" in advise(situation(0.1)).sentences[-2]
     assert not any("One rank alone" in sentence for sentence in advise(situation(25)).sentences)
 
 

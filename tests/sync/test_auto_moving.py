@@ -34,7 +34,9 @@ COURSE = [
     LevelChange(4, Level(PLAIN), "test"),
     LevelChange(7, Level("all|int8(block=64)"), "test"),
     LevelChange(10, INT3, "test"),
+    LevelChange(17, Level("lowrank(rank=16)|int4(block=64)"), "test"),
     LevelChange(19, TOPK, "test"),
+    LevelChange(21, Level("lowrank(rank=16)|int4(block=64)"), "test"),
     LevelChange(23, Level(PLAIN), "test"),
     LevelChange(26, Level("all|bf16"), "test"),
 ]
@@ -228,7 +230,8 @@ def test_moves_that_cannot_be_read_are_refused(tmp_path: Path, text: str) -> Non
 
 
 def test_the_ladder_goes_down_in_bytes() -> None:
-    ratios = [level.ratio for level in LEVELS]
-    assert ratios == sorted(ratios)
-    assert ratios[0] == 1.0
+    for low_rank in (False, True):
+        ratios = [level.ratio for level in LEVELS if level.low_rank == low_rank]
+        assert ratios == sorted(ratios)
+    assert LEVELS[0].ratio == 1.0
     assert SMALL_MB < 1

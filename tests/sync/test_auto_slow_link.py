@@ -6,12 +6,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from trainingkit.exchange.meter import Transfer
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.level_changes import LevelSchedule
 from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
 from trainingkit.sync.auto.link_probe import Network
-from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.measurement import Measurement, fit
 
 FULL, LORA = 82_000_000, 600_000
 BUCKETS = 16
@@ -53,7 +54,7 @@ class Job:
 
     def load(self, level: Level) -> ExchangeLoad:
         sent = (4 * self.parameters / level.ratio / BUCKETS,) * BUCKETS
-        code_s = 0.0 if level.codec == PLAIN else 4e-9 * self.parameters
+        code_s = 0.0 if level.codec == PLAIN else 2.5e-9 * self.parameters * level.code_cost
         return ExchangeLoad(sent, 1, code_s, every=level.every, lag=level.tau)
 
     def step(self, level: Level, compute_s: float) -> Measurement:
@@ -66,7 +67,8 @@ class Job:
             level = self.schedule.at(len(self.used))
             seen = self.step(level, self.compute_s if self.used else self.cold_s)
             self.used.append(level)
-            seen = Measurement(loss=self.loss) if len(self.used) % level.every else seen
+            if len(self.used) % level.every and not self.controller.is_starting:
+                seen = Measurement(loss=self.loss)
             heard, self._unheard = (seen, None) if self.controller.is_starting else (self._unheard, seen)
             if heard is not None and (change := self.controller.observe(len(self.used), heard)):
                 self.controller.wait(self.schedule.learn_steps(change.step, change.level))
@@ -102,9 +104,15 @@ def test_a_tiny_model_is_not_compressed_strongly_to_save_milliseconds() -> None:
     assert all(level.is_mild for level in Job(100, 0.001, 0.001, parameters=100_000).run(60).used[1:])
 
 
+def test_queueing_is_not_mistaken_for_latency() -> None:
+    """Twenty buckets of 1 MB are ready within 0.2 s, and a link of 1 MB/s delivers them one after the other."""
+    link = fit([Transfer(0.01 * index, index + 1.02, 1_000_000) for index in range(20)])
+    assert link is not None and link.bytes_per_s == pytest.approx(1e6, rel=0.01) and link.latency_s < 0.03
+
+
 def test_a_permanent_switch_does_not_rest_on_the_first_step() -> None:
-    job = Job(10, cold_s=1.5, final=True).run(3)
-    assert [level.local_steps for level in job.used] == [False, False, True]
+    job = Job(10, cold_s=1.5, final=True).run(4)
+    assert [level.local_steps for level in job.used] == [False, False, False, True]
 
 
 def test_the_initial_level_respects_the_limits() -> None:
@@ -116,12 +124,13 @@ def test_loss_spikes_do_not_end_local_steps_on_a_link_that_cannot_carry_the_opti
     for _ in range(len(job.levels)):
         job.loss *= 100
         job.run(40)
-    assert job.used[-1] == next(level for level in job.levels if level.local_steps)
+    assert next(level for level in job.levels if level.local_steps) in job.used
+    assert all(level.local_steps for level in job.used[2:])
 
 
 @pytest.mark.parametrize(("mbit", "compute_s", "warns"), [(2, 0.3, True), (10, 20.0, False), (100, 1.5, False)])
 def test_it_says_when_one_host_would_be_faster(mbit: float, compute_s: float, warns: bool) -> None:
-    job = Job(mbit, compute_s, compute_s).run(4)
+    job = Job(mbit, compute_s, compute_s).run(5)
     assert (job.seconds_to_loss(job.used[-1:]) > 2 * compute_s) == warns
     assert (job.controller.one_host_notice or "").startswith("One host alone would be faster") == warns
 

@@ -20,9 +20,11 @@ from ranks import Context, Pool
 from trainingkit.sync import build
 from trainingkit.sync.auto import link_probe, policy
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.level_changes import read_changes
+from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
+from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.build_policy import AutoSettings
 
 VOCABULARY, WIDTH = 512, 128
 FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH
@@ -79,7 +81,7 @@ class Script:
 def first_steps(context: Context) -> dict[str, Any]:
     with slow_link(context, 0.01), contextlib.redirect_stderr(io.StringIO()) as stderr:
         script = Script(context, local_steps=False)
-        script.train(range(5))
+        script.train(range(6))
         found = {**script.sync.stats(), "weights": script.weights(), "local": script.sync.local_steps}
         script.sync.close()
     return {**found, "stderr": stderr.getvalue()}
@@ -88,7 +90,7 @@ def first_steps(context: Context) -> dict[str, Any]:
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_no_step_is_uncompressed_although_ddp_rebuilds_its_buckets(pool: Pool, ranks: int) -> None:
     first, *others = pool.run(first_steps, ranks)
-    assert first["steps"] == 5 and first["sent_bytes"] < FP32_BYTES / 2 and first["embeddings"] and not first["local"]
+    assert first["steps"] == 6 and first["sent_bytes"] < FP32_BYTES / 2 and first["embeddings"] and not first["local"]
     assert all(other["weights"] == first["weights"] for other in others)
     assert [found["stderr"].count("One host alone would be faster") for found in (first, others[0])] == [1, 0]
 
@@ -195,6 +197,34 @@ def test_the_trainer_records_its_start_and_a_replay_has_the_same_bits(pool: Pool
     assert second.step == 1 and second.level.local_steps
     assert (tmp_path / "first/metrics/rank-0.jsonl").read_text().count("One host alone would be faster") == 1
     assert pool.run(attached, 2, tmp_path / "again", {"replay": str(tmp_path / "first/decisions.jsonl")}) == ends
+
+
+def with_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dict[str, torch.Tensor]]:
+    path = context.tmp / f"levels-{context.rank}.jsonl"
+    for change in changes:
+        write_change(path, change)
+    model = language_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    ddp = DistributedDataParallel(model, find_unused_parameters=True)
+    sync: Any = build.build_sync(ddp, "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
+    for _ in range(14):
+        with torch.no_grad():
+            model[1].weight.add_(1.0 + 2.0 * context.rank)  # pyright: ignore[reportIndexIssue]
+        sync.commit()
+    rounds = sync.rounds.rounds
+    sync.settle()
+    sync.close()
+    return rounds, model.state_dict()
+
+
+def test_other_local_steps_need_no_round_of_their_own_and_lose_no_step(pool: Pool) -> None:
+    """Changes come before a round, with one in flight, and after one. Rounds start after steps 4, 8 and 12."""
+    course = [(0, "all|int8(block=64)", 8), (2, "all|bf16", 4), (4, "all|int8(block=64)", 8), (6, "all|bf16", 4)]
+    changes = [LevelChange(step, Level(codec, every=every, tau=1), "test") for step, codec, every in course]
+    (rounds, first), (_, second) = pool.run(with_changes, 2, changes)
+    assert rounds == 3 and digest(first) == digest(second)
+    moved = first["1.weight"] - language_model().state_dict()["1.weight"]
+    torch.testing.assert_close(moved, torch.full_like(moved, 14 * 2.0), rtol=0.005, atol=0.0)
 
 
 def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 import torch
 
 from trainingkit.codec import Codec
-from trainingkit.codec.size import is_low_rank
 from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.registry import pick_exchange
@@ -87,10 +86,9 @@ class Bench:
         exempt = Codec(exempt_codec)
         for codec in (*codecs.values(), exempt):
             codec.warm()
-        low_rank = any(is_low_rank(codec.spec) for codec in codecs.values())
         communicators = [Loopback(ranks) for _ in range(MOST_COMMUNICATORS)]
         buckets = Buckets(
-            Codecs(codecs, exempt, exchange or pick_exchange(ranks, low_rank=low_rank)),
+            Codecs(codecs, exempt, exchange or pick_exchange(ranks)),
             communicators,
             compressed,
             clock=StageClock(),
@@ -127,6 +125,7 @@ class Bench:
         return seconds
 
     def _round(self, level: Level, shape: BucketShape, gradient: torch.Tensor) -> None:
+        self.buckets.use(level)
         bucket = self.buckets.of(shape)
         round_ = bucket.round(level, 0, level.codec)
         for part in bucket.parts:

@@ -25,7 +25,7 @@ from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
 from trainingkit.sync.auto.levels import PLAIN, START, Level
 from trainingkit.sync.buckets import BucketShape
-from trainingkit.sync.parameters import compressed_names
+from trainingkit.sync.parameters import compressed_names, matrix_shapes
 
 STEPS_S = 6.0
 FEWEST_STEPS, MOST_STEPS = 3, 20
@@ -95,7 +95,8 @@ def measure_costs(
     embeddings: bool = False,
 ) -> Costs:
     """Measure the link and the codecs of `levels`, followed by `beside`. All ranks must call this."""
-    benches = [Bench.of(levels, compressed_names(watch.work.model, with_embeddings=embeddings), ranks)]
+    compressed = compressed_names(watch.work.model, with_embeddings=embeddings)
+    benches = [Bench.of(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
     benches += [beside.bench(watch.work.model, ranks)] if beside else []
     levels = [level for bench in benches for level in bench.levels]
     shapes, gradients = watch.gradients()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -18,6 +19,8 @@ from trainingkit.sync.plain import bucket_size_mb
 
 BACKWARD_SHARE = 2 / 3
 """Backward's share of the compute time, assuming that it costs twice as much as forward."""
+WIDTH_PER_LAYER = 128
+"""Low-rank levels assume a transformer of 12 x layers x width^2 parameters with this aspect ratio."""
 MATRIX = "matrix"
 
 
@@ -46,9 +49,11 @@ def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
     """Return the forecast inputs for `levels`, by default for all compression levels."""
     levels = all_levels() if levels is None else levels
     elements = min(numbers.params, round(bucket_size_mb(numbers.params, numbers.bucket_mb) * (1 << 20) / 4))
+    width = min(round((numbers.params * WIDTH_PER_LAYER / 12) ** (1 / 3)), math.isqrt(elements))
+    elements -= elements % width
     buckets = max(1, round(numbers.params / elements))
     shape = BucketShape((MATRIX,), {MATRIX: elements})
-    bench = Bench.of(levels, {MATRIX}, numbers.ranks)
+    bench = Bench.of(levels, {MATRIX}, numbers.ranks, shapes={MATRIX: (elements // width, width)})
     gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
     scale = numbers.params / elements
     loads = []

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from trainingkit.cluster.torchprivate import GradBucket
-from trainingkit.codec import Codec
+from trainingkit.codec import Codec, Spec
 from trainingkit.codec.low_rank import for_matrix
 from trainingkit.codec.size import is_factorized
 from trainingkit.core.logging import LOG
@@ -20,7 +20,7 @@ from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.header import HEADER_BYTES
 from trainingkit.exchange.parts import HOST, Layout, Part
-from trainingkit.exchange.registry import EXCHANGES, Round
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Exchange, Role, Round, pick_exchange
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
@@ -34,6 +34,7 @@ from trainingkit.sync.residual_state import (
     moments,
     on_host,
     to_gradient_units,
+    without_answers,
 )
 
 APPLY_S = 5e-9
@@ -83,6 +84,15 @@ class _PartPlan(NamedTuple):
     compressed: bool
     granule: int
     matrix: tuple[int, int] | None = None
+
+
+class _Scheme(NamedTuple):
+    """How buckets are split and exchanged. A low-rank codec has its own, and all other codecs share one."""
+
+    low_rank: Spec | None
+    kind: Exchange
+    communicators: Sequence[Communicator]
+    role: Role
 
 
 class Bucket:
@@ -164,13 +174,14 @@ class Buckets:
         self.device = HOST
         self._shapes = {} if shapes is None else shapes
         self._codecs = codecs
-        self._kind = EXCHANGES.get(codecs.exchange)
-        self._role = self._kind.role(communicators)
-        self._rank = self.owner = self._role.owned or 0
-        self._owners = self._role.shards
+        self._communicators = communicators
+        self._scheme = self._scheme_of(None)
+        self._rank = self.owner = self._scheme.role.owned or 0
         self._compressed = compressed
         self._normalised = compressed if normalise else set[str]()
-        self._make: Callable[[list[Part]], Round] = lambda parts: self._kind(parts, communicators, weight, clock)
+        self._make: Callable[[list[Part]], Round] = lambda parts: self._scheme.kind(
+            parts, self._scheme.communicators, weight, clock
+        )
         self._buckets: dict[tuple[str, ...], Bucket] = {}
         self._waiting = ResidualState(own={}, answer={})
 
@@ -179,6 +190,15 @@ class Buckets:
         if device != self.device:
             self.release()
             self.device = device
+
+    def use(self, level: Level) -> None:
+        """Arrange the buckets for a level's codec, keeping their residuals. No exchange may be open."""
+        scheme = self._scheme_of(level)
+        if scheme.low_rank != self._scheme.low_rank:
+            self.release()
+            self._scheme = scheme
+            if scheme.role.owned is None:
+                self._waiting = without_answers(self._waiting, self._communicators[0].world_size)
 
     def release(self) -> None:
         """Free all but the residuals and second moments, which wait on the host until their buckets are used again."""
@@ -235,29 +255,39 @@ class Buckets:
         self._waiting = merge(ResidualState(own={}, answer={}), to_gradient_units(state, keep=self._normalised))
         self._log_units(state)
 
+    def _scheme_of(self, level: Level | None) -> _Scheme:
+        """Return a level's scheme. Islands cannot exchange factors, so they send whole matrices at every level."""
+        name, communicators, low_rank = self._codecs.exchange, self._communicators, None
+        if level is not None and level.low_rank and name != HIERARCHICAL:
+            name, communicators = pick_exchange(communicators[0].world_size, low_rank=True), communicators[:1]
+            low_rank = self._codecs.matrices[level.codec].spec
+        kind = EXCHANGES.get(name)
+        return _Scheme(low_rank, kind, communicators, kind.role(communicators))
+
     def _load(self, shapes: Sequence[BucketShape], level: Level, ranks: int) -> ExchangeLoad:
         if level.codec == PLAIN:
             sent = tuple(ring_bytes(shape.element_bytes * sum(shape.sizes.values()), ranks) for shape in shapes)
             return ExchangeLoad(sent, 1, 0.0)
-        sent = tuple(float(self._role.copies * self._message_bytes(shape, level)) for shape in shapes)
+        scheme = self._scheme_of(level)
+        sent = tuple(float(scheme.role.copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
         if not level.local_steps:
-            return ExchangeLoad(sent, self._role.trips, 0.0)
+            return ExchangeLoad(sent, scheme.role.trips, 0.0)
         apply_s = APPLY_S * sum(sum(shape.sizes.values()) for shape in shapes)
-        return ExchangeLoad(sent, self._role.trips, 0.0, every=level.every, lag=level.tau, apply_s=apply_s)
+        return ExchangeLoad(sent, scheme.role.trips, 0.0, every=level.every, lag=level.tau, apply_s=apply_s)
 
-    def _message_bytes(self, shape: BucketShape, level: Level) -> int:
+    def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:
         total = HEADER_BYTES
-        for plan in self._split(shape):
+        for plan in self._split(shape, scheme):
             codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
-            layout = Layout(sum(segment.elements for segment in plan.segments), self._owners, plan.granule)
+            layout = Layout(sum(segment.elements for segment in plan.segments), scheme.role.shards, plan.granule)
             total += for_matrix(codec, plan.matrix).message_bytes(layout.shard)
         return total
 
-    def _split(self, shape: BucketShape) -> list[_PartPlan]:
+    def _split(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:
         """Divide a bucket into its non-empty parts: each factorized matrix, the other matrices, and the rest."""
         matrices, exempt = split_bucket(shape.key, shape.sizes, self._compressed)
-        alone, matrices = separate(matrices, {each.name for each in matrices if self._is_factorized(each.name)})
-        assert not alone or self._owners == 1, "a factorized matrix cannot be sharded"
+        alone, matrices = separate(matrices, {each.name for each in matrices if self._is_factorized(each.name, scheme)})
+        assert not alone or scheme.role.shards == 1, "a factorized matrix cannot be sharded"
         granule = self._codecs.granule
         # With one granule for the whole matrix, the codec receives it in one piece.
         plans = [
@@ -266,19 +296,19 @@ class Buckets:
         plans += [_PartPlan(matrices, True, granule), _PartPlan(exempt, False, self._codecs.exempt.granule)]
         return [plan for plan in plans if any(segment.elements for segment in plan.segments)]
 
-    def _is_factorized(self, name: str) -> bool:
+    def _is_factorized(self, name: str, scheme: _Scheme) -> bool:
         shape = self._shapes.get(name)
-        return shape is not None and any(is_factorized(codec.spec, *shape) for codec in self._codecs.matrices.values())
+        return shape is not None and scheme.low_rank is not None and is_factorized(scheme.low_rank, *shape)
 
     def _new(self, shape: BucketShape) -> Bucket:
-        key, plans = shape.key, self._split(shape)
+        key, plans = shape.key, self._split(shape, self._scheme)
         kinds = [plan.compressed for plan in plans]
         parts = [
             BucketPart(
                 plan.segments,
-                owners=self._owners,
+                owners=self._scheme.role.shards,
                 granule=plan.granule,
-                owners_reply=self._role.owned is not None,
+                owners_reply=self._scheme.role.owned is not None,
                 normalise=any(segment.name in moments(self._waiting) for segment in plan.segments),
                 device=self.device,
                 matrix=plan.matrix,

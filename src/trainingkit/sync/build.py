@@ -203,7 +203,7 @@ def _register_hook(model: DistributedDataParallel, settings: _Settings, compress
     """Set up the exchange as DDP's communication hook. Raises ConfigError if DDP already has one."""
     policy = compression.policy
     meter = WireMeter(active=policy.watches)
-    low_rank = any(is_low_rank(codec.spec) for codec in compression.matrices.values())
+    low_rank = settings.codec != AUTO_CODEC and is_low_rank(settings.codec)
     setup = set_up_exchange(
         ddp_process_group(model), settings.islands, timeout_s=settings.timeout_s, meter=meter, low_rank=low_rank
     )

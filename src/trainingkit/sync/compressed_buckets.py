@@ -87,6 +87,8 @@ class CompressedBuckets:
     def begin(self, step: int, level: Level) -> None:
         """Start the exchange of the zero-based `step` at the given compression level."""
         self._step, self._level = step, level
+        if level.codec != PLAIN:
+            self._buckets.use(level)
 
     def send(self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float]) -> Future[torch.Tensor]:
         """Start averaging a bucket in place. `scale` returns the loss scale of its gradients, and may block."""

@@ -41,6 +41,11 @@ class Policy:
         """Whether to compress even the steps in which DDP rebuilds its buckets."""
         return False
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether the policy needs the timings of every step, even between sync rounds."""
+        return False
+
     def first_change(self, step: int) -> LevelChange:
         """Return the record of the initial level, for a run that starts after `step` exchanges."""
         return LevelChange(step, self.at(0), "the initial level")

@@ -92,6 +92,16 @@ def merge(below: ResidualState, above: ResidualState) -> ResidualState:
     return _state(own, answer, {**moments(below), **moments(above)})
 
 
+def without_answers(state: ResidualState, ranks: int) -> ResidualState:
+    """Move the residuals of a shard owner into its own, which the mean divides by `ranks` if weights are equal."""
+    own = dict(state["own"])
+    for name in state["answer"].keys() & own.keys():
+        own[name] = own[name].clone()
+        for start, values in state["answer"][name]:
+            own[name][start : start + values.numel()].add_(values, alpha=ranks)
+    return _state(own, {}, moments(state))
+
+
 def to_gradient_units(state: ResidualState, *, keep: Container[str] = ()) -> ResidualState:
     """Convert residuals to gradient units and drop their second moments, except for the names in `keep`."""
     units = {name: normalization_unit(square) for name, square in moments(state).items() if name not in keep}

@@ -1,6 +1,6 @@
 """The controller that decides when to change the compression level.
 
-On a slow link it leaves the initial level after one to three steps (`first_steps`). While searching, it measures the
+On a slow link it leaves the initial level within the first steps (`first_steps`). While searching, it measures the
 current level for a few steps and forecasts the others. It tries the levels that may be as fast, including plain DDP,
 and settles on the least lossy one that is nearly the fastest, counting the extra steps that each level needs.
 
@@ -15,17 +15,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
+from trainingkit.cluster.islands import FEWEST_RANKS
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.choose_level import SLACK, LevelTimes, level_to_try, local_steps_to_try, pick_level, weighted
-from trainingkit.sync.auto.first_steps import CLEAR_GAIN, FirstSteps, first_level
+from trainingkit.sync.auto.first_steps import CLEAR_GAIN, STEPS_BEFORE_FINAL, FirstSteps, first_level
 from trainingkit.sync.auto.forecast import ExchangeLoad, Forecast, Link
 from trainingkit.sync.auto.guards import StabilityGuards
 from trainingkit.sync.auto.level_changes import LevelChange
 from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, initial_level, within_limits
 from trainingkit.sync.auto.link_probe import SLOW_S, Network
-from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 from trainingkit.sync.auto.observations import RECENT, SAMPLES, Estimates, Observations, mbit, median
 
 HOLD = 0.05
@@ -181,6 +183,8 @@ class Controller:
         """Leave a level that exceeds the limits, or step back one level if a guard trips."""
         if not (self._lifted or self._allowed(self.index)):
             return self._change(step, self._within(self.index), "the level exceeds the new compression limits")
+        if self.level.low_rank:  # each message covers a small subspace by design, and the residual keeps the rest
+            seen = replace(seen, cosine=UNKNOWN)
         complaint = self._guards.complaint(seen) if seen.committed else None
         if complaint is None:
             return None
@@ -269,8 +273,11 @@ class Controller:
         link = self.network.slow_link
         if link is None:
             return self.levels.index(Level(PLAIN)) if self._on_gpu else usual
+        # Low-rank factors go to every rank, and cannot be used with islands, which are not known yet.
         allowed = [
-            index >= usual and within_limits(level, **self._limits) and not (level.local_steps or level.normalise)
+            index >= usual
+            and within_limits(level, **self._limits)
+            and not (level.local_steps or level.normalise or (level.low_rank and self.network.ranks >= FEWEST_RANKS))
             for index, level in enumerate(self.levels)
         ]
         return first_level(self.levels, allowed, link, self.network.plain_bytes)
@@ -280,23 +287,29 @@ class Controller:
 
     def _leave_initial_level(self, step: int, seen: Measurement, first: FirstSteps) -> LevelChange | None:
         """Decide on the forecast from a single step, and change the level only for a clear gain."""
-        sample = first.sample(seen)
+        sample = first.sample(seen, self.level)
         self._observations = Observations(samples=[sample] if sample is not None else [])
-        times, loads, reason = self._times(step), self.loads(), None
-        target = self.index
-        if times is not None and loads is not None:
-            target = self.choose(times)
-            here, there = (weighted(self.levels, times)[index] or 0.0 for index in (self.index, target))
-            is_final = self._final_local_steps and self.levels[target].local_steps
-            is_early = first.is_cold and (is_final or loads[target].step_bytes > loads[self.index].step_bytes)
-            if here > there * (1.0 + CLEAR_GAIN) and not is_early:
-                reason = self._explain(times, target)
-            if first.is_over or (reason is not None and self.levels[target].local_steps):
-                self._compare_with_one_host(times, target)
-        self._observations = Observations()  # later forecasts must not inherit the timings of warm-up
-        if first.is_over or (reason is not None and self.levels[target].local_steps):
+        times, target = self._times(step), self.index
+        if times is not None:
+            best = self.choose(times)
+            here, there = (weighted(self.levels, times)[index] or 0.0 for index in (self.index, best))
+            target = best if here > there * (1.0 + CLEAR_GAIN) and self._may_start_with(best, first) else target
+        if first.is_over or (self._final_local_steps and self.levels[target].local_steps):
             self._first_steps = None
+            if times is not None:
+                self._compare_with_one_host(times, target)
+        reason = self._explain(times, target) if times is not None and target != self.index else None
+        self._observations = Observations()  # later forecasts must not inherit the timings of warm-up
         return None if reason is None else self._change(step, target, reason)
+
+    def _may_start_with(self, index: int, first: FirstSteps) -> bool:
+        """Return whether the first steps so far are enough evidence for a change to this level."""
+        loads, level = self.loads(), self.levels[index]
+        if self.level.local_steps:
+            return level.local_steps
+        if level.local_steps and self._final_local_steps:
+            return first.steps >= STEPS_BEFORE_FINAL
+        return not first.is_cold or (loads is not None and loads[index].step_bytes < loads[self.index].step_bytes)
 
     def _compare_with_one_host(self, times: Sequence[float | None], index: int) -> None:
         """Set the notice if the largest host would get through all ranks' batches sooner than level `index` learns."""

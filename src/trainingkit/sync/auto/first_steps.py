@@ -1,8 +1,8 @@
 """Choose the level of the first steps on a slow link, where waiting for a full measurement would take minutes.
 
 The first step uses the best gradient level for the probed link and an assumed step time. Each of the next steps can
-then move straight to the best level for the measured step time. A run never starts with local steps, because entering
-them is free and leaving them is not.
+then move straight to the best level for the shortest step time so far. A run never starts with local steps,
+because entering them is free and leaving them is not.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.measurement import Measurement
 
 ASSUMED_STEP = ComputeWindow(compute_s=1.0, hide_s=0.5, shared=0.0)
-FIRST_STEPS = 3
+FIRST_STEPS = 5
 """The number of steps after each of which the level may change at once."""
+STEPS_BEFORE_FINAL = 3
+"""The steps that are measured before a switch that cannot be corrected later."""
 CLEAR_GAIN = 0.15
 """Such a change must be forecast to gain this fraction. Smaller gains are left to the regular search."""
 COLD_WAIT = 0.25
@@ -45,6 +47,7 @@ class FirstSteps:
     link: Link
     steps: int = 0
     window_s: float = math.inf
+    code_s: float = 0.0
 
     @property
     def is_cold(self) -> bool:
@@ -56,16 +59,19 @@ class FirstSteps:
         """Whether the regular search should take over."""
         return self.steps >= FIRST_STEPS
 
-    def sample(self, seen: Measurement) -> Measurement | None:
+    def sample(self, seen: Measurement, level: Level) -> Measurement | None:
         """Count a step, and return its measurement with the best values so far. Return None if it tells nothing."""
         self.steps += 1
         if seen.window_s <= 0 or (self.is_cold and seen.exposed_s < COLD_WAIT * seen.window_s):
             return None
         self.window_s = min(self.window_s, seen.window_s)
+        if not level.local_steps:  # local steps encode only once per round
+            self.code_s = seen.code_s / level.code_cost
         return replace(
             seen,
             window_s=self.window_s,
             hide_s=seen.hide_s * self.window_s / seen.window_s,
+            code_s=self.code_s * level.code_cost,
             rate=max(seen.rate, self.link.bytes_per_s),
             latency_s=self.link.latency_s,
         )

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from trainingkit.codec import parse
-from trainingkit.codec.size import message_bytes
+from trainingkit.codec.size import is_low_rank, matrix_bytes
 from trainingkit.core.errors import ConfigError
 
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
 START = "all|int4(block=64)"
 """The initial codec. It sends about an eighth of the bytes, and no frontier benchmark shows a worse loss."""
-SAMPLE_ELEMENTS = 1 << 20
+SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
 MILD_RATIO = 10.0
@@ -37,6 +37,7 @@ class Level:
         every: Steps between sync rounds, or 1 to exchange gradients at every step.
         tau: Steps between starting and applying a round.
         extra_steps: The estimated fraction of additional steps that it needs to reach the same loss as plain DDP.
+        code_cost: The time to encode and decode relative to int4, which is assumed until the level is measured.
     """
 
     codec: str
@@ -44,6 +45,7 @@ class Level:
     every: int = 1
     tau: int = 0
     extra_steps: float = field(default=0.0, compare=False)
+    code_cost: float = field(default=1.0, compare=False)
 
     def __str__(self) -> str:
         if self.local_steps:
@@ -82,11 +84,16 @@ class Level:
         return self.ratio <= MILD_RATIO and self.every <= MILD_EVERY
 
     @cached_property
+    def low_rank(self) -> bool:
+        """Whether large matrices are sent as factors."""
+        return self.codec != PLAIN and is_low_rank(self.codec)
+
+    @cached_property
     def ratio(self) -> float:
-        """The compression ratio of matrices in one exchange, relative to fp32."""
+        """The compression ratio of a square matrix of `SAMPLE_SIDE` in one exchange, relative to fp32."""
         if self.codec == PLAIN:
             return 1.0
-        return 4.0 * SAMPLE_ELEMENTS / message_bytes(self.codec, SAMPLE_ELEMENTS)
+        return 4.0 * SAMPLE_SIDE**2 / matrix_bytes(parse(self.codec), SAMPLE_SIDE, SAMPLE_SIDE)
 
     @cached_property
     def density(self) -> float:
@@ -109,7 +116,9 @@ LEVELS = (
     Level(START),
     Level("all|int3(block=64)", normalise=True),
     Level(INT2, normalise=True, extra_steps=0.05),
+    Level("lowrank(rank=48)|int4(block=64)", extra_steps=0.08, code_cost=6.0),
     Level(TOP_12, extra_steps=0.3),
+    Level("lowrank(rank=16)|int4(block=64)", extra_steps=0.4, code_cost=4.0),
     Level(TOP_5, extra_steps=0.8),
     Level(TOP_1, extra_steps=1.5),
 )

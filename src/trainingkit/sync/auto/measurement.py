@@ -8,6 +8,7 @@ transfers, and takes the upper quartile of the rates (weighted by bytes) and the
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, fields
 
@@ -105,10 +106,19 @@ def fit(transfers: Sequence[Transfer]) -> Link | None:
     latency_s = 0.0
     rate = _rate(busy, latency_s)
     for _ in range(2):
-        left = sorted(max(0.0, end - begin - sent / rate) for begin, end, sent in transfers)
+        left = sorted(max(0.0, end - begin - sent / rate) for begin, end, sent in _unqueued(transfers))
         latency_s = left[int(LATENCY_SHARE * (len(left) - 1))]
         rate = _rate(busy, latency_s)
     return Link(rate, latency_s)
+
+
+def _unqueued(transfers: Sequence[Transfer]) -> list[Transfer]:
+    """Return the transfers that began on an idle link. The others also waited for earlier ones."""
+    found, busy_until_s = list[Transfer](), -math.inf
+    for each in sorted(transfers):
+        found += [each] if each.begin_s >= busy_until_s else []
+        busy_until_s = max(busy_until_s, each.end_s)
+    return found
 
 
 def busy_periods(transfers: Sequence[Transfer]) -> list[Transfer]:

@@ -180,13 +180,14 @@ class Estimates:
         ]
 
     def _load(self, at: int, observations: Observations, index: int, loads: Sequence[ExchangeLoad]) -> ExchangeLoad:
-        """Return the load of level `at`, with its measured codec time or else that of the current level."""
+        """Return the load of level `at`, with its measured codec time or else one scaled from the current level."""
         load = loads[at]
         if self._levels[at].codec == PLAIN:
             return replace(load, code_s=0.0)
         here = [seen for seen in observations.samples if seen.code_s != UNKNOWN]
         coded_here = here and (self._levels[index].codec != PLAIN or median(here, _code_s) > 0.0)
-        known = self._code_s.get(at) or (median(here, _code_s) if coded_here else load.code_s)
+        dearer = self._levels[at].code_cost / self._levels[index].code_cost
+        known = self._code_s.get(at) or (median(here, _code_s) * dearer if coded_here else load.code_s)
         return replace(load, code_s=known)
 
     def _window(self, observations: Observations, index: int) -> ComputeWindow | None:

@@ -83,6 +83,11 @@ class AutoPolicy(Policy):
         """Whether the probe found the link too slow for an uncompressed exchange."""
         return self._controller.network.slow_link is not None
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether the controller is choosing its first levels on a slow link."""
+        return self._controller.is_starting
+
     def first_change(self, step: int) -> LevelChange:
         """Return the record of the initial level, which a replay starts from."""
         network, reason = self._controller.network, "the initial level"
@@ -123,7 +128,7 @@ class AutoPolicy(Policy):
         Raises:
             RuntimeError: If another rank has failed.
         """
-        is_starting = self._controller.is_starting
+        is_starting = self.is_starting
         if is_starting:
             self._rows_exchange.start(measurement.row())
         rows = self._rows_exchange.finish()

@@ -32,3 +32,8 @@ JOURNAL_CODECS = sorted({level.codec for level in _LEVELS} - {PLAIN})
 def released_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return the levels with at most `max_every` steps between exchanges, least lossy first."""
     return tuple(level for level in _LEVELS if level.every <= (max_every or MAX_EVERY))
+
+
+def is_released(level: Level) -> bool:
+    """Return whether version 0.1 could choose this level."""
+    return level in _LEVELS

@@ -233,7 +233,7 @@ class SwitchingSync(Sync):
         measurement = Measurement()
         if self._timer is not None:
             self._timer.add(stats, spent_s, self.gradients.take_transfers())
-            ends_round = rounds.steps % rounds.spec.every.steps == 0
+            ends_round = rounds.steps % rounds.spec.every.steps == 0 or self.policy.is_starting
             measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
         self.gradients.record_local_step(measurement, _shapes(rounds))
         return replace(stats, events=(*stats.events, *self.policy.take_notices()))

@@ -1,7 +1,7 @@
 """Transitions between gradient exchange and local steps. All ranks make them at the same step boundary.
 
-Starting local steps sends nothing, because the replicas are equal. Changing their settings takes a final short round.
-Ending them also merges the optimizer states and applies the residuals (`every.merge_optimizers`).
+Starting local steps sends nothing, because the replicas are equal. Changing their settings sends nothing either.
+Ending them takes a final round, merges the optimizer states and applies the residuals (`every.merge_optimizers`).
 
 Sync rounds borrow the idle communicators and threads of `CompressedSync`, which keeps its gradient residuals meanwhile.
 """
@@ -11,6 +11,8 @@ from __future__ import annotations
 from torch.optim import Optimizer
 
 from trainingkit.core.errors import StepError
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.released_levels import is_released
 from trainingkit.sync.compressed import CompressedSync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
@@ -65,13 +67,21 @@ class Transitions:
         return rounds
 
     def change(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
-        """Settle the old rounds, and continue with new settings and the same residuals."""
-        with detect_lost_peers():
-            old.settle()
+        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
+
+        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
+        """
+        every = old.spec.every
+        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
+        if settles:
+            with detect_lost_peers():
+                old.settle()
         new = self.start_local_steps(spec)
-        new.load_state_dict(old.state_views())
-        new.adopt()
-        new.steps = 0
+        with detect_lost_peers():
+            new.load_state_dict(old.state_views())
+        if settles:
+            new.adopt()
+        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
         return new
 
     def end_local_steps(self, rounds: LocalStepsSync) -> None:
