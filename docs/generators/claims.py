@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from generators.results import RESULTS, auto_row, find_row, hardware, load
+from generators.results import RESULTS, find_row, hardware, load
 from generators.tables import table
 from trainingkit.bench.result import Result
 
@@ -45,10 +45,10 @@ def _network_scale(result: Result) -> str:
 
 
 def _traffic(result: Result) -> tuple[str, str]:
-    ratio = find_row(result, contender="plain")["wire_bytes"] / auto_row(result)["wire_bytes"]
-    return REPRODUCED if ratio >= 20 else PARTLY, (
-        f'`"auto"` sent 1/{ratio:.0f} of plain DDP\'s bytes, as counted by the network interface, for '
-        f"{_network_scale(result)} at {result.facts['link']}."
+    bits = find_row(result, task="decoder", scheme="u4-int4")["bits"]
+    return PARTLY, (
+        f"Local steps with a 4-bit round every fourth step sent 1/{32 / bits:.0f} of the bits of fp32 gradients, for "
+        "a small decoder on simulated workers. The bits were computed, not counted on a network."
     )
 
 
@@ -129,7 +129,7 @@ CLAIMS = (
     Claim(
         "Traffic cut to 1/10 and 1/20",
         "These are 3.2 and 1.6 bits per parameter and step. Local steps allow any ratio, at a cost in quality.",
-        "network-auto-25mbit",
+        "frontier",
         _traffic,
         note="This counts bytes per step. Such ratios [raise the loss](benchmarks/frontier.md) of a small decoder.",
     ),

@@ -174,7 +174,8 @@ def attached_on_a_slow_link(context: Context, max_every: int) -> tuple[list[Leve
 
     model, folder = net(), context.tmp / "run"
     run = {"folder": str(folder), "steps": 13, "device": "cuda", "tune": False}
-    config = {"run": run, "balance": "off", "sync": {"max_every": max_every}, "precision": {"compute": "fp32"}}
+    sync = {"max_every": max_every, "max_ratio": 10}
+    config = {"run": run, "balance": "off", "sync": sync, "precision": {"compute": "fp32"}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(policy, "combine_measurements", inject)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.01), config) as kit:
