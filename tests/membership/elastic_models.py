@@ -6,6 +6,7 @@ use of a sample therefore lowers its element by lr / global batch size, whicheve
 The environment variable STRIKE holds `WHERE:COUNT:SIGNAL[:LOCAL_RANK]`: the signal is sent at the COUNT-th time that
 this process reaches `forward`, `backward` (after the last layers' buckets were sent), `update` or `merge` (during a
 recovery).
+At `spike`, which is reached with each `forward`, the loss is multiplied by 100 instead.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
 """
 
@@ -48,10 +49,12 @@ class Counting(nn.Module):
             hidden.register_hook(lambda _: strike("backward"))
             threading.Event().wait(self.pause_s)
         loss = nn.functional.cross_entropy(self.head(self.layers(hidden)).transpose(1, 2), labels[:, 1:])
+        if hidden.requires_grad and is_due("spike") is not None:
+            loss = 100 * loss
         return {"loss": loss + self.seen[[slot_of(row) for row in input_ids.numpy()]].mean()}
 
 
-_COUNTS = {where: itertools.count(1) for where in ("forward", "backward", "update", "merge", "last_bucket")}
+_COUNTS = {where: itertools.count(1) for where in ("forward", "backward", "update", "merge", "last_bucket", "spike")}
 
 
 def is_due(where: str) -> signal.Signals | None:

@@ -21,6 +21,7 @@ from elastic_runs import (
 from trainingkit.core.records import StartRecord
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending
+from trainingkit.trainer.callbacks.tracking import ID_FILE
 
 
 def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(hosts):
@@ -106,9 +107,45 @@ def test_a_run_that_dies_after_a_change_resumes_from_its_journal(hosts):
 
 
 @pytest.mark.slow
-def test_epochs_are_counted_in_samples_and_the_new_first_host_takes_over(hosts):
+def test_epochs_are_counted_in_samples(hosts):
     hosts.train("1:2", "run.epochs=0.01", strikes={0: "forward:4:SIGKILL"})
     hosts.finish(0, 1)
     samples = BATCH * sum(check_each_sample_once([hosts.run(1)]))
     wanted = 0.01 * records_of(hosts.run(1), StartRecord)[0].data["train_samples"]
     assert wanted - 1 <= samples < wanted + BATCH + 1
+
+
+@pytest.mark.slow
+def test_the_new_first_host_takes_over_the_tracker(hosts):
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    tracker = settings("trackers=tensorboard")
+    hosts.start(
+        0, "train", "job.toml", "--hosts", "1:2", "--listen", "127.0.0.1:0", *tracker, strike="forward:5:SIGKILL"
+    )
+    hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\n")[1], "--allow-code", *tracker)
+    hosts.finish(0, 1)
+    events = accumulator.EventAccumulator(str(hosts.run(1).root / "tensorboard")).Reload()
+    assert [each.step for each in events.Scalars("train/loss")] == list(range(5, 13))
+    assert len({(hosts.run(host).root / ID_FILE).read_text() for host in (0, 1)}) == 1
+
+
+@pytest.mark.slow
+def test_the_survivors_roll_back_after_loss_spikes(hosts):
+    spikes = ",".join(f"spike:{count}:SIGUSR1" for count in (42, 43, 44))
+    strikes = {0: "forward:3:SIGKILL", 1: spikes, 2: spikes}
+    hosts.train("2:3", "step.spikes=undo", "step.rollbacks=1", "run.steps=46", strikes=strikes)
+    hosts.finish(0, 1, 2)
+    assert "the run rolls back to step" in hosts.commands[1].stdout()
+    assert check_replicas([hosts.run(1), hosts.run(2)])[0] == 46
+
+
+@pytest.mark.slow
+def test_a_sharded_run_says_that_it_restarts_and_continues_on_a_valid_mesh(hosts):
+    hosts.train("2:4", "parallel.shard=2", "snapshot.every=2", strikes={1: "forward:8:SIGSTOP"})
+    hosts.expect(0, "step 7/")
+    hosts.commands[1].kill()
+    hosts.finish(0, 0, 3)
+    hosts.finish(75, 2)
+    output = hosts.commands[0].stdout()
+    assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
+    assert final_weights(hosts.run(0))[0] == 12

@@ -17,7 +17,12 @@ from parallel.tiny_models import llama
 from ranks import Context
 from ranks.cli import run_cli
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.compatibility import check_compatibility, check_features, restart_world_size
+from trainingkit.trainer.config.compatibility import (
+    check_compatibility,
+    check_features,
+    restart_hosts,
+    restart_world_size,
+)
 from trainingkit.trainer.config.compatibility_page import render
 from trainingkit.trainer.config.features import Feature
 from trainingkit.trainer.config.recipe import load_recipe
@@ -116,6 +121,13 @@ def test_attach_reports_launcher_settings(tmp_path: Path, capsys: pytest.Capture
 )
 def test_a_restart_has_a_valid_mesh(settings: str, lost: int, expected: int) -> None:
     assert restart_world_size(load_recipe("default", ["workers=4", *settings.split()]), 4, lost) == expected
+
+
+@pytest.mark.parametrize(
+    ("lost", "fewest", "expected"), [({1}, 2, [0, 3]), ({3}, 2, [0, 1]), ({0}, 2, []), ({1}, 3, []), ({1}, 0, [])]
+)
+def test_a_restart_across_hosts_keeps_every_shard(lost: set[int], fewest: int, expected: list[int]) -> None:
+    assert restart_hosts(load_recipe("default", ["parallel.shard=2"]), range(4), lost, fewest) == expected
 
 
 def test_the_planner_offers_no_refused_layout(tmp_path: Path) -> None:

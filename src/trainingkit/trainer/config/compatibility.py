@@ -72,12 +72,18 @@ def continues_in_process(config: KitConfig) -> bool:
 def restart_hosts(recipe: Recipe, host_of_rank: Sequence[int], lost: Collection[int], fewest: int) -> list[int]:
     """Return each rank's host after a restart without the `lost` hosts, or an empty list if none is possible.
 
-    The last hosts are left out too until the mesh is valid. Host 0 coordinates restarts, so it must remain.
+    More hosts are left out until the mesh is valid, first those whose shards an earlier host also has on its disk.
+    Host 0 coordinates restarts, so it must remain.
 
     Args:
         fewest: MIN of `--hosts MIN:MAX`, or 0 for a fixed number of hosts.
     """
-    hosts = sorted(set(host_of_rank) - set(lost))
+    replica_ranks = recipe.parallel.shard * recipe.parallel.tensor * recipe.parallel.pipeline
+    holders: dict[int, int] = {}
+    for rank, host in enumerate(host_of_rank):
+        if host not in lost:
+            holders.setdefault(rank % replica_ranks, host)
+    hosts = sorted(set(host_of_rank) - set(lost), key=lambda host: (host not in holders.values(), host))
     for count in range(len(hosts), fewest - 1, -1) if fewest and 0 in hosts else ():
         remaining = [host for host in host_of_rank if host in hosts[:count]]
         try:

@@ -146,7 +146,10 @@ class Session:
         if self.peers is not None:
             self.peers.check()
         if exchanged and self.membership is not None and self.membership.interrupted and is_gpu(self.device):
-            raise PeerLost("The collectives were aborted, because another rank was lost.")
+            raise PeerLost(
+                "The collectives were aborted, because another rank was lost.",
+                next_step="If the run does not continue by itself, use `trainingkit resume`.",
+            )
 
     def watched(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that converts errors caused by a dead rank into a `PeerLost` that names it."""
