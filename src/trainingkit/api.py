@@ -13,7 +13,7 @@ from trainingkit.codec.flags import split_flags
 from trainingkit.core import outcome
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.optim.check_optimizer import check_optimizer, left_out, unwrapped
+from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters, unwrap_optimizer
 from trainingkit.optim.optimizers.muon import muon
 from trainingkit.optim.small_states import small_states
 from trainingkit.parallel.sharded_script import compress_sharded, is_sharded
@@ -105,7 +105,7 @@ def compress(
         sync = trainingkit.compress(model, "all|int4(block=64)")
     """
     if optimizer is not None:
-        optimizer = unwrapped(optimizer)
+        optimizer = unwrap_optimizer(optimizer)
     check_residuals(residuals)
     codec, flags = split_flags(codec.lower())
     settings: dict[str, Any] = {
@@ -170,7 +170,7 @@ def attach(
     settings = load_kit_config(config)
     session = open_session(settings, optimizer=optimizer)
     try:
-        missing = left_out(model, optimizer)
+        missing = describe_missing_parameters(model, optimizer)
         session = prepare_model(model, settings, session).session
         return Kit(
             session,

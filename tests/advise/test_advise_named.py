@@ -9,7 +9,7 @@ from torch import nn
 
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.numbers import Numbers, facts_of
-from trainingkit.advise.recipe_codec import Named, named_by
+from trainingkit.advise.recipe_codec import RecipeCodec, read_recipe_codec
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START, Level, all_levels
@@ -20,8 +20,8 @@ LADDER = all_levels()
 RANKS = 4
 
 
-def named(codec: str, *, normalise: bool = False) -> Named:
-    found = named_by(load_kit_config({"sync": {"codec": codec, "normalise": normalise}}).sync)
+def named(codec: str, *, normalise: bool = False) -> RecipeCodec:
+    found = read_recipe_codec(load_kit_config({"sync": {"codec": codec, "normalise": normalise}}).sync)
     assert found is not None
     return found
 
@@ -37,7 +37,7 @@ def named(codec: str, *, normalise: bool = False) -> Named:
     ],
 )
 def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: Level) -> None:
-    own = named(codec, normalise=normalise).among(LADDER)
+    own = named(codec, normalise=normalise).index_in(LADDER)
     assert (LADDER[own.index], own.added) == (level, False)
 
 
@@ -52,19 +52,19 @@ def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: 
 )
 def test_others_come_after_them(codec: str, level: Level) -> None:
     found = named(codec)
-    own = found.among(LADDER)
+    own = found.index_in(LADDER)
     assert found.level == level and own.added and own.index == len(LADDER)
 
 
 def test_a_codec_that_leaves_out_embeddings_is_not_the_level_that_compresses_them() -> None:
-    own = named("all|int4").among(LADDER, compress_more=True)
+    own = named("all|int4").index_in(LADDER, compress_more=True)
     assert own.added and own.text == f"{START}, embeddings in bf16"
-    assert not named("none").among(LADDER, compress_more=True).added
+    assert not named("none").index_in(LADDER, compress_more=True).added
 
 
 def test_there_is_none_where_the_controller_chooses() -> None:
-    assert named_by(load_kit_config(None).sync) is None
-    assert named_by(load_kit_config({"sync": {"codec": "every(1)|all|int4"}}).sync) is None
+    assert read_recipe_codec(load_kit_config(None).sync) is None
+    assert read_recipe_codec(load_kit_config({"sync": {"codec": "every(1)|all|int4"}}).sync) is None
 
 
 def test_what_it_sends_is_counted_as_its_own_door_sends_it() -> None:
@@ -88,7 +88,7 @@ def test_what_it_sends_is_counted_as_its_own_door_sends_it() -> None:
 def test_it_is_shown_and_kept_where_it_is_quicker() -> None:
     facts = facts_of(Numbers(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e5)), LADDER)
     before = advise(facts.situation)
-    own = named("every(8, tau=8)|all|int2").among(LADDER)
+    own = named("every(8, tau=8)|all|int2").index_in(LADDER)
     levels = (*LADDER, Level("all|int2(block=256)", every=8, tau=8))
     quickest = replace(facts.situation.loads[-1], bucket_bytes=(1.0,), every=8, lag=8)
     loads = (*facts.situation.loads, quickest)

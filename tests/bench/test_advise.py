@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from ranks.cli import run_cli
-from trainingkit.advise.codec_time import Bench, Loopback, sample
+from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.link_rate import link_of, stated_link
 from trainingkit.advise.numbers import Numbers, facts_of
@@ -59,7 +59,7 @@ def test_the_bytes_of_a_load_are_those_of_the_rounds(monkeypatch, level: Level, 
         return communicators[-1]
 
     monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", communicator)
-    bench = Bench.of(LEVELS, {"first", "second"}, ranks)
+    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
     gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
     before = gradient.clone()
     (load,) = [each for each, of in zip(bench.loads([SHAPE]), LEVELS, strict=True) if of == level]
@@ -70,7 +70,7 @@ def test_the_bytes_of_a_load_are_those_of_the_rounds(monkeypatch, level: Level, 
 
 
 def test_plain_codes_nothing_and_sends_a_ring():
-    bench = Bench.of(LEVELS, {"first", "second"}, 4)
+    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, 4)
     assert bench.code_s(LEVELS[0], [SHAPE], [torch.zeros(1)]) == 0.0
     assert bench.loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
 
@@ -140,7 +140,7 @@ def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
         for row in advise(facts.situation).rows:
             made.add(name_of(row.level), number, factor * row.step_s)
     said = {name_of(row.level): row.sent_bytes for row in advise(facts.situation).rows}
-    return Comparison.of("8mbit", facts, made, said)
+    return Comparison.from_turns("8mbit", facts, made, said)
 
 
 def test_a_proof_holds_when_every_level_is_near_and_not_when_turns_are_few():

@@ -11,7 +11,7 @@ import pytest
 from trainingkit.bench.cache import keep
 from trainingkit.bench.headline.measurements import FAST, FREE, SLOW, Cache, Run, StepTimes
 from trainingkit.bench.headline.ngram import ngram_loss
-from trainingkit.bench.headline.run import Asked, run
+from trainingkit.bench.headline.run import WorkRequest, run
 from trainingkit.bench.headline.spec import Case, Job, Plan, Trial
 from trainingkit.bench.headline.trials import PLANS
 from trainingkit.bench.render.headline_svg import headline_svg
@@ -25,8 +25,8 @@ CASE = Case(
     name="case", title="a <case>", hosts=2, recipe="default", workload={}, target=2, eval_samples=1, evaluations=2
 )
 DDP = Trial(method="ddp", steps=20, batch=2, optimizer={"kind": "adamw"})
-ALONE, LOCAL = DDP.but(method="one-host", batch=4), DDP.but(method="local-sgd", every=10)
-OURS = DDP.but(method="ours", codec="every(2)|all|int2")
+ALONE, LOCAL = DDP.with_settings(method="one-host", batch=4), DDP.with_settings(method="local-sgd", every=10)
+OURS = DDP.with_settings(method="ours", codec="every(2)|all|int2")
 PLAN = Plan(CASE, [OURS, ALONE, LOCAL, DDP])
 
 
@@ -54,7 +54,7 @@ def cache(tmp_path):
 
 
 def result_of(cache):
-    return run([PLAN], Asked(parts=()), cache, command="test")
+    return run([PLAN], WorkRequest(parts=()), cache, command="test")
 
 
 def checks_of(cache):
@@ -139,11 +139,11 @@ def test_ngram_probabilities_sum_to_one_and_longer_contexts_help():
 def test_a_target_can_come_from_one_host(cache, tmp_path):
     plan = Plan(CASE.model_copy(update={"target": None}), PLAN.chosen, tuned=False)
     keep(cache.curve_path(Job(case=CASE, trial=ALONE)), made_run(1.234).model_dump_json())
-    result = run([plan], Asked(parts=()), cache, command="test")
+    result = run([plan], WorkRequest(parts=()), cache, command="test")
     assert result.facts["cases"]["case"]["target"] == 1.24
     assert "have not been tuned" in result.notes[0]
     with pytest.raises(ConfigError, match="not known yet"):
-        run([plan], Asked(parts=("clock",)), Cache(tmp_path / "empty"), command="test")
+        run([plan], WorkRequest(parts=("clock",)), Cache(tmp_path / "empty"), command="test")
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))

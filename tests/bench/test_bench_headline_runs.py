@@ -13,7 +13,7 @@ from trainingkit.bench.contender import Setting
 from trainingkit.bench.contenders.powersgd import from_first_step
 from trainingkit.bench.contenders.torch_local_sgd import local_sgd
 from trainingkit.bench.headline.measurements import SLOW, Cache
-from trainingkit.bench.headline.run import Asked, run
+from trainingkit.bench.headline.run import WorkRequest, run
 from trainingkit.bench.headline.spec import Case, Plan, Trial
 from trainingkit.bench.render.headline_tables import rows_of
 
@@ -95,13 +95,13 @@ def test_all_parts_of_a_tiny_case(tmp_path):
     about = {"name": "tiny", "title": "tiny", "recipe": "wan-10mbit", "ngram_samples": 8}
     case = Case(**about, hosts=2, workload=workload, target=4.5, eval_samples=8, evaluations=2)
     ddp = Trial(method="ddp", steps=16, batch=2, optimizer={"kind": "adamw", "lr": 0.01})
-    rivals = [ddp.but(method="local-sgd", every=4), ddp.but(method="powersgd", rank=2)]
+    rivals = [ddp.with_settings(method="local-sgd", every=4), ddp.with_settings(method="powersgd", rank=2)]
     ours = [
-        ddp.but(method="ours", codec="every(4)|all|int4"),
-        ddp.but(method="compressed", codec="all|int4+embeddings"),
+        ddp.with_settings(method="ours", codec="every(4)|all|int4"),
+        ddp.with_settings(method="compressed", codec="all|int4+embeddings"),
     ]
-    plan = Plan(case, [ddp, ddp.but(method="one-host", batch=4), *rivals, *ours])
-    asked = Asked(parts=("tune", "times", "clock", "free", "auto"), links=(SLOW,))
+    plan = Plan(case, [ddp, ddp.with_settings(method="one-host", batch=4), *rivals, *ours])
+    asked = WorkRequest(parts=("tune", "times", "clock", "free", "auto"), links=(SLOW,))
 
     result = run([plan], asked, Cache(tmp_path), command="test")
 

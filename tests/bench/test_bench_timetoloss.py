@@ -18,16 +18,16 @@ from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.render.rows import row_tables
 from trainingkit.bench.result import read, write
 from trainingkit.bench.timetoloss import catalogue, compose, every_30_steps
-from trainingkit.bench.timetoloss.catalogue import BASELINE, BF16, LIMIT, MUON, everybody
+from trainingkit.bench.timetoloss.catalogue import BASELINE, BF16, LIMIT, MUON, list_contenders
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec
 from trainingkit.bench.timetoloss.learning_rates import describe_sweep, rate_for, rate_of, sweep_of
 from trainingkit.bench.timetoloss.pending_curves import next_length, target_of
-from trainingkit.bench.timetoloss.run import Asked, run
+from trainingkit.bench.timetoloss.run import WorkRequest, run
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, period_of
 from trainingkit.bench.timetoloss.steps_to_loss import reach, step_ratios, steps_to
 from trainingkit.bench.timetoloss.times import EVERY30, GROUPS, Times, members_of
 from trainingkit.cli.bench.time_to_loss import bench_time_to_loss
-from trainingkit.cli.bench.time_to_loss_options import Job, Kept, Now
+from trainingkit.cli.bench.time_to_loss_options import Job, Kept, WorkOptions
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import Every
 
@@ -125,7 +125,7 @@ def test_the_plan_ends_with_the_best_rates_a_target_a_seed_and_the_shortest_runs
     names = [BASELINE, WINNER, BF16, BASELINE + MUON]
     find, kept = run_all(SPEC, names)
     assert (rate_of(SPEC, "adamw", find), rate_of(SPEC, "muon", find)) == (3e-3, 2e-2)
-    ends = [loss_after(SPEC.curve(BASELINE, 3e-3, 160, seed), 160) for seed in range(3)]
+    ends = [loss_after(SPEC.make_curve_spec(BASELINE, 3e-3, 160, seed), 160) for seed in range(3)]
     assert target_of(SPEC, find) == pytest.approx(ends[1]), "the mean over the seeds, which differ by 0.001 each"
     for seed in range(3):
         winner = reach(SPEC, WINNER, seed, find)
@@ -215,7 +215,7 @@ def test_a_rate_in_the_name_counts_and_asks_for_no_sweep():
 def test_all_that_is_kept_becomes_one_result_with_tables_and_a_page(tmp_path):
     spec = TimeToLossSpec(winner=WINNER, steps=160, links=["25mbit", "10mbit"])
     fill(tmp_path, spec, spec.links)
-    result = run(spec, Asked(no_run=True), tmp_path, command="trainingkit bench time-to-loss")
+    result = run(spec, WorkRequest(no_run=True), tmp_path, command="trainingkit bench time-to-loss")
     names = [check.name for check in result.checks]
     assert {"speedup@25mbit", "speedup_vs_bf16@25mbit", "speedup@10mbit", "same_bits"} <= set(names)
     assert {"every30_bytes_share", "stall_share@10mbit"} <= set(names)
@@ -246,7 +246,7 @@ def test_all_that_is_kept_becomes_one_result_with_tables_and_a_page(tmp_path):
 def test_every_contender_of_the_catalogue_can_be_built_and_is_timed_by_a_group():
     for winner in (catalogue.WINNER, WINNER, "every(2)|all|int8+muon(ns_steps=4)"):
         timed = {name for group in GROUPS for name in members_of(group, winner)} | {"squeezed", "none"}
-        for entry in everybody(winner):
+        for entry in list_contenders(winner):
             builder_of(read_name(entry.name).way)
         wanted = {entry.timing for entries in compose.kinds_of(winner).values() for entry in entries}
         assert wanted - timed <= {"all|int4"}
@@ -287,7 +287,7 @@ def test_bad_options_are_refused_before_anything_runs(options, text, field, tmp_
     with pytest.raises(ConfigError, match=text) as caught:
         job = {key: value for key, value in options.items() if key in {f.name for f in dataclasses.fields(Job)}}
         now = {key: value for key, value in options.items() if key not in job}
-        bench_time_to_loss(job=Job(**job), now=Now(**now), kept=Kept(cache=tmp_path))
+        bench_time_to_loss(job=Job(**job), now=WorkOptions(**now), kept=Kept(cache=tmp_path))
     assert caught.value.field == field
     assert not list(tmp_path.iterdir())
 

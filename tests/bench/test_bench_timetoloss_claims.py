@@ -12,7 +12,7 @@ from trainingkit.bench.timetoloss import compose, lab_check
 from trainingkit.bench.timetoloss.catalogue import BASELINE, BF16, LIMIT, ablation_of
 from trainingkit.bench.timetoloss.curve import path_of, read_curve
 from trainingkit.bench.timetoloss.pending_curves import target_of
-from trainingkit.bench.timetoloss.run import Asked, run
+from trainingkit.bench.timetoloss.run import WorkRequest, run
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.steps_to_loss import reach, step_ratios, steps_to
 from trainingkit.bench.timetoloss.summary import bits_checks
@@ -42,7 +42,7 @@ def test_a_seed_that_never_gets_there_is_not_left_out(tmp_path):
     assert row["steps_by_seed"][2] is None
     for curve in kept.values():
         keep(path_of(tmp_path, curve.spec), curve.model_dump_json())
-    notes = run(spec, Asked(no_run=True), tmp_path, command="c").notes
+    notes = run(spec, WorkRequest(no_run=True), tmp_path, command="c").notes
     assert [note for note in notes if note.startswith("Not reached")] == [
         "Not reached: ours, int2 every 8, Muon, seed 2, ends its 128 steps at 4.0176, above the target "
         "1.2510; there is no speedup."
@@ -89,7 +89,7 @@ def test_the_baseline_is_asked_when_it_first_was_there_too():
 def test_who_never_gets_there_has_no_speedup_but_a_row_that_says_so():
     find, kept = run_all(SPEC, [BASELINE, "all|int4"])
     steps = SPEC.lengths("all|int4")
-    for digest in [SPEC.curve("all|int4", 3e-3, length).digest() for length in steps]:
+    for digest in [SPEC.make_curve_spec("all|int4", 3e-3, length).digest() for length in steps]:
         kept[digest] = shifted(kept[digest], 0.2)
     times = Times("100mbit", {"today": measured({"plain": 6.0, "squeezed": 2.0, "none": 1.5, "none again": 1.5})})
     row = next(r for r in compose.rows_of(SPEC, {"100mbit": times}, find) if r["name"] == "all|int4")
@@ -152,7 +152,7 @@ def test_bits_that_differ_do_not_pass(tmp_path):
         BASELINE: True,
         WINNER: False,
     }
-    result = run(spec, Asked(no_run=True), tmp_path, command="c")
+    result = run(spec, WorkRequest(no_run=True), tmp_path, command="c")
     assert not next(check for check in result.checks if check.name == "same_bits").holds
     assert f"Parameters at 100mbit differ from those on unlimited links: {WINNER}." in result.notes
 
@@ -166,7 +166,7 @@ def test_who_has_no_proof_is_named_and_the_check_does_not_hold(damage, tmp_path)
     assert seen is not None
     path = lab_check.proof_path(tmp_path, spec, seen.curve.spec, seen.curve.spec.proof_steps)
     path.unlink() if damage is None else path.write_text(damage)
-    result = run(spec, Asked(no_run=True), tmp_path, command="c")
+    result = run(spec, WorkRequest(no_run=True), tmp_path, command="c")
     assert not next(check for check in result.checks if check.name == "same_bits").holds
     assert "Bitwise equality was not verified at 100mbit: bf16." in result.notes
 

@@ -16,7 +16,7 @@ from trainingkit.bench.timetoloss import lab_check
 from trainingkit.bench.timetoloss import times as times_module
 from trainingkit.bench.timetoloss.catalogue import BASELINE, BF16
 from trainingkit.bench.timetoloss.curve import CurveSpec, path_of
-from trainingkit.bench.timetoloss.run import Asked, run
+from trainingkit.bench.timetoloss.run import WorkRequest, run
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, compute_here
 from trainingkit.bench.timetoloss.times import path_of as times_path
 from trainingkit.bench.timetoloss.times import read_group, time_missing
@@ -40,23 +40,23 @@ def test_times_and_whole_runs_belong_to_a_processor_and_an_arithmetic(tmp_path):
     others = [spec.model_copy(update=change) for change in ({"compute": "fp32"}, {"processor": "b"}, {"winner": BF16})]
     paths = {times_path(tmp_path, each, "25mbit", "judged") for each in (spec, *others)}
     assert len(paths) == 4
-    curve = spec.curve(BASELINE, 1e-3, 160)
+    curve = spec.make_curve_spec(BASELINE, 1e-3, 160)
     assert lab_check.proof_path(tmp_path, spec, curve, 160) != lab_check.proof_path(tmp_path, others[1], curve, 160)
-    assert spec.curve(BASELINE, 1e-3, 160).compute == "bf16"
-    assert others[0].curve(BASELINE, 1e-3, 160).compute == "fp32"
+    assert spec.make_curve_spec(BASELINE, 1e-3, 160).compute == "bf16"
+    assert others[0].make_curve_spec(BASELINE, 1e-3, 160).compute == "fp32"
 
 
 def test_another_arithmetic_than_the_machines_is_not_timed(tmp_path):
     other = "fp32" if compute_here() == "bf16" else "bf16"
     with pytest.raises(ConfigError, match="Steps can only be timed") as caught:
-        run(TimeToLossSpec(compute=other), Asked(parts=("curves", "times")), tmp_path, command="")
+        run(TimeToLossSpec(compute=other), WorkRequest(parts=("curves", "times")), tmp_path, command="")
     assert (caught.value.field, caught.value.found) == ("--compute", other)
 
 
 def test_a_cache_that_cannot_be_written_is_noticed_before_anything_runs(tmp_path):
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(ConfigError, match=r"(?s)cannot be cached.*--cache"):
-        run(TimeToLossSpec(), Asked(), tmp_path / "file" / "cache", command="")
+        run(TimeToLossSpec(), WorkRequest(), tmp_path / "file" / "cache", command="")
 
 
 def test_times_that_cannot_be_read_are_taken_again(tmp_path, monkeypatch):
@@ -82,12 +82,12 @@ def test_times_that_cannot_be_read_are_taken_again(tmp_path, monkeypatch):
 def test_what_is_missing_is_listed_and_a_damaged_file_is_missing(tmp_path):
     spec = TimeToLossSpec(steps=160, links=["25mbit"], seeds=1)
     fill(tmp_path, spec, spec.links)
-    damaged = path_of(tmp_path, spec.curve(BASELINE, 3e-3, 160))
+    damaged = path_of(tmp_path, spec.make_curve_spec(BASELINE, 3e-3, 160))
     damaged.write_text(damaged.read_text()[:100])
     times_path(tmp_path, spec, "25mbit", "ours").unlink()
     times_path(tmp_path, spec, "25mbit", "today").write_text("{}")
     times_path(tmp_path, spec, "25mbit", "judged").write_text('{"seconds": [1, 2')
-    result = run(spec, Asked(no_run=True), tmp_path, command="c")
+    result = run(spec, WorkRequest(no_run=True), tmp_path, command="c")
     assert "Missing curve: plain, rate 0.003, 160 steps, seed 0." in result.notes
     assert "Missing times at 25mbit: judged, today, ours." in result.notes
 
@@ -95,8 +95,11 @@ def test_what_is_missing_is_listed_and_a_damaged_file_is_missing(tmp_path):
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
-        (Asked(parts=("compose",)), "no part that measures was asked for"),
-        (Asked(parts=("curves", "compose"), budget_minutes=0.0), "the parts curves ended before completing any curve"),
+        (WorkRequest(parts=("compose",)), "no part that measures was asked for"),
+        (
+            WorkRequest(parts=("curves", "compose"), budget_minutes=0.0),
+            "the parts curves ended before completing any curve",
+        ),
     ],
 )
 def test_a_bench_that_measured_nothing_fails_and_says_why(asked, words, tmp_path):
@@ -104,8 +107,8 @@ def test_a_bench_that_measured_nothing_fails_and_says_why(asked, words, tmp_path
     with pytest.raises(TrainingKitError, match="Nothing was measured") as caught:
         run(spec, asked, tmp_path, command="c")
     assert caught.value.exit_code == FAILED and words in str(caught.value) and "--no-run lists" in str(caught.value)
-    assert run(spec, Asked(no_run=True), tmp_path, command="c").notes, "what is missing can be listed"
-    first = made(spec.curve(BASELINE, 3e-3, spec.sweep_steps))
+    assert run(spec, WorkRequest(no_run=True), tmp_path, command="c").notes, "what is missing can be listed"
+    first = made(spec.make_curve_spec(BASELINE, 3e-3, spec.sweep_steps))
     keep(path_of(tmp_path, first.spec), first.model_dump_json())
     assert run(spec, asked, tmp_path, command="c").rows == [], "a first curve of the sweep is a beginning"
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.bench.contender import CONTENDERS
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.paired import ContenderFailed
 from trainingkit.cluster.rendezvous import JoinedRanks
@@ -21,7 +21,7 @@ def make_rank(context, spec=SPEC) -> Rank:
     return Rank(spec, JoinedRanks(context.group, context.store, context.rank), "fp32")
 
 
-def fingerprint(entrant: Entrant) -> list[float]:
+def fingerprint(entrant: ContenderState) -> list[float]:
     return [float(p.double().sum()) for p in entrant.model.parameters()]
 
 
@@ -33,7 +33,7 @@ def train_all(context, names):
         turns = []
         for _ in range(STEPS // 2):
             turns.append(rank.turn(entrant, 2))
-            rank.look(entrant)
+            rank.evaluate_if_due(entrant)
         entrant.contender.close()
         last = turns[-1]
         found[name] = (last.seconds, last.said_bytes, fingerprint(entrant), entrant.losses, entrant.contender.agrees)

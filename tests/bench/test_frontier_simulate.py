@@ -13,9 +13,9 @@ from trainingkit.bench.frontier.coder import Exact, Exchanged, mean_of
 from trainingkit.bench.frontier.coders import SIGN, FewLevels, Integers, Normalised, TwoSided
 from trainingkit.bench.frontier.coders.form import as_bf16
 from trainingkit.bench.frontier.optimizing import ScheduledOptimizers, make_scheduled_optimizers
-from trainingkit.bench.frontier.residual import as_int8, narrowed
+from trainingkit.bench.frontier.residual import as_int8, round_to_storage
 from trainingkit.bench.frontier.scheme import Scheme
-from trainingkit.bench.frontier.simulate import Outcome, simulate, trained
+from trainingkit.bench.frontier.simulate import Outcome, simulate, trainable_parameters
 from trainingkit.bench.frontier.wire import Wire
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
@@ -213,11 +213,11 @@ def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum
     optimizing = make_scheduled_optimizers(model, CARRIED, task, scheme)
     moved = {}
     for step, sign in enumerate((1.0, -1.0)):
-        before = {name: p.detach().clone() for name, p in trained(model).items()}
-        for p in trained(model).values():
+        before = {name: p.detach().clone() for name, p in trainable_parameters(model).items()}
+        for p in trainable_parameters(model).values():
             p.grad = torch.full_like(p, sign)
         optimizing.step(step)
-        moved = {name: (p - before[name]).detach() for name, p in trained(model).items()}
+        moved = {name: (p - before[name]).detach() for name, p in trainable_parameters(model).items()}
     for name in moved.keys() - CARRIED:
         assert moved[name].abs().max() < 0.1 * task.lr, f"{name} has momentum"
     assert moved["2.weight"].min() > 0, "what is carried goes with the last gradient alone"
@@ -226,8 +226,8 @@ def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum
 def test_residual_formats_round_as_they_say():
     draw = torch.Generator().manual_seed(0)
     values = torch.randn(3, 50, generator=draw)
-    assert narrowed(values, "fp32") is values
-    assert torch.equal(narrowed(values, "bf16"), values.bfloat16().float())
+    assert round_to_storage(values, "fp32") is values
+    assert torch.equal(round_to_storage(values, "bf16"), values.bfloat16().float())
     steps = values.flatten()[:64].abs().max() / 127
     assert (as_int8(values) - values).flatten()[:64].abs().max() <= steps / 2 * 1.001
     assert torch.equal(as_int8(torch.zeros(5)), torch.zeros(5))
@@ -243,7 +243,7 @@ def test_muon_steps_a_convolution_as_the_matrix_it_is():
     oracle = torch.optim.Muon([matrix], lr=task.muon_lr / task.warmup_steps, momentum=0.95, weight_decay=0.0)
     model[0].weight.grad = torch.randn(64, 8, 3, 3)
     matrix.grad = model[0].weight.grad.flatten(1).clone()
-    for parameter in trained(model).values():
+    for parameter in trainable_parameters(model).values():
         parameter.grad = parameter.grad if parameter.grad is not None else torch.zeros_like(parameter)
     before = model[0].weight.detach().clone()
     optimizing.step(0)

@@ -22,9 +22,9 @@ from trainingkit.bench.frontier.kept import (
     VERSION,
     CachedRun,
     default_cache,
-    described,
     path_of,
     read_kept,
+    settings_to_json,
     task_of,
     write_kept,
 )
@@ -103,11 +103,13 @@ def test_keys_of_real_schemes_are_the_same_each_time_and_differ_from_each_other(
 
 
 def test_a_scheme_without_a_revision_keeps_its_key_and_functions_are_told_by_name(tmp_path):
-    assert described(FewLevels(SIGN))["levels"]["statistic"] == {"type": "function", "name": "mean_magnitude"}
+    assert settings_to_json(FewLevels(SIGN))["levels"]["statistic"] == {"type": "function", "name": "mean_magnitude"}
     other = dataclasses.replace(SIGN, statistic=largest)
-    assert described(FewLevels(other)) != described(FewLevels(SIGN))
+    assert settings_to_json(FewLevels(other)) != settings_to_json(FewLevels(SIGN))
     task = task_of("decoder", 7)
-    counted = {name: value for name, value in described(PLAIN).items() if name not in {*NOT_SETTINGS, "revision"}}
+    counted = {
+        name: value for name, value in settings_to_json(PLAIN).items() if name not in {*NOT_SETTINGS, "revision"}
+    }
     told = {"version": VERSION, "task": ["decoder", task.model_dump()], "scheme": counted, "seed": 0, "workers": 4}
     digest = hashlib.sha256(json.dumps(told, sort_keys=True).encode()).hexdigest()[:16]
     assert path_of(tmp_path, "decoder", task, PLAIN, 0, 4).name == f"decoder-s-0-{digest}.json"

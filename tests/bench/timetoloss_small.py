@@ -12,9 +12,9 @@ import torch
 from trainingkit.bench.cache import keep
 from trainingkit.bench.network.spec import Measured
 from trainingkit.bench.timetoloss import every_30_steps, lab_check
-from trainingkit.bench.timetoloss.catalogue import everybody
+from trainingkit.bench.timetoloss.catalogue import list_contenders
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec, path_of, read_curve
-from trainingkit.bench.timetoloss.pending_curves import pending, runs_of
+from trainingkit.bench.timetoloss.pending_curves import find_next_run, runs_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.steps_to_loss import reach
 from trainingkit.bench.timetoloss.times import GROUPS, groups_on, members_of
@@ -58,7 +58,7 @@ def run_all(
     kept: dict[str, Curve] = {}
     find = finding(kept)
     for _ in range(200):
-        wanted = (pending(spec, name, seed, find) for name, seed in runs_of(spec, names))
+        wanted = (find_next_run(spec, name, seed, find) for name, seed in runs_of(spec, names))
         one = next((each for each in wanted if each is not None), None)
         if one is None:
             return find, kept
@@ -74,7 +74,7 @@ def shifted(curve: Curve, by: float) -> Curve:
 
 def fill(cache: Path, spec: TimeToLossSpec, links: Sequence[str]) -> None:
     """Keep curves, times, proofs and whole runs of everybody."""
-    names = [entry.name for entry in everybody(spec.winner)]
+    names = [entry.name for entry in list_contenders(spec.winner)]
     find, kept = run_all(spec, names)
     for curve in kept.values():
         keep(path_of(cache, curve.spec), curve.model_dump_json())

@@ -17,7 +17,7 @@ from torch import nn
 from ranks.polling import until
 from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery.layout import published
+from trainingkit.recovery.layout import published_path
 
 
 class Witness(Faulty):
@@ -29,7 +29,7 @@ class Witness(Faulty):
 
     def __init__(self, pause_s: float, folder: str, saved: int) -> None:
         super().__init__(pause_s, 1)
-        self.awaited = (saved, published(RunFolder(Path(folder) / "run").snapshots, saved))
+        self.awaited = (saved, published_path(RunFolder(Path(folder) / "run").snapshots, saved))
         self.path = Path(folder) / f"witness-{os.getpid()}.jsonl"
 
     def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, Any]:

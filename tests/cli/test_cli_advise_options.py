@@ -7,8 +7,8 @@ import shlex
 import pytest
 from cli_inside import Command
 
-from trainingkit.advise.recipe_codec import named_by
-from trainingkit.cli.advise.train_options import paste_line, taken_out
+from trainingkit.advise.recipe_codec import read_recipe_codec
+from trainingkit.cli.advise.train_options import list_settings_to_delete, paste_line
 from trainingkit.sync.auto.levels import LOCAL_STEPS, Level, all_levels
 from trainingkit.sync.build_policy import AutoSettings, check_auto_settings
 from trainingkit.trainer.config.recipe import load_recipe
@@ -29,8 +29,8 @@ def pasted(line: str) -> list[str]:
 def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str]) -> None:
     overrides = pasted(paste_line(level, load_recipe("default", before).sync))
     sync = load_recipe("default", [*before, *overrides]).sync
-    named = named_by(sync)
-    assert named is not None and not named.among([level]).added
+    named = read_recipe_codec(sync)
+    assert named is not None and not named.index_in([level]).added
     assert sync.compresses_embeddings == (level.codec != "none")
     assert sync.normalise == level.normalise and sync.adaptive <= level.normalise and not sync.replay
     check_auto_settings(sync.codec, sync.warmup_steps, normalise=sync.normalise, auto=AutoSettings())
@@ -40,7 +40,10 @@ def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str
 def test_what_no_option_can_do_is_said() -> None:
     sync = load_recipe("default", ["sync.codec=all|int4", "sync.warmup_steps=5"]).sync
     assert paste_line(LOCAL_STEPS[0], sync).startswith("Take sync.warmup_steps out of the recipe")
-    assert taken_out(LOCAL_STEPS[0], sync) == ["sync.warmup_steps"] and taken_out(ALL_LEVELS[1], sync) == []
+    assert (
+        list_settings_to_delete(LOCAL_STEPS[0], sync) == ["sync.warmup_steps"]
+        and list_settings_to_delete(ALL_LEVELS[1], sync) == []
+    )
     assert paste_line(ALL_LEVELS[1], sync).startswith("For trainingkit train: --set ")
 
 

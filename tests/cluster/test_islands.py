@@ -24,7 +24,7 @@ def costs_of(sizes: list[int], near: float, far: float, noise: float, seed: int)
     ranks = list(range(sum(sizes)))
     chance.shuffle(ranks)
     starts = [0, *itertools.accumulate(sizes)]
-    islands = Islands.of([ranks[start:stop] for start, stop in itertools.pairwise(starts)])
+    islands = Islands.from_groups([ranks[start:stop] for start, stop in itertools.pairwise(starts)])
     home = {rank: number for number, group in enumerate(islands.groups) for rank in group}
     table = [
         [(near if home[a] == home[b] else far) * chance.uniform(1.0, noise) for b in range(len(ranks))]
@@ -59,7 +59,7 @@ def test_the_numbering_of_ranks_does_not_matter(n: int, seed: int) -> None:
     chance.shuffle(new)
     renamed = [[table[new[a]][new[b]] for b in range(n)] for a in range(n)]
     found = find_islands(renamed).islands
-    assert Islands.of([[new[rank] for rank in group] for group in found.groups]) == find_islands(table).islands
+    assert Islands.from_groups([[new[rank] for rank in group] for group in found.groups]) == find_islands(table).islands
     turned = [list(column) for column in zip(*table, strict=True)]
     assert find_islands(turned) == find_islands(table), "the dearer direction counts, whichever it is"
 
@@ -83,18 +83,18 @@ def test_latency_counts_as_well_as_bandwidth() -> None:
 
 
 def test_islands_are_canonical_and_know_their_places() -> None:
-    islands = Islands.of([[5, 2, 4], [3, 0, 1]])
+    islands = Islands.from_groups([[5, 2, 4], [3, 0, 1]])
     assert islands.groups == ((0, 1, 3), (2, 4, 5))
     assert islands.ranks == 6 and islands.size == 3
     assert islands.place(4) == (1, 1)
     assert islands.across() == ((0, 2), (1, 4), (3, 5))
-    assert Islands.of([[0, 1], [2]]).size is None
+    assert Islands.from_groups([[0, 1], [2]]).size is None
 
 
 @pytest.mark.parametrize("groups", [[], [[0], []], [[0, 1], [1, 2]], [[1, 2]], [[0, 2]]])
 def test_islands_that_do_not_share_out_the_ranks_are_refused(groups: list[list[int]]) -> None:
     with pytest.raises(ConfigError, match="exactly one island") as caught:
-        Islands.of(groups, field="sync.islands")
+        Islands.from_groups(groups, field="sync.islands")
     assert caught.value.field == "sync.islands"
     assert "for example [[0, 1], [2, 3]]" in str(caught.value)
 

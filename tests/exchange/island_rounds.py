@@ -32,7 +32,7 @@ SHAPES: dict[int, list[list[list[int]]]] = {
 
 def built(ranks: int) -> list[tuple[str, Islands]]:
     """Every exchange over every shape of islands that fits it; a new entry of the registry is among them."""
-    shapes = [Islands.of(shape) for shape in SHAPES[ranks]]
+    shapes = [Islands.from_groups(shape) for shape in SHAPES[ranks]]
     return [(name, shape) for name in EXCHANGES.names() for shape in shapes if EXCHANGES.get(name).fits(shape)]
 
 

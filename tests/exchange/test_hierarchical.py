@@ -9,8 +9,8 @@ from island_rounds import ELEMENTS, GRANULE, INT4, TOPK, AllRanks, eighths
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 
-TWO_BY_TWO = Islands.of([[0, 1], [2, 3]])
-SHAPES = [TWO_BY_TWO, Islands.of([[0, 2], [1, 3]]), Islands.of([[0, 1, 2], [3, 4, 5]])]
+TWO_BY_TWO = Islands.from_groups([[0, 1], [2, 3]])
+SHAPES = [TWO_BY_TWO, Islands.from_groups([[0, 2], [1, 3]]), Islands.from_groups([[0, 1, 2], [3, 4, 5]])]
 
 
 class Reference:
@@ -72,7 +72,7 @@ def with_debts(islands: Islands, seed: int) -> AllRanks:
     return job
 
 
-@pytest.mark.parametrize("islands", [TWO_BY_TWO, Islands.of([[0, 1], [2, 3], [4, 5], [6, 7]])], ids=str)
+@pytest.mark.parametrize("islands", [TWO_BY_TWO, Islands.from_groups([[0, 1], [2, 3], [4, 5], [6, 7]])], ids=str)
 def test_what_a_flat_exchange_left_owing_is_paid_once(islands: Islands) -> None:
     job, count = with_debts(islands, 77), islands.ranks
     given, got = job.pending(), torch.zeros(ELEMENTS, dtype=torch.float64)
@@ -104,4 +104,4 @@ def test_a_debt_waits_while_its_rank_has_no_weight() -> None:
 def test_other_islands_do_not_fit(shape: list[list[int]]) -> None:
     from trainingkit.exchange import EXCHANGES
 
-    assert not EXCHANGES.get("hierarchical").fits(Islands.of(shape))
+    assert not EXCHANGES.get("hierarchical").fits(Islands.from_groups(shape))

@@ -199,7 +199,7 @@ def test_two_ranks_gather_and_more_are_sharded() -> None:
     ],
 )
 def test_islands_of_one_size_take_two_levels(islands: list[list[int]], wanted: str) -> None:
-    found = Islands.of(islands)
+    found = Islands.from_groups(islands)
     assert pick_exchange(found.ranks, found) == wanted
 
 

@@ -114,7 +114,7 @@ def test_the_second_moment_matches_the_cpu_without_synchronizing():
 def test_no_kernel_fails_the_report():
     results = check_kernels("cuda")
     assert [each.status for each in results if each.kernel == "torch"] == ["ok"] * (len(default_specs()) + 2)
-    expected = "unavailable" if triton_support.missing() else "ok"
+    expected = "unavailable" if triton_support.unavailable_reason() else "ok"
     assert {each.status for each in results if each.kernel == "triton"} == {expected}
 
 
@@ -132,7 +132,7 @@ def fail_to_compile(*arguments):
     ("encode", "reason"), [(flip_a_bit, "differs from the reference in: message"), (fail_to_compile, "ptxas fatal")]
 )
 def test_a_faulty_kernel_is_disabled_with_one_warning(monkeypatch, caplog, encode, reason):
-    monkeypatch.setattr(triton_support, "missing", lambda: None)
+    monkeypatch.setattr(triton_support, "unavailable_reason", lambda: None)
     monkeypatch.setattr(TritonKernel, "encode_async", encode)
     monkeypatch.setattr(TritonKernel, "decode_async", TorchKernel.decode_async)
     for _ in range(2):
@@ -144,7 +144,7 @@ def test_a_faulty_kernel_is_disabled_with_one_warning(monkeypatch, caplog, encod
 
 
 def test_compression_is_refused_if_the_fallback_differs_too(monkeypatch):
-    monkeypatch.setattr(triton_support, "missing", lambda: "triton is not installed")
+    monkeypatch.setattr(triton_support, "unavailable_reason", lambda: "triton is not installed")
     monkeypatch.setattr(TorchKernel, "encode_async", flip_a_bit)
     with pytest.raises(ConfigError, match=r"No kernel for int4.* matches the reference"):
         Codec("all|int4").warm(device="cuda")
@@ -163,7 +163,7 @@ def test_a_correct_fused_kernel_is_preferred_silently(monkeypatch, caplog):
 
 
 def test_the_trainer_prints_once_that_triton_is_missing(monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr(triton_support, "missing", lambda: "triton is not installed")
+    monkeypatch.setattr(triton_support, "unavailable_reason", lambda: "triton is not installed")
     model = torch.nn.Linear(64, 64).cuda()
     optimizer = tk.small_states(torch.optim.AdamW(model.parameters()))
     with tk.attach(model, optimizer, {"run": {"folder": str(tmp_path / "run"), "steps": 3}}) as kit:

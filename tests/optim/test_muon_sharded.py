@@ -21,7 +21,7 @@ from ranks import Context, Pool
 from trainingkit.cluster.torchprivate import forget_meshes
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim import muon_update
-from trainingkit.optim.sharded_matrices import share_out
+from trainingkit.optim.sharded_matrices import assign_tasks
 
 STEPS = 3
 
@@ -161,5 +161,5 @@ def test_matrices_that_are_cut_both_ways_are_refused(pool: Pool) -> None:
 
 
 def test_matrices_are_shared_out_by_their_cost() -> None:
-    assert share_out([1, 5, 2, 2, 1], 2) == [1, 0, 1, 1, 0]
-    assert share_out([3], 4) == [0]
+    assert assign_tasks([1, 5, 2, 2, 1], 2) == [1, 0, 1, 1, 0]
+    assert assign_tasks([3], 4) == [0]

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.optim.check_optimizer import check_optimizer, left_out
+from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters
 from trainingkit.optim.optimizers.muon import MuonSection
 
 
@@ -74,11 +74,11 @@ def test_what_is_no_optimizer_is_refused_with_the_way_to_combine_two() -> None:
 
 def test_parameters_that_an_optimizer_leaves_out_are_named() -> None:
     model = Words()
-    assert left_out(model, tk.muon(model)) is None
+    assert describe_missing_parameters(model, tk.muon(model)) is None
     some = torch.optim.SGD([model.up.weight, model.down.weight])
-    text = left_out(model, some)
+    text = describe_missing_parameters(model, some)
     assert text is not None
     assert "does not hold 6 of 8 trainable parameters" in text
     assert "embed.weight, up.bias, norm.weight and 3 more." in text
     model.requires_grad_(False).down.requires_grad_(True)
-    assert left_out(model, some) is None, "what is frozen needs no optimizer"
+    assert describe_missing_parameters(model, some) is None, "what is frozen needs no optimizer"

@@ -67,11 +67,11 @@ def test_one_sharded_replica_is_enough(tmp_path: Path) -> None:
     settings = {"workers": 4, "parallel.shard": 2, "run.folder": "run", "batch.size": 2, "balance": "off"}
     train = ["train", str(write_recipe(tmp_path, steps=4)), *overrides(settings | {"sync.codec": "every(2)|all|int4"})]
     on_hosts(tmp_path, "aabb", *train)
-    lost = load_new(layout.published(tmp_path / "a/run/snapshots", 2), only="model/")[0]
+    lost = load_new(layout.published_path(tmp_path / "a/run/snapshots", 2), only="model/")[0]
     assert run_cli(["recover", "b/run", "--to-step", "2"], cwd=tmp_path).code == 0
     resumed = on_hosts(tmp_path, "nnbb", *train, "--resume")
     assert "per-rank tensors of rank 0, 1" in resumed and "step 3/4" in resumed
-    assert worst(load_new(layout.published(tmp_path / "n/run/snapshots", 2), only="model/")[0], lost) == 0
+    assert worst(load_new(layout.published_path(tmp_path / "n/run/snapshots", 2), only="model/")[0], lost) == 0
     assert worst(model_of(tmp_path / "n/run"), model_of(tmp_path / "b/run")) == 0
 
 

@@ -134,7 +134,7 @@ def test_a_pipeline_with_copies_is_walked_over_twice(tmp_path: Path) -> None:
     loader = [1, 2]
     for _ in range(2):
         assert balance.serve(loader) == (loader, None)
-        assert balance.stepped(1, {}, balance.figures(), left=None) is None
+        assert balance.record_step(1, {}, balance.figures(), left=None) is None
     assert not balance.can_repeat
 
 

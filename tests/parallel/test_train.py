@@ -74,7 +74,7 @@ def stopped(recipe: Path) -> Path:
     settings = {"parallel.replicate": 2, "parallel.pipeline": 2, "parallel.micro_batches": 2}
     folder, run = train(recipe, "stopped", 4, settings)
     assert run.code == 0, run.stderr
-    shutil.rmtree(layout.published(RunFolder(folder).snapshots, STEPS))
+    shutil.rmtree(layout.published_path(RunFolder(folder).snapshots, STEPS))
     return folder
 
 
@@ -143,7 +143,7 @@ def test_local_steps_between_spread_copies(recipe: Path, local_steps: Path) -> N
 def test_local_steps_go_on_from_a_snapshot(local_steps: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     shutil.copytree(local_steps, folder)
-    shutil.rmtree(layout.published(RunFolder(folder).snapshots, STEPS))
+    shutil.rmtree(layout.published_path(RunFolder(folder).snapshots, STEPS))
     run = run_cli(["resume", str(folder)], cwd=tmp_path, deadline_s=110)
     assert run.code == 0, run.stderr
     assert worst(model_of(local_steps), model_of(folder)) == 0
@@ -153,7 +153,7 @@ def test_local_steps_go_on_from_a_snapshot(local_steps: Path, tmp_path: Path) ->
 def test_another_mesh_goes_on_from_the_global_model(local_steps: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     shutil.copytree(local_steps, folder)
-    shutil.rmtree(layout.published(RunFolder(folder).snapshots, STEPS))
+    shutil.rmtree(layout.published_path(RunFolder(folder).snapshots, STEPS))
     settings = {"workers": 2, "parallel.replicate": 1, "parallel.pipeline": 1, "parallel.shard": 2}
     run = run_cli(["resume", str(folder), *overrides(settings)], cwd=tmp_path, deadline_s=110)
     assert run.code == 0, run.stderr

@@ -13,7 +13,7 @@ from trainingkit.planner.score import score_file
 from trainingkit.planner.score.baselines import repeat_floor
 from trainingkit.planner.score.calibrate import Sample, fit, leave_one_out
 from trainingkit.planner.score.cells import plain_cells
-from trainingkit.planner.score.missing import ways_of
+from trainingkit.planner.score.missing import list_configurations
 from trainingkit.planner.score.regret import mean_regret, sweeps
 from trainingkit.planner.score.rows import Row, read_rows
 from trainingkit.planner.score.shapes import model_of
@@ -21,7 +21,7 @@ from trainingkit.planner.score.shapes import model_of
 
 def test_a_whole_row_has_one_reading_and_a_good_prediction(tmp_path: Path) -> None:
     score = score_file(write(tmp_path / "a.csv", GPT))
-    ways = ways_of(Row(GPT))
+    ways = list_configurations(Row(GPT))
     assert not isinstance(ways, str)
     assert len(ways) == 1
     assert score.checks["mape_stock"] < 0.15
@@ -30,7 +30,7 @@ def test_a_whole_row_has_one_reading_and_a_good_prediction(tmp_path: Path) -> No
 
 def test_missing_cells_are_marginalised_with_weights_that_add_up() -> None:
     open_row = {**GPT, "recompute": "", "inter_node_gbps": "", "micro_batch": ""}
-    ways = ways_of(Row(open_row))
+    ways = list_configurations(Row(open_row))
     assert not isinstance(ways, str)
     assert len(ways) > 4
     assert math.fsum(way.weight for way in ways) == pytest.approx(1.0)
@@ -40,7 +40,7 @@ def test_missing_cells_are_marginalised_with_weights_that_add_up() -> None:
 @pytest.mark.parametrize("column", ["step_time_s", "tokens_per_s_per_gpu", "peak_mem_gib", "mfu_pct", "outcome"])
 def test_the_label_is_never_read(column: str) -> None:
     open_row = {**GPT, "recompute": "", "virtual_pp": "", "micro_batch": ""}
-    assert ways_of(Row(open_row)) == ways_of(Row({**open_row, column: "3"}))
+    assert list_configurations(Row(open_row)) == list_configurations(Row({**open_row, column: "3"}))
 
 
 def test_what_cannot_be_predicted_is_listed_with_its_reason(tmp_path: Path) -> None:

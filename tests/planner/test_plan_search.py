@@ -10,7 +10,7 @@ from support.work import count_calls
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner import plan
 from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.explain import illegal
+from trainingkit.planner.explain import find_violated_rule
 from trainingkit.planner.layout import Job
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
@@ -48,7 +48,7 @@ def test_every_layout_is_legal_and_uses_every_device() -> None:
     job = Job(find_model("llama3-8b"), 8192, 48)
     for layout in layouts(job, cluster, Space(), Counter()):
         assert layout.devices == 16
-        assert illegal(timed_plan(job, cluster, layout), layout) == ""
+        assert find_violated_rule(timed_plan(job, cluster, layout), layout) == ""
 
 
 @pytest.mark.long

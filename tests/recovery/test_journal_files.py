@@ -15,7 +15,7 @@ from journal_files import BUCKETS, RANKS, head_of, message, origin, rows_of, sca
 
 from ranks import until
 from trainingkit.recovery.journal import JournalWriter, Scan, differing, frames, patched, row_name, slots
-from trainingkit.recovery.journal.outdated import unneeded
+from trainingkit.recovery.journal.outdated import find_unneeded_segments
 from trainingkit.recovery.journal.segments import segment_path
 from trainingkit.recovery.journal.writer import QUEUE_STEPS
 
@@ -102,9 +102,9 @@ def test_segments_that_no_snapshot_leads_into_are_removed(tmp_path: Path) -> Non
     assert [slot.first_step for slot in slots(tmp_path)] == [21, 31]
     later = origin(0, base_step=31, base_attempt=1, attempt=2)
     segment_path(tmp_path, later).write_bytes(b"")
-    assert unneeded(tmp_path, later, oldest_step=20) == []
-    assert [slot.first_step for slot in unneeded(tmp_path, later, oldest_step=31)] == [21]
-    assert [slot.first_step for slot in unneeded(tmp_path, later, oldest_step=32)] == [21, 31]
+    assert find_unneeded_segments(tmp_path, later, oldest_step=20) == []
+    assert [slot.first_step for slot in find_unneeded_segments(tmp_path, later, oldest_step=31)] == [21]
+    assert [slot.first_step for slot in find_unneeded_segments(tmp_path, later, oldest_step=32)] == [21, 31]
 
 
 def test_segments_of_ranks_that_are_no_more_are_removed(tmp_path: Path) -> None:
@@ -114,9 +114,12 @@ def test_segments_of_ranks_that_are_no_more_are_removed(tmp_path: Path) -> None:
     for rank in range(RANKS):
         write(tmp_path, rank, range(21, 23), base_step=20, base_attempt=1, attempt=2)
     first, second, third = (origin(r, base_step=30, attempt=2, base_attempt=2) for r in range(RANKS))
-    ranks = [[slot.rank for slot in unneeded(tmp_path, each, oldest_step=21)] for each in (first, second, third)]
+    ranks = [
+        [slot.rank for slot in find_unneeded_segments(tmp_path, each, oldest_step=21)]
+        for each in (first, second, third)
+    ]
     assert ranks == [[0, 1, 2, 3, 4], [1], [2]]
-    assert unneeded(tmp_path, first, oldest_step=20) == [], "as long as a snapshot leads into them"
+    assert find_unneeded_segments(tmp_path, first, oldest_step=20) == [], "as long as a snapshot leads into them"
 
 
 def test_no_rank_keeps_segments_for_a_snapshot_that_was_about_to_go(tmp_path: Path) -> None:
@@ -138,7 +141,7 @@ def test_what_an_earlier_attempt_left_goes_with_the_next_resume(tmp_path: Path) 
     write(tmp_path, 1, [], base_step=20)
     write(tmp_path, 1, [], base_step=40, base_attempt=2, attempt=2)
     write(tmp_path, 1, [], base_step=41, base_attempt=2, attempt=3)
-    gone = unneeded(tmp_path, origin(1, base_step=41, base_attempt=2, attempt=3), oldest_step=41)
+    gone = find_unneeded_segments(tmp_path, origin(1, base_step=41, base_attempt=2, attempt=3), oldest_step=41)
     assert [slot.attempt for slot in gone] == [1]
 
 

@@ -43,7 +43,7 @@ def test_copies_hold_what_was_last_computed(kind: str) -> None:
         if kind == "cuda":
             torch.cuda._sleep(100_000_000)
         weight.add_(1)
-        (copied,) = buffer.copy({"weight": TensorStream.of(weight)})["weight"].chunks()
+        (copied,) = buffer.copy({"weight": TensorStream.from_tensor(weight)})["weight"].chunks()
         weight.add_(1)
         Event(weight.device).synchronize()
         assert copied.view(torch.float32).eq(2 + 2 * step).all()
@@ -67,7 +67,7 @@ def test_save_waits_only_for_the_files_beyond_the_limit(tmp_path: Path, kind: st
             tensor.fill_(-1)
         changed.set()
     assert waited_for == 8 - staged
-    for name, stored in open_tensors(lambda: layout.published(tmp_path, 1)).items():
+    for name, stored in open_tensors(lambda: layout.published_path(tmp_path, 1)).items():
         tensors[name].copy_(stored)
     torch.testing.assert_close(tensors, state(kind), rtol=0, atol=0)
 
@@ -103,7 +103,7 @@ def test_a_failed_allocation_falls_back_to_live_tensors(tmp_path: Path) -> None:
     with mock.patch.object(staging, "host_buffer", side_effect=MemoryError), Snapshots(tmp_path, keep=1) as snapshots:
         snapshots.save(1, tensors, {})
         tensors["7"].zero_()
-    torch.testing.assert_close(load_new(layout.published(tmp_path, 1))[0], state(), rtol=0, atol=0)
+    torch.testing.assert_close(load_new(layout.published_path(tmp_path, 1))[0], state(), rtol=0, atol=0)
 
 
 def test_a_failed_write_releases_training(tmp_path: Path) -> None:

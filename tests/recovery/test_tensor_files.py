@@ -19,7 +19,7 @@ FILE = "ours.safetensors"
 
 
 def write(folder: Path, tensors: dict[str, torch.Tensor], dtype: torch.dtype | None = None) -> None:
-    store.write(folder / FILE, {name: TensorStream.of(tensor, dtype) for name, tensor in tensors.items()})
+    store.write(folder / FILE, {name: TensorStream.from_tensor(tensor, dtype) for name, tensor in tensors.items()})
 
 
 def contents(path: Path) -> tuple[dict, set[str]]:

@@ -15,7 +15,7 @@ from trainingkit.recovery.jsonstate import dumps, loads
 from trainingkit.recovery.treestate import attach_tensors, detach_tensors
 from trainingkit.sync.auto.bucket_formats import FIRST_STEPS, RENEW_STEPS
 from trainingkit.sync.auto.level_changes import FormatChoice
-from trainingkit.sync.residual_state import extract_residuals, pending
+from trainingkit.sync.residual_state import extract_residuals, sum_pending_error
 
 pytestmark = pytest.mark.long
 
@@ -83,7 +83,7 @@ def test_all_ranks_choose_alike_in_no_more_bytes_and_lose_nothing(pool: Pool, ra
         for one, other in zip(plain, own, strict=True)
         for most, sent in zip(one["sent"], other["sent"], strict=True)
     )
-    owed = pending([extract_residuals(one["state"]) for one in own])
+    owed = sum_pending_error([extract_residuals(one["state"]) for one in own])
     for name in SHAPES:
         each = [wanted(step, rank)[name].double() for step in range(STEPS) for rank in range(ranks)]
         given = torch.stack(each).sum(0)

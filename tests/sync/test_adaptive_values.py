@@ -23,9 +23,9 @@ from trainingkit.sync.auto.format_errors import (
     between,
     check_adaptive,
     choose,
-    expected,
     supports_bucket_formats,
     total,
+    total_expected_error,
 )
 from trainingkit.sync.auto.levels import Level
 
@@ -74,7 +74,7 @@ def judged(energy: float, crest: float, elements: int) -> BucketErrors:
 @pytest.mark.parametrize("present", CANDIDATES)
 def test_the_estimate_is_near_the_error_of_fresh_values(kind: str, present: str) -> None:
     seen = block_statistics(decoded(drawn(kind, 1), present).view(-1, 256)).as_coded(present)
-    guess = BucketErrors.of(seen, VALUES, dict.fromkeys(CANDIDATES, 0))
+    guess = BucketErrors.from_sample(seen, VALUES, dict.fromkeys(CANDIDATES, 0))
     fresh = drawn(kind, 2)
     square = float(fresh.double().square().sum())
     bound = BOUND if present != INT2 else ROWS_BOUND if kind == "rows of many sizes" else TERNARY_BOUND
@@ -117,7 +117,7 @@ def test_the_budget_is_kept_and_nothing_gets_worse(rows, base, random) -> None:
     same = [base] * len(buckets)
     assert total(buckets, found) <= total(buckets, same)
     kept = before if total(buckets, before) <= total(buckets, same) else same
-    assert expected(buckets, found) <= expected(buckets, kept)
+    assert total_expected_error(buckets, found) <= total_expected_error(buckets, kept)
 
 
 @settings(deadline=None, max_examples=25)
@@ -129,11 +129,11 @@ def test_it_is_nearly_the_best_of_all_choices(rows, base) -> None:
     elements = 1024
     buckets = [judged(energy, crest, elements) for energy, crest in rows]
     same = [base] * len(buckets)
-    found = expected(buckets, choose(buckets, base, same))
+    found = total_expected_error(buckets, choose(buckets, base, same))
     spare = message_bytes(INT8, elements) - message_bytes(INT4, elements)
     within = total(buckets, same) - spare
     fitting = [c for c in itertools.product(CANDIDATES, repeat=len(buckets)) if total(buckets, c) <= within]
-    assert found <= min((expected(buckets, c) for c in fitting), default=math.inf) / 0.97
+    assert found <= min((total_expected_error(buckets, c) for c in fitting), default=math.inf) / 0.97
 
 
 def test_the_heavy_bucket_gets_bits_from_the_even_one() -> None:

@@ -24,7 +24,7 @@ from trainingkit.sync.auto.level_changes import (
 )
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, Level
 from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.residual_state import pending
+from trainingkit.sync.residual_state import sum_pending_error
 
 STEPS = 30
 INT3 = Level("all|int3(block=64)", normalise=True)
@@ -84,7 +84,7 @@ def test_nothing_is_lost_over_moves_and_all_ranks_agree(
 ) -> None:
     ended = course_of_two if ranks == 2 else pool.run(moved, ranks, COURSE, str(tmp_path))
     assert all(one["digests"] == ended[0]["digests"] for one in ended)
-    owed = pending([one["state"] for one in ended])
+    owed = sum_pending_error([one["state"] for one in ended])
     for name, got in ended[0]["got"].items():
         lost = sum(one["given"][name] for one in ended) / ranks - got - owed.get(name, torch.zeros_like(got))
         assert lost.abs().max() <= 1e-4 * (1e-3 + got.abs().max()), name

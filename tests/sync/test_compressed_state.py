@@ -19,7 +19,7 @@ from trainingkit.recovery.jsonstate import dumps, loads
 from trainingkit.recovery.treestate import attach_tensors, detach_tensors
 from trainingkit.sync.bucket_layout import BucketPart, Segment
 from trainingkit.sync.plain import PlainDDP
-from trainingkit.sync.residual_state import Pieces, ResidualState, export, fill, pending, redistribute
+from trainingkit.sync.residual_state import Pieces, ResidualState, export, fill, redistribute, sum_pending_error
 from trainingkit.sync.single_process import SingleProcess
 
 TOTAL = 9
@@ -175,13 +175,13 @@ def test_what_is_pending_is_the_mean_of_own_plus_answers() -> None:
     parts = [carried(ranks, rank) for rank in range(ranks)]
     mean = torch.stack([part.residuals.own for part in parts]).double().mean(dim=0)
     answers = torch.cat([part.residuals.reply for part in parts if part.residuals.reply is not None]).double()
-    found = torch.cat(list(pending(states_of(ranks)).values()))
+    found = torch.cat(list(sum_pending_error(states_of(ranks)).values()))
     assert torch.equal(found, (mean + answers)[: found.numel()])
 
 
 def test_redistribution_keeps_what_is_pending() -> None:
     states = states_of(4)
-    before = pending(states)
+    before = sum_pending_error(states)
     assert all(values.any() for name, values in before.items() if name != "b")
     for ranks in (2, 3, 1, 5):
         states = redistribute(states, ranks)
@@ -194,15 +194,15 @@ def test_redistribution_keeps_what_is_pending() -> None:
             part.residuals.reply.zero_()
             assert fill(part, rank, state) == 0, "nothing found no place"
             placed.append(export([part], rank))
-        for name, values in pending(placed).items():
+        for name, values in sum_pending_error(placed).items():
             assert torch.equal(values, before[name]), f"{name} over {ranks} ranks"
 
 
 def test_rounding_in_redistribution_is_half_a_unit() -> None:
     generator = torch.Generator().manual_seed(3)
     states = [ResidualState(own={"a": torch.randn(500, generator=generator)}, answer={"a": []}) for _ in range(3)]
-    before = pending(states)["a"]
-    after = pending(redistribute(states, 7))["a"]
+    before = sum_pending_error(states)["a"]
+    after = sum_pending_error(redistribute(states, 7))["a"]
     assert ((after - before).abs() <= before.abs() * 2.0**-24).all()
 
 

@@ -16,7 +16,7 @@ from torch import nn
 
 from ranks import Context, Pool
 from trainingkit.codec import Codec
-from trainingkit.sync.residual_state import pending
+from trainingkit.sync.residual_state import sum_pending_error
 
 STEPS = 50
 
@@ -62,7 +62,7 @@ def chosen_gradients(context: Context, codec: str) -> dict[str, Any]:
 
 
 def _owed_and_lost(ended: list[dict[str, Any]]) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
-    owed = pending([one["state"] for one in ended])
+    owed = sum_pending_error([one["state"] for one in ended])
     ranks = len(ended)
     lost = {}
     for name, got in ended[0]["got"].items():

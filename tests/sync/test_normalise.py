@@ -29,8 +29,8 @@ from trainingkit.sync.residual_state import (
     export,
     extract_residuals,
     fill,
-    pending,
     redistribute,
+    sum_pending_error,
     to_gradient_units,
 )
 from trainingkit.sync.second_moment import FLOOR, SecondMoment, normalization_unit
@@ -157,7 +157,7 @@ def test_what_is_owed_is_kept_to_the_rounding_of_fp32(pool: Pool, ranks: int) ->
     """The sum of the agreed means plus what is owed, in gradients' units, is the sum of the gradients."""
     steps = 20
     ended = pool.run(chosen_steps, ranks, INT4, steps, {})
-    owed = pending([extract_residuals(one["state"]) for one in ended])
+    owed = sum_pending_error([extract_residuals(one["state"]) for one in ended])
     for name in SHAPES:
         got = sum(g[name].double() for g in ended[0]["gradients"])
         given = sum(wanted(s, r)[name].double().flatten() / ranks for s in range(steps) for r in range(ranks))
@@ -314,7 +314,7 @@ def switched(context: Context, first: bool) -> dict[str, Any]:
 )
 def test_a_state_of_the_other_kind_is_owed_in_gradients(pool: Pool, first: bool, told: str) -> None:
     ended = pool.run(switched, 3, first)
-    before, after = (pending([extract_residuals(one[when]) for one in ended]) for when in ("before", "after"))
+    before, after = (sum_pending_error([extract_residuals(one[when]) for one in ended]) for when in ("before", "after"))
     for name, owed in before.items():
         assert owed.any() or name == "head.weight"
         assert torch.allclose(after[name], owed, rtol=1e-6, atol=1e-12)
@@ -352,7 +352,7 @@ def part_with_state(ranks: int, rank: int) -> BucketPart:
 
 def test_another_number_of_ranks_owes_the_same_in_gradients() -> None:
     states = [export([part_with_state(4, rank)], rank) for rank in range(4)]
-    before, square = pending(states), states[0].get("moment", {})
+    before, square = sum_pending_error(states), states[0].get("moment", {})
     for ranks in (3, 2, 5):
         states = redistribute(states, ranks)
         placed = []
@@ -361,7 +361,7 @@ def test_another_number_of_ranks_owes_the_same_in_gradients() -> None:
             assert fill(part, rank, state) == 0
             placed.append(export([part], rank))
             assert digest(placed[-1].get("moment", {})) == digest(square)
-        for name, owed in pending(placed).items():
+        for name, owed in sum_pending_error(placed).items():
             assert torch.allclose(owed, before[name], rtol=1e-6, atol=0.0)
 
 

@@ -74,7 +74,7 @@ def wanted(context: Context, folder: str, lists_on: list[int], before: str) -> d
 
     def observe(number: int, seen: Any) -> Any:
         target = names.index(course.get(number, str(controller.level)))
-        open_ = target != controller.index and controller._allowed(target)
+        open_ = target != controller.index and controller._is_allowed(target)
         return controller._change(number, target, "as the script says") if open_ else None
 
     controller.observe = observe

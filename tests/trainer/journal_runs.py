@@ -122,7 +122,7 @@ def train(
     with Kit(open_rank(context, Path(folder)), model, optimizer, settings_of(sync, **options), rate=rate) as kit:
         if older and kit.journal is not None:
             collector: Any = kit.journal._collector
-            collector._shared = _without_groups(collector._shared)
+            collector._describe_buckets = _without_groups(collector._describe_buckets)
         begun = {"step": kit.step_number, **state_of(kit, optimizer, rate)}
         for batch in kit.batches(uneven(context.rank)) if not only else ():
             if own_rate:

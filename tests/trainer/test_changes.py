@@ -22,7 +22,7 @@ from trainingkit.trainer.config.changed_settings import (
     note,
     resumed_recipe,
 )
-from trainingkit.trainer.config.next_steps import go_on, restart_advice
+from trainingkit.trainer.config.next_steps import describe_how_to_resume, restart_advice
 from trainingkit.trainer.config.recipe import Recipe, load_recipe, resolved_text
 
 TINY = Path(__file__).with_name("tiny.toml")
@@ -127,7 +127,7 @@ def test_suggested_commands_survive_a_shell(tmp_path: Path) -> None:
     assert shlex.split(anew)[:3] == ["trainingkit", "train", str(folder.recipe)]
     again = restart_advice(folder, taken=True).partition(": ")[2]
     assert shlex.split(again) == ["trainingkit", "train", str(folder.recipe), "--set", "run.folder=NEW"]
-    resume = go_on(folder).partition("`")[2].removesuffix("`")
+    resume = describe_how_to_resume(folder).partition("`")[2].removesuffix("`")
     assert shlex.split(resume) == ["trainingkit", "resume", str(folder.root)]
 
 

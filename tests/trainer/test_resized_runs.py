@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from ranks import Context, Pool
 from trainingkit.data import SampleOrder
 from trainingkit.data.loader import Loader
-from trainingkit.sync.residual_state import extract_residuals, pending
+from trainingkit.sync.residual_state import extract_residuals, sum_pending_error
 from trainingkit.trainer.kit import Kit
 
 INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"
@@ -61,7 +61,9 @@ def train(context: Context, folder: str, codec: str, steps: int) -> dict[str, An
 
 def owed(states: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
     return {
-        name: values for name, values in pending([extract_residuals(state) for state in states]).items() if values.any()
+        name: values
+        for name, values in sum_pending_error([extract_residuals(state) for state in states]).items()
+        if values.any()
     }
 
 

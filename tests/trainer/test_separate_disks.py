@@ -141,7 +141,7 @@ def test_a_damaged_copy_is_replaced_from_a_peer(pool: Pool, tmp_path: Path) -> N
 def test_a_kill_between_the_renames_loses_nothing(pool: Pool, tmp_path: Path) -> None:
     train(pool, tmp_path, "ab", stop=5)
     folder = tmp_path / "b/snapshots"
-    layout.published(folder, 5).rename(layout.aside(folder, 5, "partial"))
+    layout.published_path(folder, 5).rename(layout.aside(folder, 5, "partial"))
     assert train(pool, tmp_path, "ab") == train(pool, tmp_path, "ss")
 
 
@@ -205,7 +205,7 @@ def test_pretrained_weights_are_omitted_and_verified(pool: Pool, tmp_path: Path)
     errors = train(pool, tmp_path, "ab", frozen="pretrained", seed=7, fails=True)
     assert all("pretrained weights differ" in error for error in errors)
     assert train(pool, tmp_path, "ab", frozen="pretrained") == train(pool, tmp_path, "ss", frozen="stored")
-    snapshot, model = layout.published(tmp_path / "b/snapshots", STEPS), build({"frozen": "pretrained"})
+    snapshot, model = layout.published_path(tmp_path / "b/snapshots", STEPS), build({"frozen": "pretrained"})
     assert f"model/{FROZEN}" not in load_new(snapshot, only="model/")[0]
     load_weights(snapshot, model)
     assert digest({f"model/{name}": t for name, t in model.state_dict().items()}) == saved(tmp_path / "s")[1]
@@ -215,7 +215,7 @@ def test_pretrained_weights_that_differ_between_hosts_are_stored(pool: Pool, tmp
     train(pool, tmp_path, "ab", frozen="pretrained", unequal=True, stop=5)
     train(pool, tmp_path, "ab", frozen="pretrained", unequal=True)
     model = build({"frozen": "pretrained", "seed": 2})
-    load_weights(layout.published(tmp_path / "b/snapshots", STEPS), model)
+    load_weights(layout.published_path(tmp_path / "b/snapshots", STEPS), model)
     assert model.get_parameter(FROZEN).equal(build({}).get_parameter(FROZEN))
 
 

@@ -64,4 +64,4 @@ def test_equal_machines_compute_no_speeds_to_keep(tmp_path: Path, monkeypatch: p
     balance = LoadBalancer("auto", rank=0, ranks=2, earlier=SpeedCache(["a", "b"], ""))
     balance.serve(Loader(Words(), 8, 3, 0, 2, threads=0))
     for step in range(1, 30):
-        assert balance.stepped(step, {}, [8.0, 0.01, 0.1, 0.1, 0.01, 16.0] * 2, left=None) is None
+        assert balance.record_step(step, {}, [8.0, 0.01, 0.1, 0.1, 0.01, 16.0] * 2, left=None) is None

@@ -57,7 +57,7 @@ class Loopback(Communicator):
 
 
 @dataclass(frozen=True)
-class Bench:
+class CodecBenchmark:
     """Encodes and decodes the buckets of a job with `ranks` ranks in one process."""
 
     ranks: int
@@ -65,7 +65,7 @@ class Bench:
     buckets: Buckets
 
     @staticmethod
-    def of(
+    def from_levels(
         levels: Sequence[Level],
         compressed: set[str],
         ranks: int,
@@ -73,7 +73,7 @@ class Bench:
         exempt_codec: str = EXEMPT_CODEC,
         exchange: str | None = None,
         shapes: Mapping[str, tuple[int, int]] | None = None,
-    ) -> Bench:
+    ) -> CodecBenchmark:
         """Build the codecs and buckets as `sync.build.build_sync` would.
 
         Args:
@@ -96,7 +96,7 @@ class Bench:
             normalise=any(level.normalise for level in levels),
             shapes=shapes,
         )
-        return Bench(ranks, tuple(levels), buckets)
+        return CodecBenchmark(ranks, tuple(levels), buckets)
 
     def loads(self, shapes: Sequence[BucketShape]) -> list[ExchangeLoad]:
         """Return the bytes that each level sends, with the codec time set to zero."""
@@ -126,7 +126,7 @@ class Bench:
 
     def _round(self, level: Level, shape: BucketShape, gradient: torch.Tensor) -> None:
         self.buckets.use(level)
-        bucket = self.buckets.of(shape)
+        bucket = self.buckets.get_or_create(shape)
         round_ = bucket.round(level, 0, level.codec)
         for part in bucket.parts:
             part.take(gradient, 1.0)
@@ -147,7 +147,10 @@ def sample(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[int]:
 
 
 def code_seconds(
-    bench: Bench, shapes: Sequence[BucketShape], gradients: Sequence[torch.Tensor], on_turn: Callable[[Level], None]
+    bench: CodecBenchmark,
+    shapes: Sequence[BucketShape],
+    gradients: Sequence[torch.Tensor],
+    on_turn: Callable[[Level], None],
 ) -> list[float]:
     """Return the codec time of each level, calling `on_turn` before each measurement."""
     found = []

@@ -7,7 +7,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
-from trainingkit.sync.auto.advice import JobProfile, Own
+from trainingkit.sync.auto.advice import JobProfile, RecipeCodecForecast
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
 from trainingkit.sync.auto.levels import Level
 
@@ -36,7 +36,7 @@ class Facts:
             rest_s=values["rest_s"],
             loads=tuple(_load(load) for load in values["loads"]),
             levels=tuple(Level(**level) for level in values["levels"]),
-            own=None if own is None else Own(**own),
+            own=None if own is None else RecipeCodecForecast(**own),
         )
         return Facts(situation, found["notes"])
 

@@ -46,7 +46,7 @@ def wire_bps(link: Link) -> float:
 def measure_link(group: dist.ProcessGroup) -> tuple[Link, float]:
     """Measure the link and the CPU seconds per byte. All ranks must call this, and get the same result."""
     ranks = dist.get_world_size(group)
-    tiny_s = _tiny(group)
+    tiny_s = _time_tiny_all_reduce(group)
     before = time.process_time()
     collectives = measure_collectives(group)
     spent_s = time.process_time() - before
@@ -62,7 +62,7 @@ def link_of(collectives: Sequence[AllReduceTiming], tiny_s: float, ranks: int) -
     return Link(ring_bytes(biggest.n_bytes, ranks) / max(biggest.seconds - tiny_s, biggest.seconds / 2), tiny_s)
 
 
-def _tiny(group: dist.ProcessGroup) -> float:
+def _time_tiny_all_reduce(group: dist.ProcessGroup) -> float:
     """Time a one-element all-reduce. It uses the lower quartile, because a late peer only ever adds time."""
     value = torch.zeros(1, dtype=torch.float64)
     tries = []

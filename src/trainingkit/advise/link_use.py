@@ -43,7 +43,7 @@ def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float,
     """
     laid = set_up_exchange(group, NO_ISLANDS, timeout_s=TIMEOUT_S, meter=None)
     role = EXCHANGES.get(laid.exchange).role(laid.communicators)
-    elements = max(LEAST_ELEMENTS, int(_bounded(sent_bytes, link) * role.shards / role.copies / buckets))
+    elements = max(LEAST_ELEMENTS, int(_limit_probe_bytes(sent_bytes, link) * role.shards / role.copies / buckets))
     rounds = [_round(laid.exchange, laid.communicators, elements) for _ in range(buckets)]
     queue = OrderedQueue("stretch", stages=max(len(round_.stages) for round_ in rounds))
     before = sum(each.sent_bytes for each in laid.communicators)
@@ -66,7 +66,7 @@ def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int
     taken, sent = list[torch.Tensor](), 0.0
     for count in elements:
         one = ring_bytes(4 * count, ranks)
-        if len(taken) >= 2 and sent + one > _bounded(sent + one, link):
+        if len(taken) >= 2 and sent + one > _limit_probe_bytes(sent + one, link):
             break
         taken.append(torch.zeros(count))
         sent += one
@@ -80,7 +80,7 @@ def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int
     return _stretch(_seconds(group, reduce) - link.latency_s, sent, link)
 
 
-def _bounded(sent_bytes: float, link: Link) -> float:
+def _limit_probe_bytes(sent_bytes: float, link: Link) -> float:
     return min(sent_bytes, MOST_BYTES, LONGEST_S * link.bytes_per_s)
 
 
@@ -103,7 +103,7 @@ def _round(exchange: str, communicators: Sequence[Communicator], elements: int) 
     kind, codec = EXCHANGES.get(exchange), Codec(CODEC)
     role = kind.role(communicators)
     layout = Layout(elements, role.shards, codec.granule, role.owned is not None)
-    part = Part(codec, layout, Values.of(torch.zeros(layout.padded)), Residuals.zeros(layout))
+    part = Part(codec, layout, Values.from_tensor(torch.zeros(layout.padded)), Residuals.zeros(layout))
     return kind([part], communicators, lambda: 1.0, StageClock())
 
 

@@ -14,12 +14,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from trainingkit.advise.codec_time import Bench, code_seconds
+from trainingkit.advise.codec_time import CodecBenchmark, code_seconds
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.link_rate import STATED, measure_link
 from trainingkit.advise.link_use import exchange_stretch, ring_stretch
-from trainingkit.advise.recipe_codec import Named
-from trainingkit.advise.step_time import Computing, Stopwatch, Timed
+from trainingkit.advise.recipe_codec import RecipeCodec
+from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, Stopwatch
 from trainingkit.cluster.largest import largest
 from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
@@ -58,7 +58,7 @@ def measure(
     ranks: int,
     link: Link | None,
     report: Report,
-    named: Named | None = None,
+    named: RecipeCodec | None = None,
     embeddings: bool = False,
 ) -> Facts:
     """Measure everything that was not given. All ranks of `group` must call this.
@@ -74,7 +74,7 @@ def measure(
     steps = _steps(watch, lambda done: report("computing", done))
     model = watch.work.model
     compress_more = compressed_names(model, with_embeddings=embeddings) != compressed_names(model)
-    own = None if named is None else named.among(levels, compress_more=compress_more)
+    own = None if named is None else named.index_in(levels, compress_more=compress_more)
     beside = named if own is not None and own.added else None
     costs = measure_costs(
         watch, group, levels, ranks=ranks, link=link, report=report, beside=beside, embeddings=embeddings
@@ -91,12 +91,12 @@ def measure_costs(
     ranks: int,
     link: Link | None,
     report: Report,
-    beside: Named | None = None,
+    beside: RecipeCodec | None = None,
     embeddings: bool = False,
 ) -> Costs:
     """Measure the link and the codecs of `levels`, followed by `beside`. All ranks must call this."""
     compressed = compressed_names(watch.work.model, with_embeddings=embeddings)
-    benches = [Bench.of(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
+    benches = [CodecBenchmark.from_levels(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
     benches += [beside.bench(watch.work.model, ranks)] if beside else []
     levels = [level for bench in benches for level in bench.levels]
     shapes, gradients = watch.gradients()
@@ -110,11 +110,11 @@ def measure_costs(
     loads = [replace(load, code_s=s) for load, s in zip(sent, code_s, strict=True)]
     if link is None:
         report("exchange", 0.0)
-        loads = _stretched(loads, levels, shapes, known, group)
+        loads = _add_link_efficiency(loads, levels, shapes, known, group)
     return Costs(tuple(loads), known, byte_s, link is not None)
 
 
-def _stretched(
+def _add_link_efficiency(
     loads: Sequence[ExchangeLoad],
     levels: Sequence[Level],
     shapes: Sequence[BucketShape],
@@ -131,7 +131,9 @@ def _stretched(
     ]
 
 
-def facts_from(watch: Stopwatch, steps: Sequence[Timed], costs: Costs, levels: Sequence[Level], *, ranks: int) -> Facts:
+def facts_from(
+    watch: Stopwatch, steps: Sequence[RankStepTimings], costs: Costs, levels: Sequence[Level], *, ranks: int
+) -> Facts:
     """Combine the measurements, scaling CPU times up if threads share cores. All ranks must call this."""
     found = watch.computing(steps)
     loads = [replace(load, code_s=found.crowding * load.code_s, ready=found.ready) for load in costs.loads]
@@ -140,7 +142,7 @@ def facts_from(watch: Stopwatch, steps: Sequence[Timed], costs: Costs, levels: S
     return Facts(situation, _notes(watch, found, costs))
 
 
-def _notes(watch: Stopwatch, computing: Computing, costs: Costs) -> dict[str, Any]:
+def _notes(watch: Stopwatch, computing: CombinedStepTimings, costs: Costs) -> dict[str, Any]:
     here = dist.get_world_size(watch.group)
     return {
         "parameters": sum(p.numel() for p in watch.work.model.parameters()),
@@ -153,9 +155,9 @@ def _notes(watch: Stopwatch, computing: Computing, costs: Costs) -> dict[str, An
     }
 
 
-def _steps(watch: Stopwatch, report: Callable[[float], None]) -> list[Timed]:
+def _steps(watch: Stopwatch, report: Callable[[float], None]) -> list[RankStepTimings]:
     """Time steps for about `STEPS_S` seconds. All ranks run the same number."""
-    steps: list[Timed] = []
+    steps: list[RankStepTimings] = []
     spent_s = 0.0
     while len(steps) < MOST_STEPS and (len(steps) < FEWEST_STEPS or spent_s < STEPS_S):
         begin = time.perf_counter()
@@ -166,7 +168,7 @@ def _steps(watch: Stopwatch, report: Callable[[float], None]) -> list[Timed]:
 
 
 def _code_s(
-    benches: Sequence[Bench],
+    benches: Sequence[CodecBenchmark],
     shapes: Sequence[BucketShape],
     gradients: Sequence[torch.Tensor],
     group: dist.ProcessGroup,

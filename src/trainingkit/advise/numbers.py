@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from trainingkit.advise.codec_time import Bench
+from trainingkit.advise.codec_time import CodecBenchmark
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.link_rate import STATED
 from trainingkit.sync.auto.advice import JobProfile
@@ -53,13 +53,13 @@ def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
     elements -= elements % width
     buckets = max(1, round(numbers.params / elements))
     shape = BucketShape((MATRIX,), {MATRIX: elements})
-    bench = Bench.of(levels, {MATRIX}, numbers.ranks, shapes={MATRIX: (elements // width, width)})
+    bench = CodecBenchmark.from_levels(levels, {MATRIX}, numbers.ranks, shapes={MATRIX: (elements // width, width)})
     gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
     scale = numbers.params / elements
     loads = []
     for level, load in zip(levels, bench.loads([shape]), strict=True):
         code_s = scale * bench.code_s(level, [shape], [gradient]) if numbers.code_here else 0.0
-        loads.append(replace(_repeated(load, buckets, scale), code_s=code_s))
+        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
     shared = 1.0 if numbers.code_here else 0.0
     window = ComputeWindow(numbers.step_s, numbers.step_s * numbers.backward_share, shared)
     situation = JobProfile(numbers.ranks, numbers.link, window, 0.0, tuple(loads), tuple(levels))
@@ -67,6 +67,6 @@ def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
     return Facts(situation, {"parameters": numbers.params, "buckets": buckets, "codecs": codecs, "link": STATED})
 
 
-def _repeated(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:
+def _spread_over_buckets(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:
     """Multiply one bucket's bytes by `scale` and divide them over `buckets` equal buckets."""
     return replace(load, bucket_bytes=(load.bucket_bytes[0] * scale / buckets,) * buckets)

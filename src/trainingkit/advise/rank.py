@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.measure import Report, measure
-from trainingkit.advise.recipe_codec import named_by
+from trainingkit.advise.recipe_codec import read_recipe_codec
 from trainingkit.advise.step_time import Stopwatch, Work
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.devices import find_cuda
@@ -79,7 +79,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Repor
         watch.warm()
         ranks = request.ranks or place.world_size
         levels = all_levels(recipe.sync.max_every)
-        named = named_by(recipe.sync)
+        named = read_recipe_codec(recipe.sync)
         return measure(
             watch,
             joined.group,

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from torch import nn
 
-from trainingkit.advise.codec_time import Bench
+from trainingkit.advise.codec_time import CodecBenchmark
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange.registry import EXCHANGES
-from trainingkit.sync.auto.advice import Own
+from trainingkit.sync.auto.advice import RecipeCodecForecast
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.every import EverySpec, parse_every, takes_local_steps
 from trainingkit.sync.every.build import DENSE_CODEC, exempt_codec
@@ -20,7 +20,7 @@ from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
 
 
 @dataclass(frozen=True)
-class Named:
+class RecipeCodec:
     """The codec that a recipe specifies.
 
     Args:
@@ -35,7 +35,7 @@ class Named:
     local_steps: EverySpec | None = None
     embeddings: bool = False
 
-    def among(self, levels: Sequence[Level], *, compress_more: bool = False) -> Own:
+    def index_in(self, levels: Sequence[Level], *, compress_more: bool = False) -> RecipeCodecForecast:
         """Return this codec's index in `levels`, or the next free index if it is not among them.
 
         Args:
@@ -43,31 +43,33 @@ class Named:
         """
         text = str(self.level) if self.local_steps is None else self.setting
         if compress_more and not self.embeddings and self.level.codec not in (NO_CODEC, DENSE_CODEC):
-            return Own(f"{text}, embeddings in bf16", len(levels), added=True)
+            return RecipeCodecForecast(f"{text}, embeddings in bf16", len(levels), added=True)
         found = next((index for index, level in enumerate(levels) if self._is(level)), None)
-        return Own(text, len(levels) if found is None else found, added=found is None)
+        return RecipeCodecForecast(text, len(levels) if found is None else found, added=found is None)
 
-    def bench(self, model: nn.Module, ranks: int) -> Bench:
+    def bench(self, model: nn.Module, ranks: int) -> CodecBenchmark:
         """Build the codecs and buckets that training with this setting would use."""
         compressed = compressed_names(model, with_embeddings=self.embeddings)
         if self.local_steps is None:
-            return Bench.of([self.level], compressed, ranks, shapes=matrix_shapes(model))
+            return CodecBenchmark.from_levels([self.level], compressed, ranks, shapes=matrix_shapes(model))
         name = self.local_steps.every.exchange
         exchange = name if name != AUTO and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None
-        return Bench.of([self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange)
+        return CodecBenchmark.from_levels(
+            [self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange
+        )
 
     def _is(self, level: Level) -> bool:
         return SyncSection(codec=level.setting).codec == self.setting and level.normalise == self.level.normalise
 
 
-def named_by(section: SyncSection) -> Named | None:
+def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
     """Return the codec in `[sync]`, or None for "auto" and for `every(1)`, which has no forecast."""
     if section.codec == AUTO_CODEC:
         return None
     if not takes_local_steps(section.codec):
         level = Level(section.codec, section.normalise and section.codec != NO_CODEC)
-        return Named(section.codec, level, embeddings=section.compresses_embeddings)
+        return RecipeCodec(section.codec, level, embeddings=section.compresses_embeddings)
     spec = parse_every(section.codec)
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)
     level = Level(codec, every=every.steps, tau=every.lag * every.fragments)
-    return Named(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None
+    return RecipeCodec(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None

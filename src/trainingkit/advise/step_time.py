@@ -56,7 +56,7 @@ class Work:
 
 
 @dataclass
-class Timed:
+class RankStepTimings:
     """The timings of one step on this rank.
 
     Args:
@@ -72,7 +72,7 @@ class Timed:
 
 
 @dataclass(frozen=True)
-class Computing:
+class CombinedStepTimings:
     """Step timings combined over all ranks. See `Window`.
 
     Args:
@@ -98,7 +98,7 @@ class Stopwatch:
         register_bucket_hook(self._ddp, self._note)
         self._begin_s = self._begin_cpu_s = 0.0
         self._kept: list[torch.Tensor] | None = None
-        self._timed = Timed()
+        self._timed = RankStepTimings()
         self._taken = 0
 
     def warm(self) -> None:
@@ -106,14 +106,14 @@ class Stopwatch:
         for _ in range(WARM_STEPS):
             self.step()
 
-    def step(self) -> Timed:
+    def step(self) -> RankStepTimings:
         """Time one step, starting at the same moment as the other ranks."""
-        self._timed = Timed()
+        self._timed = RankStepTimings()
         self.work.optimizer.zero_grad(set_to_none=True)
         dist.barrier(group=self.group)
         self._begin_s, self._begin_cpu_s = time.perf_counter(), time.process_time()
         for number in range(self.work.accumulate):
-            self._micro(last=number == self.work.accumulate - 1)
+            self._run_micro_batch(last=number == self.work.accumulate - 1)
         dist.barrier(group=self.group)
         before = time.perf_counter()
         self._update()
@@ -127,7 +127,7 @@ class Stopwatch:
         self._kept = None
         return shapes, kept
 
-    def computing(self, steps: Sequence[Timed]) -> Computing:
+    def computing(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
         """Combine timed steps over all ranks. A bucket counts as ready when the last rank has it."""
         rests_s = [largest(self.group, step.rest_s)[0] for step in steps]
         ready_s = [largest(self.group, *step.ready_s) for step in steps]
@@ -136,7 +136,7 @@ class Stopwatch:
         shares = [[each_s / of[-1] for each_s in of] for of in ready_s]
         ends = [statistics.median(of) for of in zip(*shares, strict=True)]
         hide = max(1e-9, 1.0 - ends[0])
-        return Computing(
+        return CombinedStepTimings(
             compute_s=compute_s,
             hide_s=compute_s * hide,
             rest_s=statistics.median(rests_s),
@@ -144,7 +144,7 @@ class Stopwatch:
             crowding=max(1.0, compute_s * torch.get_num_threads() / cpu_s),
         )
 
-    def _micro(self, *, last: bool) -> None:
+    def _run_micro_batch(self, *, last: bool) -> None:
         batch = self.work.batch(self._taken)
         self._taken += 1
         self._ddp.require_backward_grad_sync = last
@@ -160,7 +160,7 @@ class Stopwatch:
     def _note(self, bucket: GradBucket) -> Future[torch.Tensor]:
         self._timed.ready_s.append(time.perf_counter() - self._begin_s)
         self._timed.cpu_s = time.process_time() - self._begin_cpu_s
-        self._timed.shapes.append(BucketShape.of(bucket, self._names))
+        self._timed.shapes.append(BucketShape.from_ddp_bucket(bucket, self._names))
         if self._kept is not None:
             self._kept.append(bucket.buffer().clone())
         done: Future[torch.Tensor] = Future()

@@ -37,7 +37,9 @@ def next_step(run: RunFolder, otherwise: str) -> str:
 def newest_step(run: RunFolder) -> int | None:
     """Return the step of the latest snapshot whose file names and sizes are complete. Contents are not verified."""
     from trainingkit.recovery.find_snapshots import judge
-    from trainingkit.recovery.layout import places
+    from trainingkit.recovery.layout import list_snapshot_folders
 
-    complete = (place.step for place in places(run.snapshots) if judge(place, contents=False).problem is None)
+    complete = (
+        place.step for place in list_snapshot_folders(run.snapshots) if judge(place, contents=False).problem is None
+    )
     return max(complete, default=None)

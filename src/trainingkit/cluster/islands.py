@@ -30,7 +30,7 @@ class Islands:
     groups: tuple[tuple[int, ...], ...]
 
     @staticmethod
-    def of(groups: Iterable[Iterable[int]], *, field: str = "islands") -> Islands:
+    def from_groups(groups: Iterable[Iterable[int]], *, field: str = "islands") -> Islands:
         """Sort groups of ranks into canonical order. Raise `ConfigError` if a rank is missing or repeated."""
         made = tuple(sorted(tuple(sorted(group)) for group in groups))
         ranks = sorted(rank for group in made for rank in group)
@@ -104,7 +104,7 @@ def find_islands(costs_s: Sequence[Sequence[float]]) -> DetectedIslands:
     cut = max((number + 1 for number, step in enumerate(steps) if step >= RATIO), default=0)
     if not cut:
         return DetectedIslands(Islands.flat(ranks), _one_island(tree))
-    islands = Islands.of(_joined(ranks, [(a, b) for _, a, b in tree[:cut]]))
+    islands = Islands.from_groups(_merge_into_islands(ranks, [(a, b) for _, a, b in tree[:cut]]))
     inside, between = tree[cut - 1][0], tree[cut][0]
     return DetectedIslands(
         islands,
@@ -137,7 +137,7 @@ def _spanning_tree(costs: Sequence[Sequence[float]]) -> list[tuple[float, int, i
     return tree
 
 
-def _joined(ranks: int, links: Iterable[tuple[int, int]]) -> list[list[int]]:
+def _merge_into_islands(ranks: int, links: Iterable[tuple[int, int]]) -> list[list[int]]:
     home = list(range(ranks))
     for a, b in links:
         old, new = home[b], home[a]

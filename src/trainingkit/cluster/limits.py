@@ -31,11 +31,11 @@ def available_memory(root: Path = ROOT, own: Path = OWN) -> int:
         limit = _text(folder / "memory.max") or _text(folder / "memory.limit_in_bytes")
         used = _text(folder / "memory.current") or _text(folder / "memory.usage_in_bytes")
         if limit.isdecimal() and used.isdecimal():
-            free.append(max(0, int(limit) - int(used) + _cached(folder)))
+            free.append(max(0, int(limit) - int(used) + _page_cache_bytes(folder)))
     return min(free)
 
 
-def _cached(folder: Path) -> int:
+def _page_cache_bytes(folder: Path) -> int:
     """Return the size of the reclaimable page cache in bytes."""
     rows = dict(line.split(" ", 1) for line in _text(folder / "memory.stat").splitlines() if " " in line)
     return int(rows.get("total_inactive_file", rows.get("inactive_file", "0")))

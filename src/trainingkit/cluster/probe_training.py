@@ -200,21 +200,23 @@ class Block(nn.Module):
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
         """Transform hidden states of shape [samples, SEQ, width]."""
-        normed = _normed(hidden, self.scales[0])
+        normed = _rms_norm(hidden, self.scales[0])
         query, key, value = (
             layer(normed).unflatten(-1, (-1, HEAD)).transpose(1, 2) for layer in (self.query, self.key, self.value)
         )
-        mixed = F.scaled_dot_product_attention(self._turned(query), self._turned(key), value, is_causal=True)
+        mixed = F.scaled_dot_product_attention(
+            self._apply_rotary(query), self._apply_rotary(key), value, is_causal=True
+        )
         hidden = hidden + self.joined(mixed.transpose(1, 2).flatten(2))
-        normed = _normed(hidden, self.scales[1])
+        normed = _rms_norm(hidden, self.scales[1])
         return hidden + self.down(F.silu(self.gate(normed)) * self.up(normed))
 
-    def _turned(self, heads: torch.Tensor) -> torch.Tensor:
+    def _apply_rotary(self, heads: torch.Tensor) -> torch.Tensor:
         one, other = heads.chunk(2, dim=-1)
         return heads * self.cosine + torch.cat((-other, one), dim=-1) * self.sine
 
 
-def _normed(hidden: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
+def _rms_norm(hidden: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return scale * (hidden * torch.rsqrt(hidden.pow(2).mean(-1, keepdim=True) + 1e-6))
 
 

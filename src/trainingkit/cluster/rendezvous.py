@@ -132,7 +132,7 @@ def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
     if not (at_the_scripts or place.agent_store):
         _forget_scripts_groups(place)
         _check_job(job_store, place, join_s)
-    missing = partial(_missing, place=place, join_s=join_s)
+    missing = partial(_missing_ranks_error, place=place, join_s=join_s)
     name = join_round(job_store, place.rank, place.world_size, deadline_s=join_s, missing=missing)
     job_store.set(MET, "1")
     found_ranks = Rendezvous(place, PrefixStore(name, job_store), job_store)
@@ -266,7 +266,7 @@ def _store(place: Place, join_s: float) -> Store:
     return store
 
 
-def _missing(ranks: list[int], place: Place, join_s: float) -> ClusterError:
+def _missing_ranks_error(ranks: list[int], place: Place, join_s: float) -> ClusterError:
     names = ", ".join(str(rank) for rank in ranks[:8])
     return ClusterError(
         f"{len(ranks)} of {place.world_size} ranks did not appear within {join_s:g} s.",

@@ -33,10 +33,10 @@ def join_round(store: Store, rank: int, world_size: int, *, deadline_s: float, m
     """
     token = uuid.uuid4().hex
     store.set(f"here/{rank}", token)
-    looks = _looks(deadline_s)
+    looks = _poll_until_deadline(deadline_s)
     name = _lead(store, token, world_size, looks) if rank == 0 else _follow(store, token, rank, looks)
     if name is None:
-        raise missing(_absent(store, world_size))
+        raise missing(_find_absent_ranks(store, world_size))
     return name
 
 
@@ -71,7 +71,7 @@ def _follow(store: Store, token: str, rank: int, looks: Iterator[None]) -> str |
     return None
 
 
-def _looks(deadline_s: float) -> Iterator[None]:
+def _poll_until_deadline(deadline_s: float) -> Iterator[None]:
     end = time.monotonic() + deadline_s
     pause, longest = POLL_S
     yield
@@ -81,7 +81,7 @@ def _looks(deadline_s: float) -> Iterator[None]:
         yield
 
 
-def _absent(store: Store, world_size: int) -> list[int]:
+def _find_absent_ranks(store: Store, world_size: int) -> list[int]:
     """Return the ranks that wrote no token or, if all did, those that did not answer the latest roll call."""
     ranks = range(world_size)
     silent = [rank for rank in ranks if not store.check([f"here/{rank}"])]

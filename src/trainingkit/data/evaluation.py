@@ -18,12 +18,12 @@ def eval_batches(
     Args:
         limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
     """
-    own = chosen(len(source), limit)[rank::world_size]
+    own = select_indices(len(source), limit)[rank::world_size]
     for start in range(0, len(own), batch_size):
         yield gather(source, own[start : start + batch_size])
 
 
-def chosen(n: int, limit: int | None) -> np.ndarray:
+def select_indices(n: int, limit: int | None) -> np.ndarray:
     """Return min(n, limit) evenly spaced, increasing int64 indices."""
     count = n if limit is None else min(n, limit)
     return np.arange(count, dtype=np.int64) * n // max(count, 1)

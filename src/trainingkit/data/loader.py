@@ -58,10 +58,10 @@ class Loader:
         depth: int = 4,
         shuffle: bool = True,
     ) -> None:
-        _at_least("batch_size", batch_size, 1)
-        _at_least("world_size", world_size, 1)
-        _at_least("threads", threads, 0)
-        _at_least("depth", depth, 1)
+        _require_at_least("batch_size", batch_size, 1)
+        _require_at_least("world_size", world_size, 1)
+        _require_at_least("threads", threads, 0)
+        _require_at_least("depth", depth, 1)
         if not 0 <= rank < world_size:
             raise ConfigError(
                 "The rank is out of range.",
@@ -161,15 +161,15 @@ class Loader:
         """
         for name, own in (("length", self.order.n), ("seed", self.order.seed), ("shuffle", self.shuffle)):
             if state_dict.get(name, "nothing") != own:
-                raise _other_data(name, state_dict.get(name, "nothing"), own)
+                raise _data_mismatch_error(name, state_dict.get(name, "nothing"), own)
         samples = state_dict.get("samples")
         if not isinstance(samples, int) or samples < 0:
-            raise _other_data("samples", samples, "a number of samples")
+            raise _data_mismatch_error("samples", samples, "a number of samples")
         self.close()
         self._samples = samples
 
     def _start(self) -> Prefetcher[Batch]:
-        indices = self.order.indices if self.shuffle else partial(_in_turn, self.order.n)
+        indices = self.order.indices if self.shuffle else partial(_cyclic_indices, self.order.n)
         first = self._samples + sum(self.counts[: self.rank])
         fetch = _Fetch(self.source, indices, first, self.global_batch, self.counts[self.rank])
         return Prefetcher(fetch, threads=self.threads, depth=self.depth)
@@ -190,11 +190,11 @@ class _Fetch:
         return gather(self.source, self.indices(position, self.count), position) if self.count else {}
 
 
-def _in_turn(n: int, start: int, count: int) -> np.ndarray:
+def _cyclic_indices(n: int, start: int, count: int) -> np.ndarray:
     return np.arange(start, start + count) % n
 
 
-def _at_least(field: str, value: int, least: int) -> None:
+def _require_at_least(field: str, value: int, least: int) -> None:
     if value < least:
         raise ConfigError(
             f"`{field}` is too small.",
@@ -205,7 +205,7 @@ def _at_least(field: str, value: int, least: int) -> None:
         )
 
 
-def _other_data(name: str, found: Any, own: Any) -> DataError:
+def _data_mismatch_error(name: str, found: Any, own: Any) -> DataError:
     return DataError(
         "The saved loader position belongs to other data or another sample order.",
         field=f"loader.{name}",

@@ -29,7 +29,7 @@ CLASS_KEY = "class"
 
 
 @dataclass(frozen=True)
-class Encoded:
+class EncodedRow:
     """One tokenized row.
 
     Args:
@@ -46,7 +46,7 @@ class Encoded:
 
 
 @dataclass(frozen=True)
-class Dropped:
+class DroppedRow:
     """A row that yields no sample, with the reason and its place in the file."""
 
     reason: str
@@ -97,7 +97,7 @@ class SampleCache:
         return np.diff(self._ends[name], prepend=0)
 
 
-def cached_samples(key: str, encode: Callable[[], Iterable[Encoded | Dropped | str]]) -> SampleCache:
+def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedRow | str]]) -> SampleCache:
     """Open the entry for `key`. If it is missing or incomplete, first write the rows and warnings from `encode`.
 
     Raises:
@@ -142,7 +142,7 @@ def _map(path: Path, dtype: str, count: int) -> np.ndarray:
     return np.asarray(np.memmap(path, dtype, "r", shape=(count,))) if count else np.zeros(0, dtype)
 
 
-def _write(folder: Path, rows: Iterable[Encoded | Dropped | str]) -> None:
+def _write(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
     folder.mkdir()
     stats, digest = CacheStats(), hashlib.sha256()
     labels: dict[str, int] = {}
@@ -159,7 +159,7 @@ def _write(folder: Path, rows: Iterable[Encoded | Dropped | str]) -> None:
             if isinstance(row, str):
                 stats.warnings.append(row)
                 continue
-            if isinstance(row, Dropped):
+            if isinstance(row, DroppedRow):
                 count, first = stats.dropped.get(row.reason, (0, row.location))
                 stats.dropped[row.reason] = (count + 1, first)
                 continue

@@ -60,7 +60,7 @@ def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "dat
         chosen = _with_synonyms(sample, candidates[0], [name for name in candidates if name.lower() in TEXT_NAMES])
         if len(chosen) == len(candidates):
             return chosen
-        cause = f"several columns hold text ({_quoted(candidates)})"
+        cause = f"several columns hold text ({_quote_names(candidates)})"
     elif nested:
         cause = "the text is nested in lists or objects that are not a known chat format"
         next_step = "Write one row per document, with a `text` string or a `messages` list of roles and contents."
@@ -70,7 +70,7 @@ def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "dat
     raise (UnclearColumn if candidates or (nested and column is None) else NoTextColumn)(
         f"{sample[0].path.name if sample else 'The table'}: {cause}.",
         field=field,
-        found=f"columns: {_quoted(names) or 'none'}",
+        found=f"columns: {_quote_names(names) or 'none'}",
         expected="one column of text, or a chat format",
         next_step=next_step,
     )
@@ -130,5 +130,5 @@ def _nested_text_size(values: Iterable[Any]) -> int:
     return size
 
 
-def _quoted(names: Sequence[str], shown: int = 12) -> str:
+def _quote_names(names: Sequence[str], shown: int = 12) -> str:
     return ", ".join(excerpt(name, 40) for name in names[:shown]) + ", ..." * (len(names) > shown)

@@ -14,7 +14,8 @@ three ranks in one process (see `memory`). Real ranks use one `communicator.Comm
     >>> gradients = [torch.full([layout.padded], float(rank)) for rank in range(3)]
     >>> ranks = zip(gradients, memory_communicators("sharded", Islands.flat(3)), strict=True)
     >>> drive([
-    ...     kind([Part(codec, layout, Values.of(own), Residuals.zeros(layout))], groups, lambda: 1.0, StageClock())
+    ...     kind([Part(codec, layout, Values.from_tensor(own), Residuals.zeros(layout))],
+    ...          groups, lambda: 1.0, StageClock())
     ...     for own, groups in ranks
     ... ])
     >>> gradients[0][:6]

@@ -7,7 +7,7 @@ import torch
 from trainingkit.exchange.parts import Residuals
 
 
-class Inherited:
+class InheritedResiduals:
     """The double-buffered residuals of one part that lie outside this rank's own range.
 
     Buffers that may hold such residuals are tracked by address, because a commit swaps them without notice.
@@ -21,7 +21,7 @@ class Inherited:
         self._residuals = residuals
         self._range = own_range
         self._holders: set[int] = set()
-        if any(bool(each.any()) for each in self._outside(residuals.own)):
+        if any(bool(each.any()) for each in self._slices_outside_range(residuals.own)):
             self._holders.add(residuals.own.data_ptr())
         self._clear(residuals.own_next)
 
@@ -41,7 +41,9 @@ class Inherited:
         """Zero the pending buffer, or carry the residuals over if this rank was excluded from the mean."""
         buffer = self._residuals.own_next
         if self._has_inherited and not counted:
-            for new, old in zip(self._outside(buffer), self._outside(self._residuals.own), strict=True):
+            for new, old in zip(
+                self._slices_outside_range(buffer), self._slices_outside_range(self._residuals.own), strict=True
+            ):
                 new.copy_(old)
             self._holders.add(buffer.data_ptr())
         elif buffer.data_ptr() in self._holders:
@@ -52,9 +54,9 @@ class Inherited:
         return self._residuals.own.data_ptr() in self._holders
 
     def _clear(self, buffer: torch.Tensor) -> None:
-        for each in self._outside(buffer):
+        for each in self._slices_outside_range(buffer):
             each.zero_()
         self._holders.discard(buffer.data_ptr())
 
-    def _outside(self, buffer: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def _slices_outside_range(self, buffer: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         return buffer[: self._range.start], buffer[self._range.stop :]

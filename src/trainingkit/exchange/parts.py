@@ -113,7 +113,7 @@ class Values:
         self.pieces = tuple(pieces)
 
     @staticmethod
-    def of(tensor: torch.Tensor) -> Values:
+    def from_tensor(tensor: torch.Tensor) -> Values:
         """Wrap a single tensor."""
         return Values([Piece(0, tensor)])
 

@@ -61,7 +61,7 @@ class TritonAdamW:
     @staticmethod
     def missing() -> str | None:
         """See `AdamWKernel.missing`."""
-        return triton_support.missing()
+        return triton_support.unavailable_reason()
 
     @staticmethod
     def step(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Coefficients, step: int) -> None:

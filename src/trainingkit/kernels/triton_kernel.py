@@ -27,12 +27,12 @@ class TritonKernel(AsyncKernel):
     @staticmethod
     def missing() -> str | None:
         """Return the reason why this kernel cannot run here, or None."""
-        return triton_support.missing()
+        return triton_support.unavailable_reason()
 
     @staticmethod
     def devices() -> tuple[str, ...]:
         """See `Kernel.devices`."""
-        return ("cpu",) if triton_support.interpreted() else ("cuda",)
+        return ("cpu",) if triton_support.is_interpreted() else ("cuda",)
 
     @staticmethod
     def supports(plan: RowPlan) -> bool:

@@ -9,16 +9,16 @@ import os
 from trainingkit.kernels.self_check import describe_error
 
 
-def interpreted() -> bool:
+def is_interpreted() -> bool:
     """Return whether TRITON_INTERPRET asks Triton to run kernels on CPU tensors."""
     return os.environ.get("TRITON_INTERPRET", "").lower() in ("1", "true", "on", "yes", "y")
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return the reason why Triton kernels cannot run here, or None."""
     if importlib.util.find_spec("triton") is None:
         return "triton is not installed"
-    if interpreted():
+    if is_interpreted():
         return None
     import torch
 

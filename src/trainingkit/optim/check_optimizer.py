@@ -15,7 +15,7 @@ HOOKS = "_optimizer_step_post_hooks"
 """The attribute in which torch stores step hooks. A wrapper that skips `Optimizer.__init__` does not have it."""
 
 
-def unwrapped(optimizer: object) -> Optimizer:
+def unwrap_optimizer(optimizer: object) -> Optimizer:
     """Return the torch optimizer inside wrappers that expose it as `.optimizer`, as in Accelerate and Lightning.
 
     Raises:
@@ -56,7 +56,7 @@ def check_optimizer(optimizer: object) -> None:
     )
 
 
-def left_out(model: nn.Module, optimizer: Optimizer) -> str | None:
+def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str | None:
     """Return a warning about trainable parameters that the optimizer lacks, or None if it has them all."""
     held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]

@@ -22,7 +22,7 @@ from torch.nn.functional import pad
 from trainingkit.models.stand_ins import parameter_of
 from trainingkit.optim.matrix_layout import PLAIN, Layout
 from trainingkit.optim.newton_schulz import by_gram, iterated
-from trainingkit.optim.sharded_matrices import Cut, cut_of, is_dtensor, on_owners, own_part
+from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, cut_of, is_dtensor, own_part
 
 Group = Mapping[str, Any]
 MOMENTUM = "momentum_buffer"
@@ -63,9 +63,9 @@ def _layout(layout: Layout, group: Group) -> Layout:
     return PLAIN if layout.turned and not group.get(TURNED) else layout
 
 
-def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[Cut | None]]]:
+def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[ShardLayout | None]]]:
     """Group the weights that are orthogonalized together. Sharded weights are grouped by `_balanced_batches`."""
-    sharded: dict[Any, tuple[list[Tensor], list[Cut]]] = {}
+    sharded: dict[Any, tuple[list[Tensor], list[ShardLayout]]] = {}
     whole: list[Tensor] = []
     for parameter in parameters:
         cut = cut_of(parameter)
@@ -84,7 +84,9 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
         yield from _balanced_batches(members, cuts)
 
 
-def _balanced_batches(parameters: Sequence[Tensor], cuts: Sequence[Cut]) -> Iterator[tuple[list[Tensor], list[Cut]]]:
+def _balanced_batches(
+    parameters: Sequence[Tensor], cuts: Sequence[ShardLayout]
+) -> Iterator[tuple[list[Tensor], list[ShardLayout]]]:
     """Batch sharded weights of similar shape, with an equal number per rank to balance the work."""
     ranks, waiting = cuts[0].group.size(), list[int]()
     for index in sorted(range(len(cuts)), key=lambda index: cuts[index].shape):
@@ -98,7 +100,7 @@ def _balanced_batches(parameters: Sequence[Tensor], cuts: Sequence[Cut]) -> Iter
 
 
 def _updates(
-    parts: Sequence[Tensor], cuts: Sequence[Cut | None], weight_layouts: Sequence[Layout], group: Group
+    parts: Sequence[Tensor], cuts: Sequence[ShardLayout | None], weight_layouts: Sequence[Layout], group: Group
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
     shardings = [cut for cut in cuts if cut is not None]
@@ -109,7 +111,7 @@ def _updates(
     def work(indexes: Sequence[int], wholes: Sequence[Tensor]) -> Sequence[Tensor]:
         return _orthogonalize_weights(wholes, [weight_layouts[index] for index in indexes], group)
 
-    return on_owners(parts, shardings, work, torch.float32 if in_fp32 else torch.bfloat16)
+    return apply_on_owners(parts, shardings, work, torch.float32 if in_fp32 else torch.bfloat16)
 
 
 def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
@@ -125,7 +127,7 @@ def fits(rows: int, columns: int, block: int | None) -> bool:
     return block is not None and rows > block and columns >= block
 
 
-def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut: Cut | None) -> Tensor:
+def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut: ShardLayout | None) -> Tensor:
     """Update this rank's shard of the momentum, with optional Nesterov look-ahead as in torch's Muon.
 
     A plain weight's momentum has shape [out, rest], as in torch. A DTensor's momentum has the weight's shape at any
@@ -167,7 +169,7 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
         else:
             results[index] = iterated(matrix, *settings)
     for height, indexes in batches.items():
-        wide = [matrices[index] if height < 0 else _wide(matrices[index]) for index in indexes]
+        wide = [matrices[index] if height < 0 else _transpose_if_tall(matrices[index]) for index in indexes]
         stacks = by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
         for index, matrix, stack in zip(indexes, wide, stacks, strict=True):
             whole = stack.flatten(0, 1)[: len(matrix)]
@@ -175,7 +177,7 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
     return [results[index] for index in range(len(matrices))]
 
 
-def _wide(matrix: Tensor) -> Tensor:
+def _transpose_if_tall(matrix: Tensor) -> Tensor:
     return matrix.T if len(matrix) > matrix.shape[1] else matrix
 
 

@@ -24,7 +24,7 @@ Work = Callable[[Sequence[int], Sequence[Tensor]], Sequence[Tensor]]
 
 
 @dataclass(frozen=True)
-class Cut:
+class ShardLayout:
     """Describes how a tensor is sharded across a group: along one dimension, as by `torch.chunk`.
 
     Args:
@@ -60,7 +60,7 @@ def own_part(tensor: Any) -> Tensor:
     return tensor.to_local() if is_dtensor(tensor) else tensor
 
 
-def cut_of(parameter: Tensor) -> Cut | None:
+def cut_of(parameter: Tensor) -> ShardLayout | None:
     """Return the sharding of a parameter or its stand-in, or None if it is not sharded.
 
     Raises:
@@ -80,10 +80,12 @@ def cut_of(parameter: Tensor) -> Cut | None:
     (axis, placement), *more = cut
     if more or type(placement).__name__ != "Shard":
         raise ValueError(f"sharded as {dtensor.placements}")
-    return Cut(tuple(dtensor.shape), placement.dim % dtensor.dim(), mesh.get_group(axis))
+    return ShardLayout(tuple(dtensor.shape), placement.dim % dtensor.dim(), mesh.get_group(axis))
 
 
-def on_owners(parts: Sequence[Tensor], cuts: Sequence[Cut], work: Work, dtype: torch.dtype) -> Sequence[Tensor]:
+def apply_on_owners(
+    parts: Sequence[Tensor], cuts: Sequence[ShardLayout], work: Work, dtype: torch.dtype
+) -> Sequence[Tensor]:
     """Apply `work` to the full tensors and return this rank's shards of the results. This is a collective.
 
     Args:
@@ -94,7 +96,7 @@ def on_owners(parts: Sequence[Tensor], cuts: Sequence[Cut], work: Work, dtype: t
     """
     group = cuts[0].group
     ranks, rank = range(group.size()), group.rank()
-    owners = share_out([_cost(cut.shape) for cut in cuts], group.size())
+    owners = assign_tasks([_cost(cut.shape) for cut in cuts], group.size())
     owned = [[index for index, owner in enumerate(owners) if owner == each] for each in ranks]
     local = owned[rank]
     outgoing, template = [[parts[index] for index in indexes] for indexes in owned], parts[0].new_empty(0, dtype=dtype)
@@ -114,7 +116,7 @@ def on_owners(parts: Sequence[Tensor], cuts: Sequence[Cut], work: Work, dtype: t
     return [found[index] for index in range(len(parts))]
 
 
-def share_out(costs: Sequence[float], ranks: int) -> list[int]:
+def assign_tasks(costs: Sequence[float], ranks: int) -> list[int]:
     """Assign tasks to ranks greedily, giving the most expensive task to the least loaded rank."""
     load, owners = [0.0] * ranks, [0] * len(costs)
     for index in sorted(range(len(costs)), key=lambda index: (-costs[index], index)):

@@ -40,7 +40,7 @@ class Region:
         return cls(tuple((range(size),) for size in shape))
 
     @classmethod
-    def of(cls, parameter: Tensor) -> Region:
+    def from_parameter(cls, parameter: Tensor) -> Region:
         """Return the region of this rank's shard."""
         if not isinstance(parameter, DTensor):
             return cls.whole(parameter.shape)

@@ -64,7 +64,7 @@ class CheckpointedBlock:
         if not self._selective:
             return contextlib.nullcontext(), state
         saving, reusing = create_selective_checkpoint_contexts(_policy)
-        return saving, _nested(state, reusing)
+        return saving, _enter_both(state, reusing)
 
 
 def checkpoint_blocks(model: nn.Module, blocks: Iterable[nn.Module], mode: str) -> None:
@@ -98,7 +98,7 @@ def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
-def _nested(outer: Any, inner: Any) -> Any:
+def _enter_both(outer: Any, inner: Any) -> Any:
     with outer, inner:
         yield
 

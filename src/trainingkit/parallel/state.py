@@ -46,7 +46,7 @@ class ShardedState:
         if owner is not None and not self._holds_tensor(owner):
             return None
         region = self._stored_region(name, spec)
-        if region is not None and not region.overlaps(Region.of(self._parameter(name))):
+        if region is not None and not region.overlaps(Region.from_parameter(self._parameter(name))):
             return None
         parameter = self._dtensors.get(owner or "")
         if parameter is None or spec.shape != tuple(parameter.shape):
@@ -70,7 +70,7 @@ class ShardedState:
             if (region := self._stored_region(name, spec_of(tensor))) is not None:
                 quantized.setdefault(name.removesuffix(f"{SEPARATOR}{region}"), {})[region] = shards.pop(name)
         for name, stored in quantized.items():
-            shards[name] = reshard_state(name, stored, Region.of(self._parameter(name)))
+            shards[name] = reshard_state(name, stored, Region.from_parameter(self._parameter(name)))
         return shards
 
     def settings(self, optimizer: Optimizer, rank_states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -110,7 +110,7 @@ class ShardedState:
         """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
         if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._dtensors:
             return name
-        return f"{name}{SEPARATOR}{Region.of(self._parameter(name))}"
+        return f"{name}{SEPARATOR}{Region.from_parameter(self._parameter(name))}"
 
     def _stored_region(self, name: str, spec: TensorSpec) -> Region | None:
         """Return the region that a stored 8-bit state covers, or None for any other tensor."""

@@ -14,7 +14,7 @@ from trainingkit.planner.models import Transformer
 
 
 @dataclass(frozen=True)
-class Ceiling:
+class PeakThroughput:
     """A cluster's theoretical peak throughput for one model."""
 
     flops_per_s: float
@@ -34,10 +34,10 @@ class Ceiling:
         return tokens / self.tokens_per_s / 86400
 
 
-def ceiling(job: Job, cluster: Cluster) -> Ceiling:
+def ceiling(job: Job, cluster: Cluster) -> PeakThroughput:
     """Return the theoretical peak throughput of a job on a cluster."""
     params = job.model.params(active=True) if isinstance(job.model, Transformer) else job.model.params()
     per_token = (
         (4 + 2 * job.trained_share) * params if isinstance(job.model, Transformer) else 3.0 * job.model.forward_flops(1)
     )
-    return Ceiling(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)
+    return PeakThroughput(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)

@@ -79,7 +79,7 @@ def _other_shards(one: Layout) -> Iterator[tuple[str, Layout]]:
 def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbour:
     if layout.replicas == 1:
         layout = replace(layout, codec="none", every=1, tau=0)
-    refusal = illegal(plan, layout)
+    refusal = find_violated_rule(plan, layout)
     if refusal:
         return Neighbour(change, None, refusal)
     memory = peak_memory(plan.job, plan.cluster, layout)
@@ -92,7 +92,7 @@ def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbour:
     return Neighbour(change, other.step_s / plan.step_s - 1, _describe_slowdown(plan.time, other.time))
 
 
-def illegal(plan: Plan, layout: Layout) -> str:
+def find_violated_rule(plan: Plan, layout: Layout) -> str:
     """Return the description of the rule that a layout violates, or "" if it is valid."""
     job, model = plan.job, plan.job.model
     checks = {

@@ -10,7 +10,7 @@ import shlex
 from dataclasses import asdict
 from typing import Any
 
-from trainingkit.planner.cost.stages import dealt
+from trainingkit.planner.cost.stages import layer_counts
 from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.search.plan import Plan
@@ -55,7 +55,7 @@ def plan_table(plan: Plan) -> dict[str, Any]:
     if cluster.calibration.notes:
         table["calibration"] = cluster.calibration.model_dump(mode="json")
     if isinstance(job.model, Transformer):
-        table["layout"]["layers"] = [list(line) for line in dealt(job, layout)]
+        table["layout"]["layers"] = [list(line) for line in layer_counts(job, layout)]
     return table
 
 

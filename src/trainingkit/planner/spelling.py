@@ -12,7 +12,7 @@ from collections.abc import Iterable
 _RUNS = re.compile(r"\d+(?:\.\d+)?|[a-z]+")
 
 
-def meant_by(name: str, valid: Iterable[str]) -> str | None:
+def correct_spelling(name: str, valid: Iterable[str]) -> str | None:
     """Return the entry of `valid` that `name` is a misspelling of, or None."""
     typed = _RUNS.findall(name.lower())
     for one in valid:

@@ -73,10 +73,10 @@ def try_task(task: Callable[[], T]) -> tuple[T | None, CheckpointError | None]:
     except CheckpointError as error:
         return None, error
     except Exception as error:
-        return None, unforeseen(error)
+        return None, wrap_unexpected_error(error)
 
 
-def unforeseen(error: BaseException) -> CheckpointError:
+def wrap_unexpected_error(error: BaseException) -> CheckpointError:
     """Wrap an unexpected exception in a user-facing error."""
     return CheckpointError(
         f"A snapshot failed: {type(error).__name__}: {error}",

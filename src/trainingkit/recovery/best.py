@@ -18,6 +18,6 @@ def best_snapshot(folder: Path) -> tuple[Found, float] | None:
     """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
     newest, _ = newest_good(folder)
     improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
-    places = [place for place in layout.places(folder) if place.kind != "removed"]
+    places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
     ranked = ((judge(place), loss) for step, loss in improvements for place in places if place.step == step)
     return next(((found, loss) for found, loss in ranked if found.problem is None), None)

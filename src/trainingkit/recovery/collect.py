@@ -32,7 +32,7 @@ def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[Collected]
     Raises:
         ConfigError: If a source has no intact snapshot in common with `folder`. Nothing has been changed then.
     """
-    own, others = _intact(folder), [_intact(source) for source in sources]
+    own, others = _find_intact_snapshots(folder), [_find_intact_snapshots(source) for source in sources]
     for source, other in zip(sources, others, strict=True):
         if not own.keys() & other.keys():
             raise ConfigError(
@@ -61,7 +61,7 @@ def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[Collected]
         yield Collected(listed.step, added, missing)
 
 
-def _intact(folder: Path) -> dict[tuple[int, float], tuple[Path, Manifest]]:
+def _find_intact_snapshots(folder: Path) -> dict[tuple[int, float], tuple[Path, Manifest]]:
     """Return the newest intact snapshot of each step, keyed by the step and time that identify it across disks."""
     paths = {found.step: found.path for found in reversed(find(folder)) if found.problem is None}
     manifests = {path: manifest.read(path) for path in paths.values()}

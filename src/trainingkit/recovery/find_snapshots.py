@@ -67,7 +67,7 @@ def judge(place: Place, *, contents: bool = True) -> Found:
 
 
 def _verify_all(folder: Path) -> Iterator[Found]:
-    return (judge(place) for place in layout.places(folder) if place.kind != "removed")
+    return (judge(place) for place in layout.list_snapshot_folders(folder) if place.kind != "removed")
 
 
 def manifest_problem(path: Path, listed: Manifest) -> str | None:

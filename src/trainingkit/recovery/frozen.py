@@ -30,13 +30,13 @@ class FrozenTensors:
     digests: Mapping[str, str] = field(default_factory=dict)
 
     @staticmethod
-    def of(tensors: Mapping[str, Tensor]) -> FrozenTensors:
+    def from_tensors(tensors: Mapping[str, Tensor]) -> FrozenTensors:
         """Compute the digests of `tensors`."""
         return FrozenTensors(tensors, {name: tensor_digest(own_part(tensor)) for name, tensor in tensors.items()})
 
     def streams(self) -> dict[str, TensorStream]:
         """Return streams of the live tensors."""
-        return {name: TensorStream.of(tensor) for name, tensor in self.tensors.items()}
+        return {name: TensorStream.from_tensor(tensor) for name, tensor in self.tensors.items()}
 
     def write(self, path: Path, names: Iterable[str]) -> FileRecord:
         """Write the tensors with the given names to one file.
@@ -46,7 +46,7 @@ class FrozenTensors:
         """
         tensors = {name: self.tensors[name] for name in names}
         record = store.write(path, FrozenTensors(tensors).streams())
-        for name, digest in FrozenTensors.of(tensors).digests.items():
+        for name, digest in FrozenTensors.from_tensors(tensors).digests.items():
             if digest != self.digests[name]:
                 raise NotWritten("A frozen parameter changed while the snapshot was being written.", found=name)
         return record

@@ -35,7 +35,7 @@ def step_of(path: Path) -> int | None:
     return int(match[1] or match[2]) if match else None
 
 
-def published(folder: Path, step: int) -> Path:
+def published_path(folder: Path, step: int) -> Path:
     """Return the path of the completed snapshot of `step`."""
     return folder / f"step-{step:08d}"
 
@@ -45,7 +45,7 @@ def aside(folder: Path, step: int, kind: str) -> Path:
     return folder / f".step-{step:08d}.{kind}"
 
 
-def places(folder: Path) -> list[Place]:
+def list_snapshot_folders(folder: Path) -> list[Place]:
     """List all snapshot folders by name, newest step first, and within a step the published one first."""
     found: list[Place] = []
     for path in folder.iterdir() if folder.is_dir() else ():
@@ -58,7 +58,7 @@ def places(folder: Path) -> list[Place]:
 def published_paths(folder: Path) -> list[Path]:
     """Return the folders of the published snapshots, newest first. An unreadable `folder` has none."""
     try:
-        return [place.path for place in places(folder) if place.kind == PUBLISHED]
+        return [place.path for place in list_snapshot_folders(folder) if place.kind == PUBLISHED]
     except OSError:
         return []
 
@@ -85,7 +85,7 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
         old_is_good: Whether an existing snapshot of the same step is intact. If so, it is moved aside, where it stays
             usable, before the new one takes its name. A damaged one is deleted.
     """
-    final = published(folder, step)
+    final = published_path(folder, step)
     if final.exists():
         replaced = aside(folder, step, "replaced")
         if not old_is_good:

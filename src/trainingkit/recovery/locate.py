@@ -139,7 +139,7 @@ class LocatedSnapshot:
             for name, (source, record) in stored.items():
                 link_or_copy(source, partial / name)
                 present[name] = record
-            live = FrozenTensors.of(frozen)
+            live = FrozenTensors.from_tensors(frozen)
             for file in plan_files({0: list_shards(live.streams(), live.digests)}):
                 if file.name in needed and file.name not in present:
                     present[file.name] = live.write(partial / file.name, file.tensors)
@@ -162,7 +162,7 @@ def commit_copied(folder: Path, listed: Manifest, copied: set[str]) -> Path:
         replaced = layout.aside(folder, listed.step, "replaced")
         if replaced.exists():
             layout.remove(folder, listed.step, replaced)
-    return layout.published(folder, listed.step)
+    return layout.published_path(folder, listed.step)
 
 
 def locate(
@@ -190,12 +190,12 @@ def locate(
                 f"the shards written on {hosts} are missing. Resume with those hosts, or add a copy of their run "
                 "folders with `trainingkit recover RUN --collect COPY`"
             )
-            skipped.append(Found(candidate, layout.published(target.folder, candidate), problem))
+            skipped.append(Found(candidate, layout.published_path(target.folder, candidate), problem))
     return None, skipped
 
 
 def _places(target: Target) -> list[layout.Place]:
-    places = layout.places(target.folder) if target.disks.is_leader else []
+    places = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
     return [place for place in places if place.kind != "removed"]
 
 

@@ -201,7 +201,7 @@ def _publish(own: Path, whole: Manifest) -> None:
     with explained_write_errors(own, whole.total_bytes):
         partial = own / PARTIAL
         write_atomic(partial / manifest.MANIFEST, manifest.render(whole))
-        final = layout.published(own, whole.step)
+        final = layout.published_path(own, whole.step)
         if final.exists():
             shutil.rmtree(final)
         partial.rename(final)

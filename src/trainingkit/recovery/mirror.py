@@ -60,7 +60,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
     """
     if disks.shared:
         with contextlib.suppress(OSError):  # a folder without an ID is identified by its snapshots
-            if disks.is_leader and not layout.places(run.snapshots) and not has_memory(run.snapshots):
+            if disks.is_leader and not layout.list_snapshot_folders(run.snapshots) and not has_memory(run.snapshots):
                 write_history(run, History(uuid.uuid4().hex))
         return
     gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=DOING)

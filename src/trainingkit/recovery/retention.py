@@ -36,13 +36,15 @@ def prune(
         OSError: If a folder cannot be removed.
     """
     removed: list[Removed] = []
-    for place, reason in _unneeded(layout.places(folder), keep, just_written, distrusted, best):
+    for place, reason in _find_unneeded_folders(
+        layout.list_snapshot_folders(folder), keep, just_written, distrusted, best
+    ):
         layout.remove(folder, place.step, place.path)
         removed.append(Removed(place.step, place.path, reason))
     return removed
 
 
-def _unneeded(
+def _find_unneeded_folders(
     places: list[Place], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
 ) -> Iterator[tuple[Place, str]]:
     faults = {place: _find_problem(place, just_written, distrusted) for place in places}

@@ -21,7 +21,7 @@ from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
-from trainingkit.recovery.all_ranks import unforeseen
+from trainingkit.recovery.all_ranks import wrap_unexpected_error
 from trainingkit.recovery.dtensors import own_part
 from trainingkit.recovery.file_plan import owner_of, select_within
 from trainingkit.recovery.frozen import FrozenTensors
@@ -123,7 +123,9 @@ class Snapshots:
         """
         self.wait()
         start = time.perf_counter()
-        job = self._job(step, tensors, state, shared or {}, frozen=frozen, best_steps=best_steps, dtypes=dtypes or {})
+        job = self._make_write_job(
+            step, tensors, state, shared or {}, frozen=frozen, best_steps=best_steps, dtypes=dtypes or {}
+        )
         target, writes_frozen = self._target, False
         with self._deferring_errors(step):
             work = assign(target, job, target.folder if memory is None else rank_folder(memory, target.rank))
@@ -180,7 +182,7 @@ class Snapshots:
     ) -> None:
         self.close()
 
-    def _job(
+    def _make_write_job(
         self,
         step: int,
         tensors: Mapping[str, Tensor],
@@ -197,16 +199,20 @@ class Snapshots:
             texts = {rank_file(self._target.rank): jsonstate.dumps(state, where="state")}
             if self._target.rank == 0:
                 texts[SHARED] = jsonstate.dumps(shared, where="shared")
-            unchanged = self._unchanged({name: tensors[name] for name in frozen if owner_of(name) is None})
-            streams = {n: TensorStream.of(t, dtypes.get(n)) for n, t in tensors.items() if n not in unchanged.tensors}
+            unchanged = self._find_unchanged_tensors({name: tensors[name] for name in frozen if owner_of(name) is None})
+            streams = {
+                n: TensorStream.from_tensor(t, dtypes.get(n)) for n, t in tensors.items() if n not in unchanged.tensors
+            }
             return Job(step, streams, texts, unchanged, best_steps)
         except Exception as problem:
             return Job(step, problem=problem)
 
-    def _unchanged(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
+    def _find_unchanged_tensors(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
         """Return the tensors that have been equal in every save. A loop may update a frozen one, as for an EMA."""
         known = self._frozen_digests
-        current = FrozenTensors.of({name: t for name, t in tensors.items() if known.get(name, "") is not None}).digests
+        current = FrozenTensors.from_tensors(
+            {name: t for name, t in tensors.items() if known.get(name, "") is not None}
+        ).digests
         known |= {name: digest if known.get(name, digest) == digest else None for name, digest in current.items()}
         digests = {name: digest for name, digest in current.items() if known[name]}
         return FrozenTensors({name: tensors[name] for name in digests}, digests)
@@ -247,7 +253,7 @@ class Snapshots:
         except CheckpointError as error:
             self._error = error
         except caught as error:
-            self._error = unforeseen(error)
+            self._error = wrap_unexpected_error(error)
             self._error.__cause__ = error
         else:
             return
@@ -257,11 +263,11 @@ class Snapshots:
         for name, tensor in tensors.items():
             if owner_of(name) not in (None, self._target.rank):
                 raise CheckpointError(
-                    "A tensor name belongs to another rank.",
+                    "Cannot save a tensor whose name has another rank's prefix.",
                     field="tensors",
                     found=name,
                     expected=f"rank-{self._target.rank}/... or a name without a rank",
-                    next_step="Save a tensor under the number of the rank that has it.",
+                    next_step="Use this rank's prefix, or no prefix if all ranks hold the same tensor.",
                 )
             if tensor.layout is not torch.strided or tensor.is_meta:
                 raise CheckpointError(

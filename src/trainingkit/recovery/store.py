@@ -135,12 +135,12 @@ class Reader:
     def plan(self, name: str, tensor: Tensor) -> list[ReadItem]:
         """Return the reads that fill this rank's shard of `tensor`. Raise CheckpointError if they leave a gap."""
         if name not in self.specs or self.specs[name].shape != tuple(tensor.shape):
-            raise _unreadable(self._folder, f"there is no {name} of shape {list(tensor.shape)}")
+            raise _unreadable_error(self._folder, f"there is no {name} of shape {list(tensor.shape)}")
         shard = ChunkStorageMetadata(torch.Size(shard_offsets(tensor)), own_part(tensor).shape)
         items = create_read_items_for_chunk_list(name, self._entries[name], [shard])
         unread = math.prod(shard.sizes) - sum(item.lengths.numel() for item in items)
         if unread > 0:
-            raise _unreadable(self._folder, f"{unread} elements of {name} are in no file")
+            raise _unreadable_error(self._folder, f"{unread} elements of {name} are in no file")
         return [item for item in items if item.lengths.numel()]
 
     def execute(self, items: Iterable[ReadItem], shards: Mapping[str, Tensor], folder: Path) -> None:
@@ -156,7 +156,7 @@ class Reader:
                         target = shards[name][_slices(item.dest_offsets, item.lengths)]
                         target.copy_(file.get_slice(name)[_slices(item.storage_offsets, item.lengths)])
         except (OSError, safetensors.SafetensorError) as error:
-            raise _unreadable(folder, f"{type(error).__name__}: {error}") from error
+            raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
 
     def in_crowded_files(self, limit: int) -> set[str]:
         """Return the names of the tensors in files that hold more than `limit` of them."""
@@ -168,7 +168,7 @@ def _slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]
     return tuple(slice(offset, offset + length) for offset, length in zip(offsets, lengths, strict=True))
 
 
-def _unreadable(folder: Path, reason: str) -> CheckpointError:
+def _unreadable_error(folder: Path, reason: str) -> CheckpointError:
     return CheckpointError(
         f"The tensors of a snapshot could not be read: {reason}",
         field="snapshots",

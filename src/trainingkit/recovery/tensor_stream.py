@@ -33,7 +33,7 @@ class TensorStream:
     chunks: Callable[[], Iterable[Tensor]]
 
     @staticmethod
-    def of(tensor: Tensor, dtype: torch.dtype | None = None) -> TensorStream:
+    def from_tensor(tensor: Tensor, dtype: torch.dtype | None = None) -> TensorStream:
         """Stream a live tensor, optionally cast to `dtype`. It must not change until the stream has been read."""
         shard, stored = own_part(tensor), dtype or tensor.dtype
         full_shape = list(tensor.shape) if isinstance(tensor, DTensor) else None

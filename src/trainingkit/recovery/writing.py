@@ -300,12 +300,12 @@ def seal(folder: Path, listed: Manifest) -> None:
 
 def publish(folder: Path, step: int) -> None:
     """Give a sealed partial folder its final name."""
-    old = Place(step, PUBLISHED, layout.published(folder, step))
+    old = Place(step, PUBLISHED, layout.published_path(folder, step))
     layout.publish(folder, step, old_is_good=old.path.exists() and judge(old).problem is None)
 
 
 def _prune(target: Target, job: Job) -> None:
-    target.distrusted.discard(layout.published(target.folder, job.step))
+    target.distrusted.discard(layout.published_path(target.folder, job.step))
     try:
         for removed in retention.prune(
             target.folder, keep=target.keep, just_written=job.step, distrusted=target.distrusted, best=job.best_steps

@@ -52,12 +52,12 @@ def plural(count: int, word: str) -> str:
     return f"{count} {word}" if count == 1 else f"{count:,} {word}s".replace(",", " ")
 
 
-def joined(words: list[str]) -> str:
+def join_words(words: list[str]) -> str:
     """Join words as in 'a, b and c'."""
     return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} and {words[-1]}"
 
 
-def moment(time_s: float) -> str:
+def format_timestamp(time_s: float) -> str:
     """Format a Unix time as in '2026-11-30 13:35 UTC'."""
     try:
         return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
@@ -110,7 +110,7 @@ def time_sentence(shares: TimeShares | None) -> str:
     if shares is None:
         return "No step was recorded, so no time was measured."
     parts = [f"{name} {percent(share)}" for name, share in shares.shares.items() if share >= 0.005][:6]
-    return f"Of each step's {format_seconds(shares.step_s)}: {joined(parts) if parts else 'nothing was measured'}."
+    return f"Of each step's {format_seconds(shares.step_s)}: {join_words(parts) if parts else 'nothing was measured'}."
 
 
 def between_sentence(shares: TimeShares) -> str:
@@ -209,7 +209,7 @@ def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
     """Count how often workers left and joined without a restart, or return nothing if they never did."""
     left, came = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
     counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", came)) if count]
-    return [f"Workers {joined(counts)} without a restart."] if counts else []
+    return [f"Workers {join_words(counts)} without a restart."] if counts else []
 
 
 def bytes_sentence(mean_bytes: float, sync: Mapping[str, Any]) -> str:

@@ -131,7 +131,7 @@ def validation_unit(run: RunData) -> str | None:
     return "loss" if run.evals else None
 
 
-def finite(value: Any) -> float | None:
+def finite_or_none(value: Any) -> float | None:
     """Return `value` as a float if it is a finite number, otherwise None."""
     return float(value) if isinstance(value, (int, float)) and math.isfinite(value) else None
 
@@ -143,7 +143,7 @@ def loss_change(run: RunData, table: StepTable) -> LossChange | None:
     """
     metric = validation_unit(run)
     if metric is not None and len(run.evals) >= 2:
-        values = [finite(e.metrics.get(metric)) for e in run.evals]
+        values = [finite_or_none(e.metrics.get(metric)) for e in run.evals]
         steps = [e.step for e in run.evals]
         return _change("validation", metric.replace("_", " "), values, steps, len(values))
     if len(table) == 0:
@@ -186,7 +186,7 @@ def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
 
 def snapshot_cost(run: RunData) -> SnapshotCost:
     """Sum the snapshot costs over all attempts, including repeated steps."""
-    recorded_s = [finite(e.detail.get("waited_s")) for e in run.events if e.event == "snapshot"]
+    recorded_s = [finite_or_none(e.detail.get("waited_s")) for e in run.events if e.event == "snapshot"]
     waited = [seconds for seconds in recorded_s if seconds is not None]
     return SnapshotCost(len(waited), sum(waited))
 

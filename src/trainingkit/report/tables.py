@@ -11,7 +11,7 @@ from trainingkit.core.decisions import FORMAT_OF, TUNED
 from trainingkit.core.records import StartRecord
 from trainingkit.core.units import format_bytes, format_count
 from trainingkit.report.rundata import RunData
-from trainingkit.report.sentences import moment
+from trainingkit.report.sentences import format_timestamp
 
 MAX_ROWS = 300
 
@@ -86,7 +86,7 @@ def attempts_table(run: RunData) -> Table:
     """List each attempt's start time, worker count and starting step."""
     first = {s.attempt: s for s in reversed(run.starts)}
     starts = [first[attempt] for attempt in sorted(first)]
-    rows = tuple((str(s.attempt), moment(s.time_s), str(s.world_size), str(s.start_step)) for s in starts)
+    rows = tuple((str(s.attempt), format_timestamp(s.time_s), str(s.world_size), str(s.start_step)) for s in starts)
     note = f"{run.repeated_steps} step(s) were repeated after a resume; the report shows the later results."
     return Table("Attempts", ("attempt", "started", "workers", "after step"), rows, note if run.repeated_steps else "")
 
@@ -144,7 +144,7 @@ def formats_table(run: RunData) -> Table | None:
 
 def events_table(run: RunData) -> Table:
     """List events such as snapshots, skipped steps and resumes in order."""
-    rows = ((moment(e.time_s), str(e.step), str(e.event).replace("_", " "), str(e.text)) for e in run.events)
+    rows = ((format_timestamp(e.time_s), str(e.step), str(e.event).replace("_", " "), str(e.text)) for e in run.events)
     return _truncated_table("Events", ("when", "step", "event", "what happened"), rows, "No event was recorded.")
 
 

@@ -70,7 +70,7 @@ class BucketShape:
     element_bytes: int = 4
 
     @staticmethod
-    def of(bucket: GradBucket, names: Mapping[Any, str]) -> BucketShape:
+    def from_ddp_bucket(bucket: GradBucket, names: Mapping[Any, str]) -> BucketShape:
         """Return the shape of a DDP bucket."""
         parameters = bucket.parameters()
         sizes = {names[p]: p.numel() for p in parameters}
@@ -204,18 +204,18 @@ class Buckets:
         """Free all but the residuals and second moments, which wait on the host until their buckets are used again."""
         self._release_outdated({name for key in self._buckets for name in key})
 
-    def of(self, shape: BucketShape) -> Bucket:
+    def get_or_create(self, shape: BucketShape) -> Bucket:
         """Return the bucket with this shape, creating it on first use."""
         if shape.key not in self._buckets:
             self._release_outdated(set(shape.key))
-            self._buckets[shape.key] = self._new(shape)
+            self._buckets[shape.key] = self._create_bucket(shape)
         return self._buckets[shape.key]
 
     def with_residuals(self, shape: BucketShape) -> Bucket | None:
         """Return the bucket with this shape if its parameters may have residuals, otherwise None."""
         waits = any(name in self._waiting["own"] or name in self._waiting["answer"] for name in shape.key)
         placed = any(set(key) & set(shape.key) for key in self._buckets)
-        return self.of(shape) if waits or placed else None
+        return self.get_or_create(shape) if waits or placed else None
 
     def drop(self, shape: BucketShape, kept: Container[str] = ()) -> bool:
         """Delete a bucket and its residuals, except those named in `kept`. Returns whether any were kept."""
@@ -300,7 +300,7 @@ class Buckets:
         shape = self._shapes.get(name)
         return shape is not None and scheme.low_rank is not None and is_factorized(scheme.low_rank, *shape)
 
-    def _new(self, shape: BucketShape) -> Bucket:
+    def _create_bucket(self, shape: BucketShape) -> Bucket:
         key, plans = shape.key, self._split(shape, self._scheme)
         kinds = [plan.compressed for plan in plans]
         parts = [

@@ -394,7 +394,7 @@ class CompressedSync(Sync):
         self._needs_unused = not incomplete and (self._adds_residuals or not self._is_plain)
         if any(parameter not in self._names for parameter in bucket.parameters()):
             self._learn_new_parameters()
-        shape = BucketShape.of(bucket, self._names)
+        shape = BucketShape.from_ddp_bucket(bucket, self._names)
         self._policy_feed.shapes.append(shape)
         self._timer.bucket_ready()
         if self._is_plain:

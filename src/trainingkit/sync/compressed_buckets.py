@@ -5,6 +5,7 @@
     3  Round.stages[1]              queue thread 1     sums the messages of all ranks, then encodes and sends the mean
     4  CompressedBuckets._decode    queue thread 2     decodes the same bytes on all ranks into the bucket
     5  CompressedBuckets._finish    queue thread 2     records and frees the messages, and resolves the future
+    6  Sync.clip                    training thread    clips the averaged gradients, once all buckets have arrived
 
 Afterwards `CompressedSync.commit`, on the training thread, keeps the compression error as a residual for the next step.
 Two ranks skip stage 3, and a hierarchical exchange has more stages (`exchange.kinds`). `sync.compressed` decides
@@ -92,7 +93,7 @@ class CompressedBuckets:
 
     def send(self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float]) -> Future[torch.Tensor]:
         """Start averaging a bucket in place. `scale` returns the loss scale of its gradients, and may block."""
-        ready = self._buckets.of(shape)
+        ready = self._buckets.get_or_create(shape)
         codec = self._formats.codec(ready.place, self._level)
         round_ = ready.round(self._level, self._buckets.owner, codec)
         sent = _InFlight(shape, codec, ready, round_, buffer, scale, _future(buffer))

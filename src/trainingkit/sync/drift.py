@@ -31,7 +31,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import HostCopy
 from trainingkit.sync.control import next_group_key
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.reducer import exchanged
+from trainingkit.sync.reducer import list_exchanged_parameters
 
 SAMPLE_ELEMENTS = 16
 CHECK_EVERY = 256
@@ -99,7 +99,9 @@ class DriftCheck:
     def _sample(self) -> Sample:
         names = parameter_names(self._ddp.module)
         sample = {}
-        copies = {each: HostCopy(_sample_of(each)) for each in filter(torch.numel, exchanged(self._ddp))}
+        copies = {
+            each: HostCopy(_sample_of(each)) for each in filter(torch.numel, list_exchanged_parameters(self._ddp))
+        }
         for copy in reversed(copies.values()):  # only the last one blocks
             copy.wait()
         for parameter, copy in copies.items():

@@ -134,7 +134,7 @@ def _own_group(
 
 def _explicit(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
     assert not isinstance(choice, str)
-    islands = Islands.of(choice, field=FIELD)
+    islands = Islands.from_groups(choice, field=FIELD)
     if islands.ranks != ranks:
         raise ConfigError(
             "sync.islands does not match the ranks of this job.",

@@ -82,7 +82,7 @@ def mean_again(
     found: dict[str, torch.Tensor] = {}
     for each in kept:
         buckets.use(each.level)
-        bucket = buckets.of(BucketShape(each.names, {name: sizes[name] for name in each.names}))
+        bucket = buckets.get_or_create(BucketShape(each.names, {name: sizes[name] for name in each.names}))
         round_ = bucket.round(each.level, rank, each.codec)
         assert isinstance(round_, Repeatable)
         flat = torch.zeros(sum(sizes[name] for name in each.names), dtype=torch.float32, device=buckets.device)

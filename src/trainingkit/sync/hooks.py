@@ -62,13 +62,13 @@ Listener = Callable[[Optimizer], None]
 
 def register_step_hooks(before: Listener | None, after: Listener) -> list[Any]:
     """Call bound methods before and after every `optimizer.step()` in the process. Returns removable handles."""
-    handles = [register_optimizer_step_post_hook(_weakly(after))]
+    handles = [register_optimizer_step_post_hook(_make_weak_hook(after))]
     if before is not None:
-        handles.append(register_optimizer_step_pre_hook(_weakly(before)))
+        handles.append(register_optimizer_step_pre_hook(_make_weak_hook(before)))
     return handles
 
 
-def _weakly(listener: Listener) -> Callable[[Optimizer, Any, Any], None]:
+def _make_weak_hook(listener: Listener) -> Callable[[Optimizer, Any, Any], None]:
     reference = weakref.WeakMethod(listener)
 
     def hook(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:

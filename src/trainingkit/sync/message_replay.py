@@ -40,7 +40,7 @@ class GradientDecoder:
         self._sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items()}
         self._buckets = Buckets(
             codecs,
-            _silent(ranks),
+            _make_stub_communicators(ranks),
             compressed,
             clock=StageClock(),
             weight=float,
@@ -82,7 +82,7 @@ def apply_round(
             Codec(matrices),
             Codec(exempt),
             exchange,
-            _silent(len(messages)),
+            _make_stub_communicators(len(messages)),
             compressed,
             {},
             StageClock(),
@@ -103,6 +103,6 @@ def apply_round(
             stored.copy_(view)
 
 
-def _silent(ranks: int) -> list[Communicator]:
+def _make_stub_communicators(ranks: int) -> list[Communicator]:
     """Return stand-ins for the communicators of an exchange. Decoding reads only their sizes."""
     return [cast(Communicator, SimpleNamespace(rank=0, world_size=ranks))] * 2

@@ -41,7 +41,7 @@ def trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [parameter for parameter in model.parameters() if parameter.requires_grad]
 
 
-def exchanged(ddp: DistributedDataParallel) -> list[nn.Parameter]:
+def list_exchanged_parameters(ddp: DistributedDataParallel) -> list[nn.Parameter]:
     """Return the parameters that a reducer built now would exchange, in DDP's order."""
     return ddp._build_params_for_reducer()[0]
 
@@ -67,7 +67,7 @@ def unused_by_all_ranks(ddp: DistributedDataParallel) -> Callable[[], list[nn.Pa
     used_map = ddp.reducer._get_local_used_map()
     if used_map.is_cpu and bool(used_map.all()):
         return list
-    used, parameters = HostCopy(used_map.clone()), exchanged(ddp)
+    used, parameters = HostCopy(used_map.clone()), list_exchanged_parameters(ddp)
 
     def read() -> list[nn.Parameter]:
         counts = used.wait().tolist()
@@ -109,7 +109,7 @@ def rebuild_reducer(ddp: DistributedDataParallel, known: Collection[nn.Parameter
         known: Parameters to keep in the reducer even if they are frozen now. They count as unused until unfrozen.
     """
     ddp._remove_autograd_hooks()
-    with _unfrozen([parameter for parameter in known if not parameter.requires_grad]):
+    with _temporarily_unfreeze([parameter for parameter in known if not parameter.requires_grad]):
         parameters, sparse = ddp._build_params_for_reducer()
         names = ddp._build_debug_param_to_name_mapping(parameters)
         ddp._ddp_init_helper(parameters, sparse, names, ddp.static_graph)
@@ -134,7 +134,7 @@ def align_parameters(ddp: DistributedDataParallel, parameters: Collection[nn.Par
 
 
 @contextlib.contextmanager
-def _unfrozen(parameters: Collection[nn.Parameter]) -> Iterator[None]:
+def _temporarily_unfreeze(parameters: Collection[nn.Parameter]) -> Iterator[None]:
     """Temporarily mark parameters as trainable, so that DDP accepts them."""
     for parameter in parameters:
         parameter.requires_grad_(True)
@@ -176,8 +176,8 @@ class UnfreezeWatcher:
         if getattr(ddp, "EXCHANGES_ALL", False):  # StepDDP rebuilds its own reducer
             self._left, self._handle = [], None
             return
-        known = exchanged(ddp)
-        self._left = self._others(known if len(known) == count(ddp) else [])
+        known = list_exchanged_parameters(ddp)
+        self._left = self._find_other_parameters(known if len(known) == count(ddp) else [])
         self._handle = ddp.register_forward_pre_hook(ModuleHook(self._before_forward))
 
     def close(self) -> None:
@@ -199,10 +199,10 @@ class UnfreezeWatcher:
             more,
         )
         rebuild_reducer(self._ddp, ())
-        self._left = self._others(exchanged(self._ddp))
+        self._left = self._find_other_parameters(list_exchanged_parameters(self._ddp))
         self._changed()
 
-    def _others(self, known: list[nn.Parameter]) -> list[nn.Parameter]:
+    def _find_other_parameters(self, known: list[nn.Parameter]) -> list[nn.Parameter]:
         """Return the parameters that are neither in `known` nor ignored by DDP."""
         ignored, there = self._ddp.parameters_to_ignore, set(known)
         named = self._ddp.module.named_parameters()

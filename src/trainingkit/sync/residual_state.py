@@ -132,7 +132,7 @@ def redistribute(states: Sequence[ResidualState], world_size: int) -> list[Resid
     from the first old rank, and the residuals are normalized by them again.
     """
     square = moments(states[0])
-    missing = pending(states)
+    missing = sum_pending_error(states)
     mean = {
         n: (values / normalization_unit(square[n]) if n in square else values).float() for n, values in missing.items()
     }
@@ -142,7 +142,7 @@ def redistribute(states: Sequence[ResidualState], world_size: int) -> list[Resid
     ]
 
 
-def pending(states: Sequence[ResidualState]) -> dict[str, torch.Tensor]:
+def sum_pending_error(states: Sequence[ResidualState]) -> dict[str, torch.Tensor]:
     """Return the total error still owed to the mean, by name: the mean of `own` plus the sum of `answer`.
 
     The results are flat float64 tensors in gradient units. Normalized residuals are converted in fp32.

@@ -142,6 +142,6 @@ class SyncSection(Section):
         ):
             raise ValueError("'auto', 'off', or ranks by island, for example [[0, 1], [2, 3]]")
         try:
-            return [list(group) for group in Islands.of(islands, field="sync.islands").groups]
+            return [list(group) for group in Islands.from_groups(islands, field="sync.islands").groups]
         except ConfigError as error:
             raise ValueError(f"islands: {error}") from error

@@ -72,7 +72,7 @@ class StepDDP(VectorsLastDDP):
             self._overlaps = True
         if self._overlaps:
             self._expect(trainable)
-            with self._exchanging(trainable):
+            with self._exchange_context(trainable):
                 _backward(loss)
         else:
             self._times_reached.clear()
@@ -109,7 +109,7 @@ class StepDDP(VectorsLastDDP):
         # A node's hooks, including DDP's, run in the stream that was current when the node was created.
         waits = [self._nodes[each].register_prehook(partial(_wait, event, each)) for each, event in written.items()]
         try:
-            with self._exchanging(written):
+            with self._exchange_context(written):
                 MarkReady.apply(*written).backward()
         finally:
             for handle in waits:
@@ -126,7 +126,7 @@ class StepDDP(VectorsLastDDP):
         build = partial(super()._ddp_init_helper, parameters, *args, **kwargs)
         self._views = BucketViews(parameters if self.gradient_as_bucket_view else (), build)
 
-    def _exchanging(self, parameters: Iterable[nn.Parameter]) -> contextlib.AbstractContextManager[None]:
+    def _exchange_context(self, parameters: Iterable[nn.Parameter]) -> contextlib.AbstractContextManager[None]:
         """Return the context for a backward pass in which DDP reads these gradients.
 
         Without a communication hook, DDP divides a gradient that is already in its bucket by N, but multiplies any

@@ -16,12 +16,12 @@ from trainingkit.data import split
 from trainingkit.data.dataset_files import DatasetFiles, cell, rows_of
 from trainingkit.data.files import DataFile, files_cache_key
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import CacheStats, Dropped, Encoded, SampleCache, cached_samples
+from trainingkit.data.sample_cache import CacheStats, DroppedRow, EncodedRow, SampleCache, cached_samples
 from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.task_input import TaskInput
 
 T = TypeVar("T")
-Encode = Callable[[Sequence[Row]], Sequence[Encoded | Dropped]]
+Encode = Callable[[Sequence[Row]], Sequence[EncodedRow | DroppedRow]]
 """Tokenizes a batch of rows and returns one result per row. Raises ValueError if a row is malformed."""
 
 BATCH_ROWS = 64
@@ -80,7 +80,7 @@ class EncodedSplits:
 def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplits:
     """Tokenize a task's tables. `key` lists what `encode` depends on besides the tokenizer and `seq_len`."""
 
-    def checked(rows: Sequence[Row]) -> Sequence[Encoded | Dropped]:
+    def checked(rows: Sequence[Row]) -> Sequence[EncodedRow | DroppedRow]:
         results = encode(rows)
         check_vocabulary(results, data.model.vocab_size)
         return results
@@ -115,10 +115,13 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
     return EncodedSplits(*(Selection(cache, rows) for rows in split.rows(cache.stats.kept, validation_share)))
 
 
-def check_vocabulary(results: Sequence[Encoded | Dropped], vocab_size: int) -> None:
+def check_vocabulary(results: Sequence[EncodedRow | DroppedRow], vocab_size: int) -> None:
     """Raise ValueError if a token id has no row in the model's embedding."""
     sequences = (
-        each.sequences.get(key, ()) for each in results if isinstance(each, Encoded) for key in ("input_ids", "labels")
+        each.sequences.get(key, ())
+        for each in results
+        if isinstance(each, EncodedRow)
+        for key in ("input_ids", "labels")
     )
     highest = max((int(np.max(values, initial=0)) for values in sequences), default=0)
     if highest >= vocab_size:
@@ -145,7 +148,7 @@ def valid_unicode(text: str) -> str:
     return text
 
 
-def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list[Encoded]:
+def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list[EncodedRow]:
     """Tokenize with special tokens, which truncation preserves. `texts` are keyword arguments of the tokenizer."""
     encoded = tokenizer(**texts, return_attention_mask=False, verbose=False)
     too_long = [len(ids) > seq_len for ids in encoded["input_ids"]]
@@ -153,7 +156,7 @@ def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list
         encoded = tokenizer(**texts, return_attention_mask=False, truncation=True, max_length=seq_len)
         if tokenizer.is_fast:  # The backend remembers the limit, and export would save it.
             tokenizer.backend_tokenizer.no_truncation()
-    return [Encoded({key: values[row] for key, values in encoded.items()}, cut) for row, cut in enumerate(too_long)]
+    return [EncodedRow({key: values[row] for key, values in encoded.items()}, cut) for row, cut in enumerate(too_long)]
 
 
 def batched(items: Iterable[T], size: int, describe: Callable[[int], str]) -> Iterator[list[T]]:
@@ -172,7 +175,7 @@ def batched(items: Iterable[T], size: int, describe: Callable[[int], str]) -> It
         sys.stderr.write("\r\x1b[K")
 
 
-def _encode_rows(tables: Sequence[DataFile], encode: Encode, field: str) -> Iterator[Encoded | Dropped | str]:
+def _encode_rows(tables: Sequence[DataFile], encode: Encode, field: str) -> Iterator[EncodedRow | DroppedRow | str]:
     warnings: list[str] = []
     total = _count_lines(tables)
     of_total = f" of {total:,}" if total else ""
@@ -182,11 +185,11 @@ def _encode_rows(tables: Sequence[DataFile], encode: Encode, field: str) -> Iter
         except ValueError:  # Repeat one row at a time to find the line.
             results = [_encode_row(row, encode, field) for row in rows]
         for row, result in zip(rows, results, strict=True):
-            yield Dropped(result.reason, row.location) if isinstance(result, Dropped) else result
+            yield DroppedRow(result.reason, row.location) if isinstance(result, DroppedRow) else result
     yield from warnings
 
 
-def _encode_row(row: Row, encode: Encode, field: str) -> Encoded | Dropped:
+def _encode_row(row: Row, encode: Encode, field: str) -> EncodedRow | DroppedRow:
     try:
         return encode([row])[0]
     except ValueError as error:

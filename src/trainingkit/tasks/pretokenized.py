@@ -11,7 +11,7 @@ import numpy as np
 from trainingkit.data.contract import Corpus
 from trainingkit.data.padding import IGNORED, LOSS_MASKS
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import Dropped, Encoded
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.encoding import encode_for_model
 from trainingkit.tasks.overview import Labels
 from trainingkit.tasks.row_samples import task_corpus
@@ -34,14 +34,14 @@ class TokenRows:
         """Select the columns of a task's input that the model or the loss needs."""
         return cls(token_columns(data.files.head[0], "input_ids"), labels, data.seq_len)
 
-    def __call__(self, rows: Sequence[Row]) -> list[Encoded | Dropped]:
+    def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
         return [self._encode(row) for row in rows]
 
-    def _encode(self, row: Row) -> Encoded | Dropped:
+    def _encode(self, row: Row) -> EncodedRow | DroppedRow:
         ids = _integers(row, self.columns[0])
         if not len(ids):
-            return Dropped("no tokens")
+            return DroppedRow("no tokens")
         for name in ("labels", "attention_mask", *LOSS_MASKS):
             if name not in self.columns and _holds_list(row, name):
                 raise ValueError(f"it has {name!r}, but the first training row does not")
@@ -55,8 +55,8 @@ class TokenRows:
                 values["labels"][values[name] == 0] = IGNORED
         kept = {name: sequence[: self.seq_len] for name, sequence in values.items() if name not in LOSS_MASKS}
         if "labels" in kept and (kept["labels"][1 if self.labels == "next" else 0 :] == IGNORED).all():
-            return Dropped(f"no label within the first {self.seq_len} tokens")
-        return Encoded(kept, truncated=any(len(sequence) > self.seq_len for sequence in values.values()))
+            return DroppedRow(f"no label within the first {self.seq_len} tokens")
+        return EncodedRow(kept, truncated=any(len(sequence) > self.seq_len for sequence in values.values()))
 
 
 def token_columns(row: Row, ids_column: str) -> tuple[str, ...]:

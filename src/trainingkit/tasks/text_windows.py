@@ -17,7 +17,7 @@ from trainingkit.data.documents import Span, pieces
 from trainingkit.data.files import files_cache_key
 from trainingkit.data.padding import Padding, Sample
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import Dropped, Encoded, cached_samples
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow, cached_samples
 from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
@@ -101,11 +101,11 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int])
     return corpus.with_info(train_samples=len(train), validation_samples=len(validation), seq_len=length)
 
 
-def _tokenize(tokenizer: Any, texts: list[str], ends_document: list[bool]) -> list[Encoded]:
+def _tokenize(tokenizer: Any, texts: list[str], ends_document: list[bool]) -> list[EncodedRow]:
     separator = [id_ for id_ in (tokenizer.eos_token_id, tokenizer.sep_token_id) if id_ is not None][:1]
     encoded = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
     return [
-        Encoded({"input_ids": ids + separator if last else ids}, text_bytes=len(text.encode()))
+        EncodedRow({"input_ids": ids + separator if last else ids}, text_bytes=len(text.encode()))
         for text, ids, last in zip(texts, encoded, ends_document, strict=True)
     ]
 
@@ -113,9 +113,9 @@ def _tokenize(tokenizer: Any, texts: list[str], ends_document: list[bool]) -> li
 def _encode_column(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
     columns = find_text_columns(data)
 
-    def encode(rows: Sequence[Row]) -> list[Encoded | Dropped]:
+    def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         results = _tokenize(data.model.tokenizer, [text_of(row, *columns) for row in rows], [True] * len(rows))
-        return [result if result.text_bytes else Dropped("no text") for result in results]
+        return [result if result.text_bytes else DroppedRow("no text") for result in results]
 
     splits = encode_for_model(data, encode, "documents", columns)
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
@@ -147,7 +147,7 @@ def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
 
 
 def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
-    def encode() -> Iterator[Encoded]:
+    def encode() -> Iterator[EncodedRow]:
         sizes = {"done": 0, "total": sum(span.stop - span.start for span in spans)}
         for batch in batched(pieces(spans), BATCH_PIECES, lambda _: " of ".join(map(format_bytes, sizes.values()))):
             sizes["done"] += sum(piece.n_bytes for piece in batch)

@@ -283,7 +283,7 @@ class Kit:
         for epoch in self._state.position.epochs(count, lambda: self.finished):
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
-                self._together(self._state.rate.after_epoch, otherwise=lambda: None)
+                self._run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Yield the loader's batches on the device, from the saved position, until `finished`.
@@ -351,10 +351,10 @@ class Kit:
             batches = list(batches)
         measure = partial(self._measure, batches, loss_fn)
         with self.session.watched(), state.clock.excluded():
-            metrics, samples = self._together(measure, otherwise=partial(measure, alone=True))
+            metrics, samples = self._run_collective(measure, otherwise=partial(measure, alone=True))
             if self._changes is None or self._changes.is_in_step_with_others:
                 self._events.evaluation(metrics, samples, time.perf_counter() - begin)
-                self._together(partial(self._after_evaluation, metrics["loss"]), otherwise=lambda: None)
+                self._run_collective(partial(self._after_evaluation, metrics["loss"]), otherwise=lambda: None)
         return metrics
 
     def _measure(
@@ -391,7 +391,7 @@ class Kit:
             runtime.saving.evaluated(state.step, loss)
         self._agree_on_finish()
 
-    def _together(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
+    def _run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
         """Run a collective operation. A worker that has just joined runs `otherwise`, since the others are past it."""
         return operation() if self._changes is None or self._closed else self._changes.run(operation, otherwise)
 
@@ -403,7 +403,7 @@ class Kit:
             Whether the model changed.
         """
         drop_partial_step(self._state, self._runtime, self._events)
-        return self._together(self._settle, otherwise=bool)
+        return self._run_collective(self._settle, otherwise=bool)
 
     def log(self, values: Mapping[str, SupportsFloat]) -> None:
         """Send custom metrics of the current step to this rank's records and callbacks, including the trackers.
@@ -481,7 +481,7 @@ class Kit:
         if self._closed:
             return
         try:
-            self._together(self._end, otherwise=self._end_alone)
+            self._run_collective(self._end, otherwise=self._end_alone)
         except BaseException as error:
             self.fail(error)
             raise

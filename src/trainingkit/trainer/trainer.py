@@ -25,7 +25,7 @@ from trainingkit.data.host_loader import HostLoader
 from trainingkit.data.loader import Loader
 from trainingkit.models.facts import describe_model
 from trainingkit.recovery.find_snapshots import judge
-from trainingkit.recovery.layout import places
+from trainingkit.recovery.layout import list_snapshot_folders
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
@@ -234,7 +234,7 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
     try:
         return build_initial_model(recipe, corpus.info)
     except (ModelError, ConfigError):
-        resumable = any(judge(place, contents=False).problem is None for place in places(run.snapshots))
+        resumable = any(judge(place, contents=False).problem is None for place in list_snapshot_folders(run.snapshots))
         if recipe.freezes_weights or not resumable:
             raise
         return recipe.build_model(corpus.info, weights=False, deferred=True)

@@ -85,7 +85,12 @@ def _compare_initial(reference: Reference, weights: Tensors) -> list[Difference]
 
 
 def _compare_step(reference: Reference, trace: Trace, step: int, result: Result) -> set[str]:
-    """Compare one step, and return the parameters for which the comparison was informative."""
+    """Compare one recorded step with the reference, and add any differences to `result`.
+
+    Returns:
+        The names of the parameters whose gradients could be checked. A gradient is omitted if its rounding noise is so
+        large that a match proves nothing.
+    """
     record, batches = trace.steps[step - 1], reference.batches(step)
     before, clipped = trace.tensors("weights", step - 1), trace.tensors("gradients", step)
     reference.load(before)

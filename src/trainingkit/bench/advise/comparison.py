@@ -67,7 +67,7 @@ class Comparison:
     failed: dict[str, str] = field(default_factory=dict)
 
     @staticmethod
-    def of(link: str, facts: Facts, turns: Turns, said_bytes: dict[str, float]) -> Comparison:
+    def from_turns(link: str, facts: Facts, turns: Turns, said_bytes: dict[str, float]) -> Comparison:
         """Build a comparison from one rank's measurements."""
         seconds = {name: list(by_round.values()) for name, by_round in turns.seconds.items()}
         return Comparison(link, facts.to_json(), seconds, said_bytes, dict(turns.failed))

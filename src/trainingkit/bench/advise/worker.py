@@ -11,12 +11,12 @@ import sys
 from pathlib import Path
 
 from trainingkit.advise.measure import facts_from, measure_costs
-from trainingkit.advise.step_time import Stopwatch, Timed, Work
+from trainingkit.advise.step_time import RankStepTimings, Stopwatch, Work
 from trainingkit.bench.advise.comparison import PROVED, Comparison, ComparisonSpec, name_of, to_json
 from trainingkit.bench.advise.contenders import of_level
 from trainingkit.bench.contender import data_parallel
 from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import CLIP_NORM, PEAK_LR, Entrant, Rank
+from trainingkit.bench.network.rank import CLIP_NORM, PEAK_LR, ContenderState, Rank
 from trainingkit.bench.network.spec import REFERENCE
 from trainingkit.bench.paired import ContenderFailed, Turns, order
 from trainingkit.cluster.jobfolder import JobFolder
@@ -42,7 +42,7 @@ class Worker:
         self._rank = rank
         self._folder = folder
         self._is_rank_zero = rank.joined.rank == 0
-        self._entrants: dict[str, Entrant] = {}
+        self._entrants: dict[str, ContenderState] = {}
         self._trials_left = len(spec.links) * spec.rounds * (1 + len(PROVED))
         self._total_trials = self._trials_left
 
@@ -75,13 +75,13 @@ class Worker:
         self._rank.set_links(self._folder, link)
         ranks = self._rank.world_size
         costs = measure_costs(watch, group, PROVED, ranks=ranks, link=None, report=self.report)
-        turns, reported_bytes, steps = Turns(), dict[str, float](), list[Timed]()
+        turns, reported_bytes, steps = Turns(), dict[str, float](), list[RankStepTimings]()
         for number in range(self._spec.rounds):
             steps.append(watch.step())
             for name in order([n for n in self._entrants if n not in turns.failed], number, self._spec.seed):
                 reported_bytes[name] = self._run_trial(name, number, turns)
         facts = facts_from(watch, steps, costs, PROVED, ranks=ranks)
-        return Comparison.of(link, facts, turns, reported_bytes)
+        return Comparison.from_turns(link, facts, turns, reported_bytes)
 
     def _run_trial(self, name: str, number: int, turns: Turns) -> float:
         """Run and record one trial, and return the bytes that this rank reported sending."""

@@ -18,7 +18,7 @@ from torch import nn
 from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Phase
 from trainingkit.bench.contenders.compressed import compressed
 from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
@@ -56,7 +56,7 @@ class Worker:
         measured.same_bits = self._replay(entrant)
         return measured
 
-    def _phase(self, entrant: Entrant, policy: AutoPolicy, rate: str) -> Phase:
+    def _phase(self, entrant: ContenderState, policy: AutoPolicy, rate: str) -> Phase:
         self.rank.set_links(self.folder, rate)
         first, earlier_changes = entrant.steps, len(policy.changes)
         for taken in range(self.spec.steps):
@@ -67,7 +67,7 @@ class Worker:
         best, behind = _best_level(policy, rate, level)
         return Phase(rate, first, entrant.steps, level, best, behind, moves)
 
-    def _replay(self, entrant: Entrant) -> bool:
+    def _replay(self, entrant: ContenderState) -> bool:
         auto = AutoSettings(replay=self.moves_file)
         replayed = self.rank.enter("replay", partial(compressed, codec="auto", normalise=False, auto=auto))
         while replayed.steps < entrant.steps:
@@ -96,7 +96,7 @@ def digest(model: nn.Module) -> str:
     return total.hexdigest()
 
 
-def _auto_policy(entrant: Entrant) -> AutoPolicy:
+def _auto_policy(entrant: ContenderState) -> AutoPolicy:
     sync = entrant.contender.sync
     policy = sync.policy if sync is not None else None
     assert isinstance(policy, AutoPolicy)

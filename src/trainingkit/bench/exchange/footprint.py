@@ -80,7 +80,7 @@ def build(
     clock = StageClock()
     rounds = []
     for layout, values in zip(bucket_layouts, gradients.buckets, strict=True):
-        part = Part(codec, layout, Values.of(values), Residuals.zeros(layout))
+        part = Part(codec, layout, Values.from_tensor(values), Residuals.zeros(layout))
         rounds.append(make([part], communicators, lambda: 1.0, clock))
     return rounds
 

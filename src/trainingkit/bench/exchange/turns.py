@@ -73,7 +73,7 @@ def take_turns(task: Task, group: dist.ProcessGroup, keep: Callable[[dict[str, A
     before_s = time.monotonic()
     probed = probe_islands(group)
     probe_s = largest(group, time.monotonic() - before_s)[0]
-    islands = Islands.of(task.islands)
+    islands = Islands.from_groups(task.islands)
     flat = Islands.flat(task.ranks)
     Codec(task.codec).warm()
     contenders = {

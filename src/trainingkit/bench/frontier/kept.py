@@ -53,7 +53,7 @@ def default_cache() -> Path:
 
 def path_of(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: int, workers: int) -> Path:
     """Return the path of a run's cache file."""
-    counted = {name: value for name, value in described(scheme).items() if name not in NOT_SETTINGS}
+    counted = {name: value for name, value in settings_to_json(scheme).items() if name not in NOT_SETTINGS}
     if not scheme.revision:
         del counted["revision"]
     settings = {
@@ -82,7 +82,7 @@ def task_of(name: str, steps: int | None = None) -> Task:
     return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})
 
 
-def described(setting: Any) -> Any:
+def settings_to_json(setting: Any) -> Any:
     """Convert settings to JSON for the cache key.
 
     A function is represented by its name, and an object by its type and initial attributes, so coders with equal
@@ -91,14 +91,17 @@ def described(setting: Any) -> Any:
     if setting is None or isinstance(setting, (bool, int, float, str)):
         return setting
     if isinstance(setting, dict):
-        return {str(key): described(value) for key, value in setting.items()}
+        return {str(key): settings_to_json(value) for key, value in setting.items()}
     if isinstance(setting, (list, tuple, set, frozenset)):
-        return [described(value) for value in setting]
+        return [settings_to_json(value) for value in setting]
     if isinstance(setting, FunctionType):
         return {"type": "function", "name": setting.__qualname__}
     if isinstance(setting, Scheme):
         values = {field.name: getattr(setting, field.name) for field in dataclasses.fields(setting)}
         values["coder"] = setting.coder()
         values["warmup"] = [(share, make()) for share, make in setting.warmup]
-        return described(values)
-    return {"type": type(setting).__qualname__, **described(getattr(setting, "__dict__", {"text": repr(setting)}))}
+        return settings_to_json(values)
+    return {
+        "type": type(setting).__qualname__,
+        **settings_to_json(getattr(setting, "__dict__", {"text": repr(setting)})),
+    }

@@ -17,7 +17,7 @@ BLOCK = 64
 LARGEST = 127
 
 
-def narrowed(residual: Tensor, kind: ResidualName) -> Tensor:
+def round_to_storage(residual: Tensor, kind: ResidualName) -> Tensor:
     """Return an fp32 residual after a round trip through the storage format. For "fp32", it is not copied."""
     return _FORMATS[kind](residual)
 

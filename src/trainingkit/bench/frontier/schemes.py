@@ -60,7 +60,7 @@ def gradient(name: str, label: str, form: Form, **more: Any) -> Scheme:
     return Scheme(name, label, "gradient", partial(TwoSided, form), **more)
 
 
-def levelled(name: str, label: str, form: Form, **more: Any) -> Scheme:
+def make_normalized_scheme(name: str, label: str, form: Form, **more: Any) -> Scheme:
     """Return a scheme that normalizes gradients by their second moment, then quantizes them with `form`."""
     return Scheme(name, f"{label}, normalised", "gradient", partial(Normalised, form), **more)
 
@@ -106,15 +106,15 @@ GRADIENT = (
 )
 
 NORMALISED = (
-    levelled("level-int4", "int4", INT4, tasks=DECODER),
-    levelled("level-int3", "int3", Integers(3), tasks=DECODER),
-    levelled("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
-    levelled("level-four", "four levels", FOUR_256),
-    levelled("level-four-64", "four levels in 64", FewLevels(FOUR, 64), tasks=DECODER),
-    levelled("level-ternary", "ternary", TERNARY_256),
-    levelled("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
-    levelled("level-sign", "sign", SIGN_256, tasks=DECODER),
-    levelled("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
+    make_normalized_scheme("level-int4", "int4", INT4, tasks=DECODER),
+    make_normalized_scheme("level-int3", "int3", Integers(3), tasks=DECODER),
+    make_normalized_scheme("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
+    make_normalized_scheme("level-four", "four levels", FOUR_256),
+    make_normalized_scheme("level-four-64", "four levels in 64", FewLevels(FOUR, 64), tasks=DECODER),
+    make_normalized_scheme("level-ternary", "ternary", TERNARY_256),
+    make_normalized_scheme("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
+    make_normalized_scheme("level-sign", "sign", SIGN_256, tasks=DECODER),
+    make_normalized_scheme("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
 )
 
 ADAPTIVE = (

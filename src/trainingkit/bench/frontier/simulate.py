@@ -73,8 +73,8 @@ def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = 
     torch.manual_seed(seed)
     model = job.build(seed)
     model.train()
-    carried = compressed_names(model) & trained(model).keys()
-    shapes = {name: p.shape for name, p in trained(model).items()}
+    carried = compressed_names(model) & trainable_parameters(model).keys()
+    shapes = {name: p.shape for name, p in trainable_parameters(model).items()}
     wire = Wire(shapes, carried, scheme, workers=workers, steps=task.steps)
     run = _SIDES[scheme.side](Setup(task, job, scheme, wire, model, carried, workers, seed))
     losses: list[float] = []
@@ -85,7 +85,7 @@ def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = 
     return _outcome(job, model, wire, losses, {name: shape.numel() for name, shape in shapes.items()}, carried)
 
 
-def trained(model: nn.Module) -> dict[str, nn.Parameter]:
+def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """Return the trainable parameters by name, listing tied ones once."""
     return {name: p for name, p in model.named_parameters() if p.requires_grad}
 
@@ -93,7 +93,7 @@ def trained(model: nn.Module) -> dict[str, nn.Parameter]:
 def _train_averaging_gradients(run: Setup) -> Iterator[float]:
     """Train `run.model` by averaging gradients, and yield each step's loss."""
     optimizing = make_scheduled_optimizers(run.model, run.carried, run.task, run.scheme)
-    parameters = trained(run.model)
+    parameters = trainable_parameters(run.model)
     corrected = run.scheme.momentum_correction > 0
     for step in range(run.task.steps):
         losses, gradients = [], []
@@ -112,7 +112,7 @@ def _train_averaging_gradients(run: Setup) -> Iterator[float]:
 
 def _train_averaging_updates(run: Setup) -> Iterator[float]:
     """Train by averaging local updates into the global `run.model`, and yield each step's loss."""
-    global_parameters = trained(run.model)
+    global_parameters = trainable_parameters(run.model)
     locals_ = [copy.deepcopy(run.model) for _ in range(run.workers)]
     optimizers = [make_scheduled_optimizers(model, run.carried, run.task, run.scheme) for model in locals_]
     for step in range(run.task.steps):
@@ -122,7 +122,7 @@ def _train_averaging_updates(run: Setup) -> Iterator[float]:
             _clip(model, run.task.clip_norm)
             optimizing.step(step)
         if (step + 1) % run.scheme.every == 0 or step + 1 == run.task.steps:
-            _average_models(run.wire, step, global_parameters, [trained(model) for model in locals_])
+            _average_models(run.wire, step, global_parameters, [trainable_parameters(model) for model in locals_])
         yield sum(losses) / run.workers
 
 

@@ -19,7 +19,7 @@ from torch import Tensor
 from trainingkit.bench.frontier.coder import Coder, Exact, Exchanged, mean_of
 from trainingkit.bench.frontier.coders.form import as_bf16
 from trainingkit.bench.frontier.coders.twosided import TwoSided
-from trainingkit.bench.frontier.residual import narrowed
+from trainingkit.bench.frontier.residual import round_to_storage
 from trainingkit.bench.frontier.scheme import Scheme
 
 BF16_BITS = 16
@@ -121,7 +121,7 @@ class Wire:
         """Store the new residual. The scheme's decay and format apply only to compressed tensors."""
         residual = y - decoded
         if name in self._carried:
-            residual = narrowed(residual.mul_(self._scheme.decay), self._scheme.residual)
+            residual = round_to_storage(residual.mul_(self._scheme.decay), self._scheme.residual)
         self.residuals[worker][name] = residual
         momentum = self._momenta[worker].get(name)
         if momentum is not None:

@@ -8,7 +8,7 @@ import torch
 import torch.version
 
 from trainingkit.bench import triton_codec
-from trainingkit.bench.gpu.report import CheckResult, judged
+from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import Workload
 from trainingkit.cluster.devices import try_device
 from trainingkit.codec.device_check import check_kernels
@@ -29,7 +29,7 @@ def check_devices() -> CheckResult:
     ]
     problems = [f"GPU {index}: {gpu['problem']}" for index, gpu in enumerate(gpus) if gpu["problem"]]
     summary = ", ".join(problems or [gpu["name"] for gpu in gpus])
-    return judged(
+    return make_check_result(
         not problems, summary, gpus=gpus, driver=gpu_driver_version(), cuda=torch.version.cuda, hip=torch.version.hip
     )
 
@@ -40,7 +40,9 @@ def check_bits(workload: Workload) -> CheckResult:
     failed = [f"{result.kernel} {result.name}: {result.detail}" for result in results if result.status == "failed"]
     unavailable = sorted({result.detail for result in results if result.status == "unavailable"})
     matching = f"{sum(result.status == 'ok' for result in results)} of {len(results)} match the reference bit for bit"
-    return judged(not failed, "; ".join([matching, *failed[:1], *unavailable]), kernels=list(map(asdict, results)))
+    return make_check_result(
+        not failed, "; ".join([matching, *failed[:1], *unavailable]), kernels=list(map(asdict, results))
+    )
 
 
 def measure_bandwidth(workload: Workload) -> CheckResult:
@@ -49,4 +51,4 @@ def measure_bandwidth(workload: Workload) -> CheckResult:
     result = triton_codec.run(workload.tensor_bytes, workload.rounds, command="", codecs=codecs)
     ratios = [check.value for check in result.checks]
     summary = f"codecs reach {min(ratios):.2g} to {max(ratios):.2g} of copy bandwidth (goal {triton_codec.GOAL})"
-    return judged(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))
+    return make_check_result(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))

@@ -32,7 +32,7 @@ class CheckResult(BaseModel):
     output: dict[str, list[str]] = {}
 
 
-def judged(passed: bool, summary: str, **details: Any) -> CheckResult:
+def make_check_result(passed: bool, summary: str, **details: Any) -> CheckResult:
     """Build the result of a check that ran to its end."""
     return CheckResult(status="passed" if passed else "failed", summary=summary, details=details)
 

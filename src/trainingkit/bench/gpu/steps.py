@@ -15,7 +15,7 @@ from torch.nn.utils import parameters_to_vector
 
 from trainingkit.api import compress
 from trainingkit.bench import paired
-from trainingkit.bench.gpu.report import CheckResult, judged
+from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import INT4, Workload
 from trainingkit.bench.result import describe_aa
 from trainingkit.cluster.rank import find_place
@@ -106,7 +106,7 @@ def compare_steps(workload: Workload) -> CheckResult:
     summary = ", ".join(problems or times) + ("" if gpus > 1 else " (two ranks share one GPU)")
     noise = describe_aa(paired.aa(plan, trials), trials.rounds, plan.reference)
     dist.all_reduce(torch.zeros(1))  # Neither rank may exit while the other still receives the weights.
-    return judged(not problems, summary, backend=backend, contenders=rows, aa=noise)
+    return make_check_result(not problems, summary, backend=backend, contenders=rows, aa=noise)
 
 
 def find_problems(rows: dict[str, dict[str, Any]]) -> list[str]:

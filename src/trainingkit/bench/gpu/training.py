@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from trainingkit.bench.gpu.report import CheckResult, judged
+from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import INT4
 from trainingkit.cluster.rank import find_place
 from trainingkit.core.runfolder import RunFolder
@@ -35,7 +35,9 @@ def check_against_cpu(folder: Path) -> CheckResult:
     fp32 = compare_losses("fp32 against the CPU", _train(folder / "fp32", FP32), cpu, FP32_TOLERANCE)
     mixed = compare_losses("default precision", _train(folder / "mixed"), cpu, MIXED_TOLERANCE)
     passed = fp32.status == mixed.status == "passed"
-    return judged(passed, f"{fp32.summary}; {mixed.summary}", fp32=fp32.details, default_precision=mixed.details)
+    return make_check_result(
+        passed, f"{fp32.summary}; {mixed.summary}", fp32=fp32.details, default_precision=mixed.details
+    )
 
 
 def check_resume(folder: Path) -> CheckResult:
@@ -46,7 +48,7 @@ def check_resume(folder: Path) -> CheckResult:
     expected = _train(folder / "uninterrupted", *settings)
     before = _train(folder / "resumed", *settings, stop_step=STOP_STEP)
     if len(before) == STEPS:
-        return judged(False, "the run did not stop on SIGTERM")
+        return make_check_result(False, "the run did not stop on SIGTERM")
     after = _train(folder / "resumed", *settings)
     return compare_losses(f"resumed after step {len(before)}", before + after, expected, 0.0)
 
@@ -62,10 +64,10 @@ def compare_losses(label: str, losses: list[float], expected: list[float], toler
     """Check that both runs have a finite loss for every step, and that these agree within a relative tolerance."""
     details = {"losses": losses, "expected": expected, "tolerance": tolerance}
     if not len(losses) == len(expected) == STEPS or not all(map(math.isfinite, losses + expected)):
-        return judged(False, f"{label}: expected {STEPS} finite losses from each run", **details)
+        return make_check_result(False, f"{label}: expected {STEPS} finite losses from each run", **details)
     error = max(abs(loss / other - 1) for loss, other in zip(losses, expected, strict=True))
     outcome = f"differ by {error:.1e} (limit {tolerance:g})" if error else "are identical"
-    return judged(error <= tolerance, f"{label}: losses {outcome}", **details)
+    return make_check_result(error <= tolerance, f"{label}: losses {outcome}", **details)
 
 
 def counting_rows() -> tuple[Rows, Rows]:

@@ -114,19 +114,19 @@ class Cache:
         """Return the path of a case's n-gram baseline."""
         return self.folder / f"ngram-{_digest(case.workload, case.eval_samples, case.ngram_samples)}.json"
 
-    def ngram(self, case: Case) -> NgramBaseline | None:
+    def read_ngram(self, case: Case) -> NgramBaseline | None:
         """Read a case's n-gram baseline, or return None if it is missing or damaged."""
         return read_kept(self.ngram_path(case), NgramBaseline)
 
-    def curve(self, job: Job) -> Run | None:
+    def read_curve(self, job: Job) -> Run | None:
         """Read a loss curve, or return None if it is missing or damaged."""
         return read_kept(self.curve_path(job), Run)
 
-    def times(self, job: Job) -> StepTimes | None:
+    def read_step_times(self, job: Job) -> StepTimes | None:
         """Read a rival's step times, or return None if they are missing or damaged."""
         return read_kept(self.times_path(job), StepTimes)
 
-    def clocked(self, job: Job, link: str) -> list[Run]:
+    def read_whole_runs(self, job: Job, link: str) -> list[Run]:
         """Read all repeats of a whole run on a link."""
         runs: list[Run] = []
         while (run := read_kept(self.clock_path(job, link, len(runs)), Run)) is not None:

@@ -15,7 +15,7 @@ from trainingkit.bench.headline.measurements import NgramBaseline
 from trainingkit.bench.headline.spec import Job
 from trainingkit.data.batch import gather
 from trainingkit.data.contract import Source
-from trainingkit.data.evaluation import chosen
+from trainingkit.data.evaluation import select_indices
 from trainingkit.data.order import SampleOrder
 from trainingkit.trainer.setup.open_data import open_data
 
@@ -27,7 +27,7 @@ def ngram_baseline(job: Job) -> NgramBaseline:
     """Count the first samples that the contenders train on, and evaluate on their validation samples."""
     corpus = open_data(job.recipe())
     train = _windows(corpus.train, SampleOrder(len(corpus.train), 0).indices(0, job.case.ngram_samples))
-    validation = _windows(corpus.validation, chosen(len(corpus.validation), job.case.eval_samples))
+    validation = _windows(corpus.validation, select_indices(len(corpus.validation), job.case.eval_samples))
     losses = {str(order): ngram_loss(train, validation, order) for order in ORDERS}
     return NgramBaseline(tokens=sum(map(len, train)), loss_by_order=losses)
 

@@ -12,7 +12,7 @@ from trainingkit.bench.headline.measurements import FREE, LINKS, SLOW, Cache, Ru
 from trainingkit.bench.headline.ngram import ngram_baseline
 from trainingkit.bench.headline.spec import LABELS, Job, Plan
 from trainingkit.bench.headline.summary import summarize
-from trainingkit.bench.headline.timing import clocked, fastest, link_for, rival_timings, with_target
+from trainingkit.bench.headline.timing import fastest, link_for, measured_timing, rival_timings, with_target
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.timetoloss.run import check_known
@@ -26,7 +26,7 @@ AUTO_LIMIT = 1.5
 
 
 @dataclass(frozen=True)
-class Asked:
+class WorkRequest:
     """Selects the work for one invocation.
 
     Attributes:
@@ -50,7 +50,7 @@ class Asked:
                 raise ConfigError(f"{option} must be positive.", field=option, found=value, next_step="Raise it.")
 
 
-def run(plans: Sequence[Plan], asked: Asked, cache: Cache, *, command: str, show: Show = ignore) -> Result:
+def run(plans: Sequence[Plan], asked: WorkRequest, cache: Cache, *, command: str, show: Show = ignore) -> Result:
     """Measure what is asked for and not cached, then build the result.
 
     Raises:
@@ -75,16 +75,16 @@ def run(plans: Sequence[Plan], asked: Asked, cache: Cache, *, command: str, show
 
 
 def _curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: Show) -> None:
-    if plan.case.ngram_samples and cache.ngram(plan.case) is None:
+    if plan.case.ngram_samples and cache.read_ngram(plan.case) is None:
         show(Status(f"{plan.case.name}: counting n-grams"))
         keep(cache.ngram_path(plan.case), ngram_baseline(plan.ours).model_dump_json())
     for job in jobs:
-        if cache.curve(job) is None:
+        if cache.read_curve(job) is None:
             keep(cache.curve_path(job), train_curve(job, _watch(job, "curve", show)).model_dump_json())
 
 
 def _times(plan: Plan, cache: Cache, show: Show) -> None:
-    jobs = [job for job in plan.rivals if cache.times(job) is None]
+    jobs = [job for job in plan.rivals if cache.read_step_times(job) is None]
     if not jobs:
         return
     part = f"{plan.case.name}: step times"
@@ -108,7 +108,7 @@ def _runs_of(part: str, plan: Plan, links: Sequence[str], cache: Cache) -> list[
     if part == "free":
         return [(plan.ours, FREE, DEADLINE_S)]
     if part == "auto":
-        recipes = {link: clocked(cache, plan.ours, link) for link in links}
+        recipes = {link: measured_timing(cache, plan.ours, link) for link in links}
         return [(plan.auto, link, AUTO_LIMIT * ours.seconds) for link, ours in recipes.items() if ours is not None]
     best = fastest(rival_timings(cache, plan, SLOW)) if SLOW in links else None
     rivals = [] if best is None else [(best.job, link_for(best.job, SLOW), DEADLINE_S)]
@@ -119,7 +119,7 @@ def _whole_runs(runs: Sequence[tuple[Job, str, float]], repeats: int, cache: Cac
     """Time each run `repeats` times. The contenders alternate."""
     for repeat in range(repeats):
         for job, link, limit_s in runs:
-            if len(cache.clocked(job, link)) <= repeat:
+            if len(cache.read_whole_runs(job, link)) <= repeat:
                 found = run_by_the_clock(job, link, _watch(job, link, show), limit_s=limit_s)
                 keep(cache.clock_path(job, link, repeat), found.model_dump_json())
 

@@ -45,24 +45,24 @@ class Case(Section):
 
 
 class Trial(Section):
-    """One method with one choice of its settings."""
+    """A training method with one set of hyperparameters."""
 
     method: Method
     steps: int = Field(ge=1, description="length of the learning-rate schedule")
     batch: int = Field(ge=1, description="samples per step and host")
-    optimizer: dict[str, Any] = Field(description="as in a recipe")
-    schedule: dict[str, Any] = Field(default=DECAY_TO_ZERO, description="as in a recipe")
-    codec: str = Field(default="none", description="of the methods 'ours' and 'compressed'")
-    rank: int = Field(default=0, ge=0, description="of PowerSGD's approximation")
+    optimizer: dict[str, Any] = Field(description="the recipe's [optimizer] table")
+    schedule: dict[str, Any] = Field(default=DECAY_TO_ZERO, description="the recipe's [schedule] table")
+    codec: str = Field(default="none", description="codec string for the methods 'ours' and 'compressed'")
+    rank: int = Field(default=0, ge=0, description="rank of PowerSGD's low-rank approximation")
     every: int = Field(default=1, ge=1, description="steps between two rounds of local SGD")
-    outer_momentum: float = Field(default=0.0, ge=0, lt=1, description="of local SGD")
+    outer_momentum: float = Field(default=0.0, ge=0, lt=1, description="momentum of local SGD's outer optimizer")
 
     @property
     def period(self) -> int:
         """The number of steps between two exchanges."""
         return parse_every(self.codec).every.steps if takes_local_steps(self.codec) else self.every
 
-    def but(self, **changes: Any) -> Trial:
+    def with_settings(self, **changes: Any) -> Trial:
         """Return a copy with other settings."""
         return check(Trial, self.model_dump() | changes)
 
@@ -96,7 +96,9 @@ class Job(Section):
         """Return the job that gives this one's loss curve. DDP computes what one host does with the global batch."""
         if self.trial.method not in ("plain", "ddp"):
             return self
-        return Job(case=self.case, trial=self.trial.but(method="one-host", batch=self.trial.batch * self.case.hosts))
+        return Job(
+            case=self.case, trial=self.trial.with_settings(method="one-host", batch=self.trial.batch * self.case.hosts)
+        )
 
     def overrides(self) -> list[str]:
         """Return all settings as `section.key=value`. No contender saves snapshots or compiles its model."""
@@ -153,7 +155,7 @@ class Plan:
     @property
     def auto(self) -> Job:
         """The same run with `sync.codec = "auto"`."""
-        return Job(case=self.case, trial=self.ours.trial.but(codec="auto"))
+        return Job(case=self.case, trial=self.ours.trial.with_settings(codec="auto"))
 
     @property
     def rivals(self) -> list[Job]:

@@ -14,7 +14,7 @@ from trainingkit.bench.contenders.powersgd import from_first_step
 from trainingkit.bench.contenders.torch_local_sgd import local_sgd
 from trainingkit.bench.headline.measurements import Run
 from trainingkit.bench.headline.spec import Job, Trial
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import NetworkSpec, Scale
 from trainingkit.bench.timetoloss.curve import STOPPED_S
 from trainingkit.cluster.allocator import keep_freed_memory
@@ -46,7 +46,7 @@ class StockRank(Rank):
         spec = NetworkSpec(hosts=ranks, timeout_s=STOPPED_S)
         super().__init__(spec, JoinedRanks(dist.group.WORLD, store, rank), recipe.precision.compute, workload)
 
-    def build(self, job: Job) -> Entrant:
+    def build(self, job: Job) -> ContenderState:
         """Build the job's model, optimizer and method of synchronization. All ranks must call this."""
         recipe, trial = job.recipe(), job.trial
         seed_all(self.spec.seed)
@@ -56,9 +56,9 @@ class StockRank(Rank):
         contender = _builder(trial)(model, Setting(self.joined.group, trial.codec, STOPPED_S, optimizer))
         peaks = [group["lr"] for group in optimizer.param_groups]
         factor = partial(recipe.schedule_section().factor, total=trial.steps)
-        return Entrant(trial.method, contender, model, optimizer, self.compute, trial.batch, peaks, factor)
+        return ContenderState(trial.method, contender, model, optimizer, self.compute, trial.batch, peaks, factor)
 
-    def batch(self, entrant: Entrant, ahead: int = 0) -> Batch:
+    def batch(self, entrant: ContenderState, ahead: int = 0) -> Batch:
         """Return this rank's batch for an upcoming step."""
         if entrant.name != ALONE:
             return super().batch(entrant, ahead)
@@ -73,7 +73,7 @@ class StockRank(Rank):
                 sent_bytes += self.step(entrant, self.batch(entrant))
             due = step % job.eval_every == 0 or step == job.trial.steps
             if due:
-                self.look(entrant, even_if_not_due=True)
+                self.evaluate_if_due(entrant, even_if_not_due=True)
             clock_s.append(time.time() - launched_s)
             if due and self.joined.rank == 0:
                 run = Run(losses=entrant.losses, clock_s=clock_s, sent_bytes=sent_bytes / max(1, step))

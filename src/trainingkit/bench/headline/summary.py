@@ -7,7 +7,14 @@ from typing import Any
 
 from trainingkit.bench.headline.measurements import DELAY_S, FREE, LINKS, SLOW, Cache
 from trainingkit.bench.headline.spec import LABELS, STOCK, Job, Plan
-from trainingkit.bench.headline.timing import Timing, clocked, composed, fastest, rival_timings, with_target
+from trainingkit.bench.headline.timing import (
+    Timing,
+    estimate_timing,
+    fastest,
+    measured_timing,
+    rival_timings,
+    with_target,
+)
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
 from trainingkit.bench.stats import Interval
 
@@ -48,7 +55,7 @@ def summarize(plans: Sequence[Plan], cache: Cache, *, command: str) -> Result:
 
 def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Timing, Timing]]:
     """Return each measured ratio with its numerator and denominator."""
-    rivals, ours = rival_timings(cache, plan, link), clocked(cache, plan.ours, link)
+    rivals, ours = rival_timings(cache, plan, link), measured_timing(cache, plan.ours, link)
     compressed = fastest(rivals, ("compressed",))
     same_settings = [each for each in rivals if compressed and _same_optimizer_and_batch(each.job, compressed.job)]
     pairs = {
@@ -56,12 +63,12 @@ def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Ti
         "vs_best_distributed": (fastest(rivals, [method for method in STOCK if method != "one-host"]), ours),
         "vs_one_host": (fastest(rivals, ("one-host",)), ours),
         "vs_plain_ddp": (next((each for each in rivals if each.job.trial.method == "plain"), None), ours),
-        "of_free_network": (clocked(cache, plan.ours, FREE), ours),
-        AUTO: (clocked(cache, plan.auto, link), ours),
+        "of_free_network": (measured_timing(cache, plan.ours, FREE), ours),
+        AUTO: (measured_timing(cache, plan.auto, link), ours),
         "compression_alone": (fastest(same_settings, ("ddp",)), compressed),
     }
     return {
-        name: (top.over(bottom) if bottom.reached else MISSED, top, bottom)
+        name: (top.divide_by(bottom) if bottom.reached else MISSED, top, bottom)
         for name, (top, bottom) in pairs.items()
         if top is not None and bottom is not None and (bottom.reached or name != AUTO)
     }
@@ -88,9 +95,9 @@ def _ratio_row(plan: Plan, link: str, name: str, ratio: Interval, top: Timing, b
 
 def _time_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
     for link in (*LINKS, FREE):
-        ours = [clocked(cache, job, link) for job in (plan.ours, plan.auto)]
+        ours = [measured_timing(cache, job, link) for job in (plan.ours, plan.auto)]
         for timing in filter(None, [*ours, *(rival_timings(cache, plan, link) if link != FREE else [])]):
-            estimate = composed(cache, timing.job, link) if timing.source == "clock" else None
+            estimate = estimate_timing(cache, timing.job, link) if timing.source == "clock" else None
             yield {
                 "kind": "time",
                 "link": link,
@@ -109,7 +116,7 @@ def _time_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
 
 def _trial_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
     for job in plan.jobs:
-        if curve := cache.curve(job):
+        if curve := cache.read_curve(job):
             yield {
                 "kind": "trial",
                 **_settings(job),
@@ -133,5 +140,5 @@ def _settings(job: Job) -> dict[str, Any]:
 
 
 def _case_facts(cache: Cache, plan: Plan) -> dict[str, Any]:
-    ngram = cache.ngram(plan.case)
+    ngram = cache.read_ngram(plan.case)
     return plan.case.model_dump() | {"ngram": ngram.model_dump() if ngram else None}

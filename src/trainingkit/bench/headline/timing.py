@@ -40,7 +40,7 @@ class Timing:
         """The median time."""
         return statistics.median(self.samples_s)
 
-    def over(self, other: Timing) -> Interval:
+    def divide_by(self, other: Timing) -> Interval:
         """Divide this time by another. The bounds are the extremes over repeats, and need at least two of each."""
         value = self.seconds / other.seconds
         if min(len(self.samples_s), len(other.samples_s)) < 2:
@@ -52,7 +52,7 @@ class Timing:
 def with_target(plan: Plan, cache: Cache) -> Plan:
     """Give a case without a target the final loss of its timed one-host trial, rounded up, once that curve exists."""
     alone = next((job for job in plan.rivals if job.trial.method == "one-host"), None)
-    curve = cache.curve(alone) if alone is not None and plan.case.target is None else None
+    curve = cache.read_curve(alone) if alone is not None and plan.case.target is None else None
     if curve is None or curve.final_loss is None:
         return plan
     return replace(plan, case=plan.case.model_copy(update={"target": math.ceil(100 * curve.final_loss) / 100}))
@@ -63,9 +63,9 @@ def link_for(job: Job, link: str) -> str:
     return FREE if job.trial.method == "one-host" else link
 
 
-def clocked(cache: Cache, job: Job, link: str) -> Timing | None:
+def measured_timing(cache: Cache, job: Job, link: str) -> Timing | None:
     """Return the time of the job's whole runs on a link, or None if there is none."""
-    runs = [run for run in cache.clocked(job, link_for(job, link)) if run.losses]
+    runs = [run for run in cache.read_whole_runs(job, link_for(job, link)) if run.losses]
     if not runs:
         return None
     crossings = [run.steps_to(job.case.target, job.trial.period) for run in runs]
@@ -80,9 +80,9 @@ def _seconds(run: Run, steps: int | None) -> float:
     return run.clock_s[-1 if steps is None else steps]
 
 
-def composed(cache: Cache, job: Job, link: str) -> Timing | None:
+def estimate_timing(cache: Cache, job: Job, link: str) -> Timing | None:
     """Return start-up + steps x step time + evaluations, or None if the curve or the step times are missing."""
-    curve, times = cache.curve(job), cache.times(job)
+    curve, times = cache.read_curve(job), cache.read_step_times(job)
     if curve is None or times is None or link not in times.step_s:
         return None
     crossing = curve.steps_to(job.case.target, job.trial.period)
@@ -97,7 +97,7 @@ def composed(cache: Cache, job: Job, link: str) -> Timing | None:
 
 def rival_timings(cache: Cache, plan: Plan, link: str) -> list[Timing]:
     """Return the times of the chosen rivals that have one."""
-    found = (clocked(cache, job, link) or composed(cache, job, link) for job in plan.rivals)
+    found = (measured_timing(cache, job, link) or estimate_timing(cache, job, link) for job in plan.rivals)
     return [timing for timing in found if timing is not None]
 
 

@@ -29,14 +29,14 @@ def _trial(method: Method, steps: int, batch: int, optimizer: dict[str, Any], **
 def _plan(case: Case, methods: list[list[Trial]], codec: str) -> Plan:
     """Add plain DDP with AdamW, and DDP's timed trial with `codec`, which shows the effect of compression alone."""
     ddp = next(trials for trials in methods if trials[0].method == "ddp")
-    plain = next(trial for trial in ddp if trial.optimizer["kind"] == "adamw").but(method="plain")
-    compressed = ddp[0].but(method="compressed", codec=codec, steps=ddp[0].steps * 5 // 4)
+    plain = next(trial for trial in ddp if trial.optimizer["kind"] == "adamw").with_settings(method="plain")
+    compressed = ddp[0].with_settings(method="compressed", codec=codec, steps=ddp[0].steps * 5 // 4)
     chosen = [*(trials[0] for trials in methods), plain, compressed]
     return Plan(case, chosen, [trial for trials in methods for trial in trials[1:]], tuned=False)
 
 
 def _as_ddp(case: Case, trials: list[Trial]) -> list[Trial]:
-    return [trial.but(method="ddp", batch=trial.batch // case.hosts) for trial in trials]
+    return [trial.with_settings(method="ddp", batch=trial.batch // case.hosts) for trial in trials]
 
 
 def _scratch() -> Plan:
@@ -48,11 +48,11 @@ def _scratch() -> Plan:
     ours = _trial("ours", 288, 8, _muon(0.03, 0.006, ns_steps=4, block_rows=64))
     rounds = ("", "outer_momentum=0.5, nesterov=true, ", "tau=2, ")
     methods = [
-        [ours.but(codec=f"every(8, {options}embeddings=true)|all|int2") for options in rounds],
+        [ours.with_settings(codec=f"every(8, {options}embeddings=true)|all|int2") for options in rounds],
         alone,
         _as_ddp(SCRATCH, [alone[1], alone[0], alone[2]]),
-        [local, local.but(every=32), local.but(optimizer=adamw, steps=576)],
-        [power, power.but(rank=4, steps=256), power.but(optimizer=adamw, steps=384)],
+        [local, local.with_settings(every=32), local.with_settings(optimizer=adamw, steps=576)],
+        [power, power.with_settings(rank=4, steps=256), power.with_settings(optimizer=adamw, steps=384)],
     ]
     return _plan(SCRATCH, methods, "all|int4+embeddings")
 
@@ -65,10 +65,10 @@ def _full() -> Plan:
     ours = _trial("ours", 64, 2, adamw)
     rounds = ("16", "16, outer_momentum=0.5, nesterov=true", "16, tau=4")
     methods = [
-        [ours.but(codec=f"every({options}, embeddings=true)|topk(0.03)|int4") for options in rounds],
+        [ours.with_settings(codec=f"every({options}, embeddings=true)|topk(0.03)|int4") for options in rounds],
         alone,
         _as_ddp(FULL, alone),
-        [power, power.but(rank=8), power.but(optimizer=muon)],
+        [power, power.with_settings(rank=8), power.with_settings(optimizer=muon)],
     ]
     return _plan(FULL, methods, "lowrank(48)|int4+embeddings")
 
@@ -80,11 +80,11 @@ def _lora() -> Plan:
     power = _trial("powersgd", 64, 2, adamw, rank=1)
     ours = _trial("ours", 64, 2, adamw, codec="every(4)|all|int4")
     methods = [
-        [ours, ours.but(codec="all|int4"), ours.but(optimizer=muon)],
+        [ours, ours.with_settings(codec="all|int4"), ours.with_settings(optimizer=muon)],
         alone,
         _as_ddp(LORA, alone),
-        [local, local.but(outer_momentum=0.5), local.but(optimizer=muon)],
-        [power, power.but(rank=2), power.but(optimizer=muon)],
+        [local, local.with_settings(outer_momentum=0.5), local.with_settings(optimizer=muon)],
+        [power, power.with_settings(rank=2), power.with_settings(optimizer=muon)],
     ]
     return _plan(LORA, methods, "all|int4")
 

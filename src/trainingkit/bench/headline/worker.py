@@ -17,7 +17,7 @@ from trainingkit.bench.contender import dense_ring_bytes
 from trainingkit.bench.headline.measurements import FAST, LINKS, StepTimes, transfer_s
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.headline.stock_rank import ALONE, StockRank
-from trainingkit.bench.network.rank import Entrant
+from trainingkit.bench.network.rank import ContenderState
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
@@ -32,9 +32,9 @@ SHORTEST_TURN_S = 0.7
 
 def time_jobs(rank: StockRank, jobs: list[Job], folder: JobFolder, launched_s: float) -> None:
     """Time each job on all links, and save the list of results so far. All ranks must call this."""
-    first = rank.build(_alone(jobs[0]))
+    first = rank.build(_make_one_host_job(jobs[0]))
     ready_s = time.time()
-    rank.look(first, even_if_not_due=True)
+    rank.evaluate_if_due(first, even_if_not_due=True)
     shared = {"start_s": ready_s - launched_s, "eval_s": time.time() - ready_s}
     ring_elements = dense_ring_bytes(first.model, rank.world_size, element_bytes=1)
     del first
@@ -53,12 +53,12 @@ def _time_job(rank: StockRank, job: Job, ring_elements: int, folder: JobFolder) 
     bounded = [link for link in LINKS if wire_s[link] > LONGEST_EXCHANGE_S]
     step_s, sent_bytes, extra_bytes = {}, dense_bytes / period, 0.0
     if bounded or method == ALONE:
-        compute_s = _step_s(rank, _warmed(rank, _alone(job)))
+        compute_s = _step_s(rank, _build_and_warm_up(rank, _make_one_host_job(job)))
         # DDP can overlap its exchange with backward, whereas a round of local SGD follows the steps.
         step_s = {link: compute_s + s / period if period > 1 else max(compute_s, s) for link, s in wire_s.items()}
     if method != ALONE and FAST not in bounded:
         rank.set_links(folder, FAST)
-        entrant = _warmed(rank, job)
+        entrant = _build_and_warm_up(rank, job)
         first_bytes = entrant.said_bytes
         for link in (link for link in reversed(LINKS) if link not in bounded):
             rank.set_links(folder, link)
@@ -69,18 +69,18 @@ def _time_job(rank: StockRank, job: Job, ring_elements: int, folder: JobFolder) 
     return {"step_s": step_s, "sent_bytes": sent_bytes, "extra_bytes": extra_bytes, "bounded": bounded}
 
 
-def _alone(job: Job) -> Job:
-    return Job(case=job.case, trial=job.trial.but(method=ALONE, every=1))
+def _make_one_host_job(job: Job) -> Job:
+    return Job(case=job.case, trial=job.trial.with_settings(method=ALONE, every=1))
 
 
-def _warmed(rank: StockRank, job: Job) -> Entrant:
+def _build_and_warm_up(rank: StockRank, job: Job) -> ContenderState:
     entrant = rank.build(job)
     if entrant.contender.period == 1:
         rank.turn(entrant, WARM_STEPS)
     return entrant
 
 
-def _step_s(rank: StockRank, entrant: Entrant) -> float:
+def _step_s(rank: StockRank, entrant: ContenderState) -> float:
     """Return the step time of the fastest turn, which favors the rival."""
     period = entrant.contender.period
     turns = [rank.turn(entrant, period).seconds]

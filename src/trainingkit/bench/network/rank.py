@@ -45,7 +45,7 @@ CPU = torch.device("cpu")
 
 
 @dataclass
-class Entrant:
+class ContenderState:
     """A contender's model, optimizer and training state on this rank.
 
     Args:
@@ -104,7 +104,7 @@ class Rank:
         *,
         rates: Mapping[str, float] | None = None,
         factor: Callable[[int], float] | None = None,
-    ) -> Entrant:
+    ) -> ContenderState:
         """Build a contender from the shared seed. "X again" is a second copy of "X". All ranks must call this.
 
         Args:
@@ -124,9 +124,11 @@ class Rank:
         build = build or builder_of(named.way)
         peaks = [parameters["lr"] for parameters in optimizer.param_groups]
         compute, batch = named.compute or self.compute, named.batch or self.scale.batch_size
-        return Entrant(name, build(model, setting), model, optimizer, compute, batch, peaks, factor or warming)
+        return ContenderState(
+            name, build(model, setting), model, optimizer, compute, batch, peaks, factor or warmup_factor
+        )
 
-    def turn(self, entrant: Entrant, steps: int, *, rests: bool = False) -> Turn:
+    def turn(self, entrant: ContenderState, steps: int, *, rests: bool = False) -> Turn:
         """Time `steps` steps, starting simultaneously on all ranks.
 
         Args:
@@ -157,7 +159,7 @@ class Rank:
         counted = None if before is None or after is None else (after - before) / steps
         return Turn(seconds / steps, counted, reported / steps)
 
-    def look(self, entrant: Entrant, *, even_if_not_due: bool = False) -> None:
+    def evaluate_if_due(self, entrant: ContenderState, *, even_if_not_due: bool = False) -> None:
         """Record the validation loss if an evaluation is due. All ranks must call this."""
         due = even_if_not_due or entrant.steps % self.spec.eval_every == 0
         if not entrant.contender.agrees or not due:
@@ -184,7 +186,7 @@ class Rank:
         dist.broadcast(tensor, src=0, group=self.joined.group)
         return float(tensor)
 
-    def facts(self, entrant: Entrant) -> dict[str, Any]:
+    def facts(self, entrant: ContenderState) -> dict[str, Any]:
         """Describe the workload for the report."""
         return {
             "parameters": sum(p.numel() for p in entrant.model.parameters()),
@@ -196,7 +198,7 @@ class Rank:
             "validation_samples": self.scale.eval_samples,
         }
 
-    def step(self, entrant: Entrant, batch: Batch) -> int:
+    def step(self, entrant: ContenderState, batch: Batch) -> int:
         """Run one step without a common start, and return the bytes that the contender reports sending."""
         contender, optimizer = entrant.contender, entrant.optimizer
         for group, peak in zip(optimizer.param_groups, entrant.peak_rates, strict=True):
@@ -211,7 +213,7 @@ class Rank:
         entrant.steps += 1
         return contender.finish()
 
-    def batch(self, entrant: Entrant, ahead: int = 0) -> Batch:
+    def batch(self, entrant: ContenderState, ahead: int = 0) -> Batch:
         """Return this rank's batch for an upcoming step. Contenders with equal batch sizes get the same data."""
         size = entrant.batch_size
         first = ((entrant.steps + ahead) * self.world_size + self.joined.rank) * size
@@ -231,6 +233,6 @@ def _stdlib_workload(scale: Scale) -> tuple[Scale, Corpus]:
     return scale, choose(SOURCES, {"kind": "stdlib", "seq_len": scale.seq_len}, field="data").open()
 
 
-def warming(step: int) -> float:
+def warmup_factor(step: int) -> float:
     """Return the learning-rate multiplier of a linear warm-up over `WARMUP_STEPS`."""
     return min(1.0, (step + 1) / WARMUP_STEPS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.netlab.rates import parse_rate
 
 CLOSING_S = 10.0
@@ -43,7 +43,7 @@ class TimeBudget:
         share = TURNS_SHARE if self._rank.spec.loss_steps else 1.0
         self._turns_s = now_s + share * (self._end_s - now_s)
 
-    def has_turn(self, entrant: Entrant, last_s: float) -> bool:
+    def has_turn(self, entrant: ContenderState, last_s: float) -> bool:
         """Return whether another trial fits, given the contender's last step time and its traffic."""
         wire_s = 8 * entrant.said_bytes / self._rate_bps if self._rate_bps else 0.0
         return self._is_before(self._turns_s - max(last_s, wire_s) * self._rank.spec.steps_per_turn)

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import JUDGED, NO_TIME, REFERENCE, TWIN, Measured, NetworkSpec
 from trainingkit.bench.network.time_budget import TimeBudget
 from trainingkit.bench.paired import ContenderFailed, Plan, Turns, measure
@@ -39,7 +39,7 @@ class Worker:
         self.folder = folder
         self.chief = rank.joined.rank == 0
         self.measured = Measured()
-        self.entrants: dict[str, Entrant] = {}
+        self.entrants: dict[str, ContenderState] = {}
         self.budget = TimeBudget(rank)
 
     def run(self) -> Measured:
@@ -70,13 +70,13 @@ class Worker:
             entrant = self.entrants[name] = self.rank.enter(name)
             self.measured.labels[name] = entrant.contender.label
             if in_time:
-                self.rank.look(entrant)
+                self.rank.evaluate_if_due(entrant)
             for _ in range(self._warm_steps(entrant, self.spec.warm_steps if in_time else 1)):
                 if name not in self.measured.failed:
                     self._try_step(entrant)
         self.measured.facts = self.rank.facts(self.entrants[REFERENCE])
 
-    def _warm_steps(self, entrant: Entrant, least: int) -> int:
+    def _warm_steps(self, entrant: ContenderState, least: int) -> int:
         """Return the warm-up length: whole sync periods, plus the steps until no communication is pending."""
         return _round_up(least, entrant.contender.period) + entrant.contender.lead()
 
@@ -140,10 +140,10 @@ class Worker:
         if turn.wire_bytes is not None:
             self.measured.wire_bytes.setdefault(name, []).append(turn.wire_bytes)
         self.measured.said_bytes.setdefault(name, []).append(turn.said_bytes)
-        self.rank.look(entrant)
+        self.rank.evaluate_if_due(entrant)
         return turn.seconds
 
-    def _period(self, entrant: Entrant) -> int:
+    def _period(self, entrant: ContenderState) -> int:
         """Return the contender's sync period. If it has changed, run untimed steps until a trial can start."""
         contender = entrant.contender
         if contender.sync_period is None:
@@ -164,13 +164,13 @@ class Worker:
             self._report("losses", behind.name, max(spent, behind.steps / self.spec.loss_steps))
             self._try_step(behind)
 
-    def _try_step(self, entrant: Entrant, steps: int = 1) -> None:
+    def _try_step(self, entrant: ContenderState, steps: int = 1) -> None:
         try:
             self.rank.turn(entrant, steps)
         except ContenderFailed as error:
             self.measured.failed[entrant.name] = str(error)
             return
-        self.rank.look(entrant)
+        self.rank.evaluate_if_due(entrant)
 
     def _report(self, part: str, name: str, done: float | None = None) -> None:
         if self.chief:

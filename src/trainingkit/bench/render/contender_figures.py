@@ -69,7 +69,7 @@ def sent_bytes(rows: Sequence[Row]) -> Figure:
 
 def losses_over_steps(rows: Sequence[Row]) -> Figure:
     """Plot validation loss against steps."""
-    data = [_curve(row, number, 1.0, "step") for number, row in enumerate(_with_curve(rows))]
+    data = [_make_loss_trace(row, number, 1.0, "step") for number, row in enumerate(_with_curve(rows))]
     caption = "Lower is better. All contenders saw the same batches and differ only in how gradients were synchronized."
     return Figure("loss-steps", "Loss after equal steps", caption, data, axes("step", "validation loss"))
 
@@ -77,7 +77,7 @@ def losses_over_steps(rows: Sequence[Row]) -> Figure:
 def losses_over_time(rows: Sequence[Row]) -> Figure:
     """Plot validation loss against time, using each contender's median step time on the rate-limited links."""
     shown = [row for row in _with_curve(rows) if row.get("step_s") is not None]
-    data = [_curve(row, number, row["step_s"], "second") for number, row in enumerate(shown)]
+    data = [_make_loss_trace(row, number, row["step_s"], "second") for number, row in enumerate(shown)]
     times = [row["curve"][-1][0] * row["step_s"] for row in shown]
     layout = axes("seconds of training", "validation loss")
     caption = (
@@ -135,7 +135,7 @@ def _with_curve(rows: Sequence[Row]) -> list[Row]:
     return [row for row in rows if row.get("curve")]
 
 
-def _curve(row: Row, number: int, scale: float, unit: str) -> dict[str, Any]:
+def _make_loss_trace(row: Row, number: int, scale: float, unit: str) -> dict[str, Any]:
     name = label(row["label"], 40)
     return {
         "type": "scatter",

@@ -20,7 +20,7 @@ def loss_against_minutes(link: str, rows: Sequence[Row], target: float | None) -
         target: drawn as a dashed line, where it is known.
     """
     shown = [row for row in rows if row["curve"] and row["step_s"] is not None]
-    data = [_curve(row, number) for number, row in enumerate(shown)]
+    data = [_make_loss_trace(row, number) for number, row in enumerate(shown)]
     layout = axes("minutes of training", "validation loss")
     layout["xaxis"] |= {"type": "log"}
     if target is not None:
@@ -36,7 +36,7 @@ def loss_against_minutes(link: str, rows: Sequence[Row], target: float | None) -
     return Figure(f"minutes-{link}", f"Loss against minutes at {link}", caption, data, layout)
 
 
-def _curve(row: Row, number: int) -> dict[str, Any]:
+def _make_loss_trace(row: Row, number: int) -> dict[str, Any]:
     name = label(row["label"], 60)
     points = [(step * row["step_s"] / 60, loss) for step, loss in row["curve"] if step > 0]
     dash = DASHES[number // len(LINE_COLOURS) % len(DASHES)]

@@ -119,7 +119,7 @@ def ablation_of(winner: str) -> tuple[Entry, ...]:
     )
 
 
-def everybody(winner: str = WINNER) -> list[Entry]:
+def list_contenders(winner: str = WINNER) -> list[Entry]:
     """Return all contenders that need a loss curve, in order of priority."""
     judged, ablation = entry_of(winner), ablation_of(winner)
     first = (TODAY[0], judged, TODAY[1], *ablation, *TODAY[2:], *OURS)

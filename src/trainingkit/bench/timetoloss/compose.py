@@ -27,7 +27,7 @@ from trainingkit.bench.timetoloss.catalogue import (
     is_of_today,
 )
 from trainingkit.bench.timetoloss.curve import Find
-from trainingkit.bench.timetoloss.pending_curves import settled
+from trainingkit.bench.timetoloss.pending_curves import is_settled
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.steps_to_loss import NEVER, reaches, step_ratios
 from trainingkit.bench.timetoloss.times import ONLY_ON, Times
@@ -61,13 +61,13 @@ def speedup(spec: TimeToLossSpec, times: Times, entry: Entry, reference: Entry, 
         None without a usable seed or round, and `NONE` if a seed misses the target.
     """
     steps = step_ratios(spec, entry.name, reference.name, find)
-    seconds = median_interval(times.behind(entry.timing, reference.timing))
+    seconds = median_interval(times.speed_ratios(entry.timing, reference.timing))
     if not steps or known(seconds.value) is None:
         return None
     if NEVER in steps:
         return NONE
     value = statistics.median(steps) * seconds.value
-    if not all(settled(spec, name, find) for name in (entry.trained_as, reference.trained_as)):
+    if not all(is_settled(spec, name, find) for name in (entry.trained_as, reference.trained_as)):
         return Interval(value, math.nan, math.nan)
     return Interval(value, min(steps) * seconds.low, max(steps) * seconds.high)
 

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import Entrant, Rank
+from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.messages import all_gather_json
@@ -28,14 +28,14 @@ def train(rank: Rank, spec: CurveSpec, folder: JobFolder, steps: int) -> Curve:
     """Train and return the loss curve. All ranks must call this."""
     chief = rank.joined.rank == 0
     entrant = rank.enter(spec.name, rates=spec.rates(), factor=spec.factor())
-    said, proof, seconds, eval_seconds = 0, "", 0.0, _look(rank, entrant, steps)
+    said, proof, seconds, eval_seconds = 0, "", 0.0, _evaluate_if_due(rank, entrant, steps)
     while entrant.steps < steps:
         began_s = time.monotonic()
         said += rank.step(entrant, rank.batch(entrant))
         seconds += time.monotonic() - began_s
         if entrant.steps == min(spec.proof_steps, steps):
             proof = all_bits(entrant, rank)
-        eval_seconds += _look(rank, entrant, steps)
+        eval_seconds += _evaluate_if_due(rank, entrant, steps)
         if chief:
             folder.report(taken=entrant.steps, of=steps, loss=entrant.losses[-1][1])
     end = all_bits(entrant, rank)
@@ -52,14 +52,14 @@ def train(rank: Rank, spec: CurveSpec, folder: JobFolder, steps: int) -> Curve:
     )
 
 
-def _look(rank: Rank, entrant: Entrant, steps: int) -> float:
+def _evaluate_if_due(rank: Rank, entrant: ContenderState, steps: int) -> float:
     """Evaluate if it is due or this is the last step, and return the seconds spent."""
     began_s = time.monotonic()
-    rank.look(entrant, even_if_not_due=entrant.steps == steps)
+    rank.evaluate_if_due(entrant, even_if_not_due=entrant.steps == steps)
     return time.monotonic() - began_s
 
 
-def all_bits(entrant: Entrant, rank: Rank) -> str:
+def all_bits(entrant: ContenderState, rank: Rank) -> str:
     """Hash the parameters of all ranks, which differ under local steps. All ranks must call this."""
     digests = all_gather_json(bits_of(entrant.model), rank.joined.group)
     return hashlib.sha256("".join(digests).encode()).hexdigest()

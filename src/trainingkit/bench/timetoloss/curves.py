@@ -9,7 +9,7 @@ from pathlib import Path
 
 from trainingkit.bench.cache import keep
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec, Find, path_of, read_curve
-from trainingkit.bench.timetoloss.pending_curves import pending, runs_of
+from trainingkit.bench.timetoloss.pending_curves import find_next_run, runs_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.training import train_here
 from trainingkit.core.status import Show, Status
@@ -26,12 +26,12 @@ class Kept:
         """A function that reads a curve from the cache."""
         return lambda spec: read_curve(self.cache, spec)
 
-    def remembered(self) -> Remembered:
+    def remembered(self) -> MemoizedCurveLookup:
         """Return a memoized lookup, which is valid until a curve is added."""
-        return Remembered(self.find)
+        return MemoizedCurveLookup(self.find)
 
 
-class Remembered:
+class MemoizedCurveLookup:
     """Memoizes the curve lookup `find`."""
 
     def __init__(self, find: Find) -> None:
@@ -51,9 +51,9 @@ class Remembered:
         return any(curve is not None for curve in self._curves.values())
 
 
-def missing(spec: TimeToLossSpec, names: Sequence[str], find: Find) -> list[CurveSpec]:
+def list_missing_runs(spec: TimeToLossSpec, names: Sequence[str], find: Find) -> list[CurveSpec]:
     """Return the next run needed for each contender and seed. Their results may require further runs."""
-    wanted = (pending(spec, name, seed, find) for name, seed in runs_of(spec, names))
+    wanted = (find_next_run(spec, name, seed, find) for name, seed in runs_of(spec, names))
     return list({each.digest(): each for each in wanted if each is not None}.values())
 
 
@@ -71,15 +71,15 @@ def run_missing(
     """
     kept = Kept(cache)
     began_s = time.monotonic()
-    while todo := missing(spec, names, kept.remembered()):
+    while todo := list_missing_runs(spec, names, kept.remembered()):
         if minutes is not None and time.monotonic() - began_s >= 60 * minutes:
             break
-        curve = train_here(todo[0], watch=watching(todo[0], len(todo), show))
+        curve = train_here(todo[0], watch=make_progress_callback(todo[0], len(todo), show))
         keep(path_of(cache, todo[0]), curve.model_dump_json())
     return todo
 
 
-def watching(spec: CurveSpec, left: int, show: Show) -> Callable[[int, int, float], None]:
+def make_progress_callback(spec: CurveSpec, left: int, show: Show) -> Callable[[int, int, float], None]:
     """Return a callback that displays a run's progress."""
     began_s = time.monotonic()
 

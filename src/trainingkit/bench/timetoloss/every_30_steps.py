@@ -20,7 +20,7 @@ from trainingkit.bench.result import Check, make_check
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.timetoloss.catalogue import BASELINE
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec, Find, path_of
-from trainingkit.bench.timetoloss.curves import Kept, Show, watching
+from trainingkit.bench.timetoloss.curves import Kept, Show, make_progress_callback
 from trainingkit.bench.timetoloss.learning_rates import rate_of, sweep_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.times import APART_LINK, EVERY30, Times
@@ -45,7 +45,7 @@ def pending_gaps(spec: TimeToLossSpec, find: Find) -> list[CurveSpec]:
     rate = rate_of(asked, "adamw", find)
     wanted = sweep_of(asked, "adamw", find)
     if rate is not None:
-        wanted += [asked.curve(name, rate, STEPS) for name in (BASELINE, EVERY30)]
+        wanted += [asked.make_curve_spec(name, rate, STEPS) for name in (BASELINE, EVERY30)]
     return [each for each in wanted if find(each) is None]
 
 
@@ -53,7 +53,7 @@ def run_gap(spec: TimeToLossSpec, cache: Path, *, minutes: float | None, show: S
     """Train the missing runs. None starts after `minutes`, if that is given."""
     end_s = time.monotonic() + (60.0 * minutes if minutes is not None else math.inf)
     while (todo := pending_gaps(spec, Kept(cache).find)) and time.monotonic() < end_s:
-        curve = train_here(todo[0], watch=watching(todo[0], len(todo), show))
+        curve = train_here(todo[0], watch=make_progress_callback(todo[0], len(todo), show))
         keep(path_of(cache, todo[0]), curve.model_dump_json())
 
 
@@ -63,7 +63,7 @@ def gap_rows(spec: TimeToLossSpec, find: Find) -> list[dict[str, Any]]:
     rate = rate_of(asked, "adamw", find)
     if rate is None:
         return []
-    dense, apart = (find(asked.curve(name, rate, STEPS)) for name in (BASELINE, EVERY30))
+    dense, apart = (find(asked.make_curve_spec(name, rate, STEPS)) for name in (BASELINE, EVERY30))
     return [] if dense is None or apart is None else pair_by_rounds(dense, apart)
 
 
@@ -89,7 +89,7 @@ def checks_of(times: Mapping[str, Times]) -> list[Check]:
         checks.append(
             make_check("every30_bytes_share", Interval(share, share, share), BYTES_GOAL, bounds="no bounds: counted")
         )
-    stalls = [1 - kept for kept in of_link.behind(EVERY30, REFERENCE)]
+    stalls = [1 - kept for kept in of_link.speed_ratios(EVERY30, REFERENCE)]
     if stalls:
         checks.append(make_check(f"stall_share@{APART_LINK}", median_interval(stalls), STALL_GOAL))
     return checks

@@ -36,16 +36,16 @@ def read_proof(cache: Path, spec: TimeToLossSpec, curve: CurveSpec, steps: int) 
 def same_bits(spec: TimeToLossSpec, names: Sequence[str], cache: Path, find: Find) -> dict[str, bool | None]:
     """Return for each contender whether the shaped link gave identical parameters, or None if untested."""
     found: dict[str, bool | None] = dict.fromkeys(names)
-    for name, curve in _known(spec, names, find):
+    for name, curve in _list_cached_curves(spec, names, find):
         shaped = read_proof(cache, spec, curve.spec, curve.spec.proof_steps)
         found[name] = None if shaped is None else shaped.proof == curve.proof
     return found
 
 
-def confirmed(spec: TimeToLossSpec, cache: Path, find: Find) -> dict[str, Curve]:
+def load_shaped_link_runs(spec: TimeToLossSpec, cache: Path, find: Find) -> dict[str, Curve]:
     """Return the cached complete shaped-link runs of the baseline and the contender under test."""
     found = {}
-    for name, curve in _known(spec, (BASELINE, spec.winner), find):
+    for name, curve in _list_cached_curves(spec, (BASELINE, spec.winner), find):
         shaped = read_proof(cache, spec, curve.spec, curve.spec.steps)
         if shaped is not None:
             found[name] = shaped
@@ -61,7 +61,7 @@ def run_in_lab(spec: TimeToLossSpec, names: Sequence[str], cache: Path, find: Fi
     Raises:
         ClusterError: If the lab cannot be created or a rank fails.
     """
-    for name, curve in _known(spec, names, find):
+    for name, curve in _list_cached_curves(spec, names, find):
         steps = curve.spec.steps if whole else curve.spec.proof_steps
         if read_proof(cache, spec, curve.spec, steps) is not None:
             continue
@@ -70,7 +70,7 @@ def run_in_lab(spec: TimeToLossSpec, names: Sequence[str], cache: Path, find: Fi
         keep(proof_path(cache, spec, curve.spec, steps), shaped.model_dump_json())
 
 
-def _known(spec: TimeToLossSpec, names: Sequence[str], find: Find) -> list[tuple[str, Curve]]:
+def _list_cached_curves(spec: TimeToLossSpec, names: Sequence[str], find: Find) -> list[tuple[str, Curve]]:
     seen = [(name, reach(spec, name, 0, find)) for name in names]
     return [(name, each.curve) for name, each in seen if each is not None]
 

@@ -25,16 +25,16 @@ DENSE = {"adamw": BASELINE, "muon": BASELINE + MUON}
 
 def sweep_of(spec: TimeToLossSpec, optimizer: str, find: Find) -> list[CurveSpec]:
     """Return the runs of an optimizer's sweep, as far as the existing results determine them."""
-    short = _widened(spec, optimizer, RATES[optimizer], spec.sweep_steps, find)
-    ranked = _ranked(short, find)
+    short = _widen_sweep(spec, optimizer, RATES[optimizer], spec.sweep_steps, find)
+    ranked = _rank_rates(short, find)
     if ranked is None or spec.deciding_steps(optimizer) == spec.sweep_steps:
         return short
-    return [*short, *_widened(spec, optimizer, ranked[:BEST], spec.deciding_steps(optimizer), find)]
+    return [*short, *_widen_sweep(spec, optimizer, ranked[:BEST], spec.deciding_steps(optimizer), find)]
 
 
 def rate_of(spec: TimeToLossSpec, optimizer: str, find: Find) -> float | None:
     """Return the rate with the lowest loss at the final length, or None if the sweep is incomplete."""
-    ranked = _ranked(_deciding(spec, optimizer, find), find)
+    ranked = _rank_rates(_list_final_runs(spec, optimizer, find), find)
     return ranked[0] if ranked else None
 
 
@@ -52,28 +52,30 @@ def rate_for(spec: TimeToLossSpec, name: str, find: Find) -> float | None:
 
 def describe_sweep(spec: TimeToLossSpec, optimizer: str, find: Find) -> dict[str, Any]:
     """Summarize a sweep: the best rate, the run length, all final losses, and whether the optimum is bracketed."""
-    runs = _deciding(spec, optimizer, find)
+    runs = _list_final_runs(spec, optimizer, find)
     rate = rate_of(spec, optimizer, find)
     tried = {each.rate for each in runs}
     return {
         "rate": rate,
         "steps": spec.deciding_steps(optimizer),
-        "loss_by_rate": {f"{curve.spec.rate:g}": curve.last_loss for curve in _found(runs, find)},
+        "loss_by_rate": {f"{curve.spec.rate:g}": curve.last_loss for curve in _find_cached_curves(runs, find)},
         "half_and_double_worse": rate is not None and {rate / 2, 2 * rate} <= tried,
     }
 
 
-def _deciding(spec: TimeToLossSpec, optimizer: str, find: Find) -> list[CurveSpec]:
+def _list_final_runs(spec: TimeToLossSpec, optimizer: str, find: Find) -> list[CurveSpec]:
     """Return the runs at the final length, or none until the short runs are complete."""
     return [each for each in sweep_of(spec, optimizer, find) if each.steps == spec.deciding_steps(optimizer)]
 
 
-def _widened(spec: TimeToLossSpec, optimizer: str, rates: Sequence[float], steps: int, find: Find) -> list[CurveSpec]:
+def _widen_sweep(
+    spec: TimeToLossSpec, optimizer: str, rates: Sequence[float], steps: int, find: Find
+) -> list[CurveSpec]:
     """Return the runs for these rates, extended by half and double the best one."""
     tried = list(rates)
     while True:
-        runs = [spec.curve(DENSE[optimizer], rate, steps) for rate in tried]
-        ranked = _ranked(runs, find)
+        runs = [spec.make_curve_spec(DENSE[optimizer], rate, steps) for rate in tried]
+        ranked = _rank_rates(runs, find)
         if ranked is None or len(tried) >= MOST_RATES:
             return runs
         beside = [rate for rate in (ranked[0] / 2, 2 * ranked[0]) if rate not in tried]
@@ -82,15 +84,15 @@ def _widened(spec: TimeToLossSpec, optimizer: str, rates: Sequence[float], steps
         tried.append(beside[0])
 
 
-def _ranked(runs: Sequence[CurveSpec], find: Find) -> list[float] | None:
+def _rank_rates(runs: Sequence[CurveSpec], find: Find) -> list[float] | None:
     """Sort the runs' rates by final loss, or return None if a run is missing."""
-    curves = _found(runs, find)
+    curves = _find_cached_curves(runs, find)
     if len(curves) < len(runs):
         return None
     return [curve.spec.rate for curve in sorted(curves, key=lambda curve: curve.last_loss)]
 
 
-def _found(runs: Sequence[CurveSpec], find: Find) -> list[Curve]:
+def _find_cached_curves(runs: Sequence[CurveSpec], find: Find) -> list[Curve]:
     """Return the cached curves of these runs, sorted by rate."""
     curves = [curve for curve in map(find, runs) if curve is not None]
     return sorted(curves, key=lambda curve: curve.spec.rate)

@@ -8,7 +8,7 @@ from pathlib import Path
 from trainingkit.bench.timetoloss import every_30_steps, lab_check
 from trainingkit.bench.timetoloss.catalogue import BF16, entry_of
 from trainingkit.bench.timetoloss.curve import CurveSpec, Find
-from trainingkit.bench.timetoloss.curves import missing
+from trainingkit.bench.timetoloss.curves import list_missing_runs
 from trainingkit.bench.timetoloss.learning_rates import describe_sweep
 from trainingkit.bench.timetoloss.pending_curves import target_of
 from trainingkit.bench.timetoloss.spec import RATES, TimeToLossSpec
@@ -45,7 +45,7 @@ def notes_of(
 def _confirmed(spec: TimeToLossSpec, times: Mapping[str, Times], cache: Path, find: Find) -> list[str]:
     link = lab_check.CONFIRMED_LINK
     notes = []
-    for name, shaped in lab_check.confirmed(spec, cache, find).items():
+    for name, shaped in lab_check.load_shaped_link_runs(spec, cache, find).items():
         entry = entry_of(name)
         step_s = times[link].step_s(entry.timing) if link in times else None
         composed = "" if step_s is None else f"; estimated from step times: {shaped.spec.steps * step_s / 60:.1f}"
@@ -94,7 +94,10 @@ def _bits(bits: Mapping[str, bool | None]) -> list[str]:
 
 
 def _missing_curves(spec: TimeToLossSpec, names: Sequence[str], groups: Sequence[str], find: Find) -> list[str]:
-    wanted = [*missing(spec, names, find), *(every_30_steps.pending_gaps(spec, find) if APART in groups else [])]
+    wanted = [
+        *list_missing_runs(spec, names, find),
+        *(every_30_steps.pending_gaps(spec, find) if APART in groups else []),
+    ]
     return [f"Missing curve: {_words(each)}." for each in wanted]
 
 

@@ -15,7 +15,7 @@ from trainingkit.bench.timetoloss.learning_rates import rate_for, rate_in, sweep
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, optimizer_of
 
 
-def claimed(spec: TimeToLossSpec) -> tuple[str, ...]:
+def list_compared_contenders(spec: TimeToLossSpec) -> tuple[str, ...]:
     """Return the contenders that the checks compare: the baseline, the one under test, and bf16 DDP."""
     return tuple(dict.fromkeys((BASELINE, spec.winner, BF16)))
 
@@ -29,7 +29,7 @@ def target_of(spec: TimeToLossSpec, find: Find) -> float | None:
 def curve_at(spec: TimeToLossSpec, name: str, steps: int, seed: int, find: Find) -> Curve | None:
     """Return a contender's cached curve for a length and seed, at its chosen learning rate."""
     rate = rate_for(spec, name, find)
-    return None if rate is None else find(spec.curve(name, rate, steps, seed))
+    return None if rate is None else find(spec.make_curve_spec(name, rate, steps, seed))
 
 
 def runs_at(spec: TimeToLossSpec, name: str, steps: int, find: Find) -> list[Curve]:
@@ -57,7 +57,7 @@ def length_of(spec: TimeToLossSpec, name: str, find: Find) -> int | None:
     return min(reaching, default=max(tried, default=None))
 
 
-def pending(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> CurveSpec | None:
+def find_next_run(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> CurveSpec | None:
     """Return the next run that a contender needs, or None if it needs none or depends on missing results."""
     for each in sweep_of(spec, optimizer_of(name), find) if rate_in(name) is None else ():
         if find(each) is None:
@@ -65,7 +65,7 @@ def pending(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> CurveSpec
     rate = rate_for(spec, name, find)
     steps = _pending_length(spec, name, seed, find)
     assert rate is not None
-    return None if steps is None else spec.curve(name, rate, steps, seed)
+    return None if steps is None else spec.make_curve_spec(name, rate, steps, seed)
 
 
 def _pending_length(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> int | None:
@@ -100,13 +100,13 @@ def next_length(lengths: Sequence[int], tried: Mapping[int, bool]) -> int | None
 
 def runs_of(spec: TimeToLossSpec, names: Sequence[str]) -> Iterator[tuple[str, int]]:
     """Yield all required (contender, seed) pairs, starting with those that the checks compare."""
-    first = [name for name in claimed(spec) if name in names]
+    first = [name for name in list_compared_contenders(spec) if name in names]
     for name in dict.fromkeys((*first, *names)):
         yield from ((name, seed) for seed in spec.seeds_of(name))
 
 
-def settled(spec: TimeToLossSpec, name: str, find: Find) -> bool:
+def is_settled(spec: TimeToLossSpec, name: str, find: Find) -> bool:
     """Return whether a contender needs no further runs."""
     return target_of(spec, find) is not None and all(
-        pending(spec, name, seed, find) is None for seed in spec.seeds_of(name)
+        find_next_run(spec, name, seed, find) is None for seed in spec.seeds_of(name)
     )

@@ -15,10 +15,10 @@ from trainingkit.bench.naming import read_name
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.timetoloss import every_30_steps, lab_check
-from trainingkit.bench.timetoloss.catalogue import BASELINE, everybody
+from trainingkit.bench.timetoloss.catalogue import BASELINE, list_contenders
 from trainingkit.bench.timetoloss.curve import Find
 from trainingkit.bench.timetoloss.curves import Kept, Show, run_missing
-from trainingkit.bench.timetoloss.pending_curves import claimed
+from trainingkit.bench.timetoloss.pending_curves import list_compared_contenders
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, compute_here, optimizer_of
 from trainingkit.bench.timetoloss.summary import summarise
 from trainingkit.bench.timetoloss.times import GROUPS, time_missing
@@ -34,7 +34,7 @@ GROUP_MINUTES = 2.0
 
 
 @dataclass(frozen=True)
-class Asked:
+class WorkRequest:
     """Selects the work for one invocation.
 
     Args:
@@ -64,7 +64,7 @@ class Asked:
             optimizer_of(name)
 
 
-def run(spec: TimeToLossSpec, asked: Asked, cache: Path, *, command: str, show: Show = ignore) -> Result:
+def run(spec: TimeToLossSpec, asked: WorkRequest, cache: Path, *, command: str, show: Show = ignore) -> Result:
     """Run the selected parts, then compose the result from the cache.
 
     Raises:
@@ -80,7 +80,7 @@ def run(spec: TimeToLossSpec, asked: Asked, cache: Path, *, command: str, show: 
         if not asked.no_run:
             _check_compute(spec, asked)
             require_writable(cache)
-            _do(spec, asked, cache, Kept(cache).find, show, limit)
+            _run_parts(spec, asked, cache, Kept(cache).find, show, limit)
     find = Kept(cache).remembered()
     result = summarise(spec, names_of(spec, asked), asked.groups, cache, find, command=command)
     if not (result.rows or find.found_any or asked.no_run or limit.stopped):
@@ -88,7 +88,7 @@ def run(spec: TimeToLossSpec, asked: Asked, cache: Path, *, command: str, show: 
     return limit.noted(result, "curves and times")
 
 
-def _nothing_measured(asked: Asked, cache: Path) -> TrainingKitError:
+def _nothing_measured(asked: WorkRequest, cache: Path) -> TrainingKitError:
     limits = {"--minutes": asked.minutes, "--budget": asked.budget_minutes}
     given = " ".join(f"{option} {minutes:g}" for option, minutes in limits.items() if minutes is not None)
     measuring = [part for part in asked.parts if part != "compose"]
@@ -104,7 +104,7 @@ def _nothing_measured(asked: Asked, cache: Path) -> TrainingKitError:
     )
 
 
-def _check_compute(spec: TimeToLossSpec, asked: Asked) -> None:
+def _check_compute(spec: TimeToLossSpec, asked: WorkRequest) -> None:
     """Refuse to time steps in a compute dtype other than this machine's default."""
     timed = [part for part in TIMED if part in asked.parts]
     if timed and spec.compute != compute_here():
@@ -117,12 +117,12 @@ def _check_compute(spec: TimeToLossSpec, asked: Asked) -> None:
         )
 
 
-def names_of(spec: TimeToLossSpec, asked: Asked) -> list[str]:
+def names_of(spec: TimeToLossSpec, asked: WorkRequest) -> list[str]:
     """Return the requested contenders, or by default the catalogue and the contender under test."""
-    return list(asked.only) or [entry.name for entry in everybody(spec.winner)]
+    return list(asked.only) or [entry.name for entry in list_contenders(spec.winner)]
 
 
-def _do(spec: TimeToLossSpec, asked: Asked, cache: Path, find: Find, show: Show, limit: TimeLimit) -> None:
+def _run_parts(spec: TimeToLossSpec, asked: WorkRequest, cache: Path, find: Find, show: Show, limit: TimeLimit) -> None:
     """Run the selected parts. Timing comes first because it takes minutes, while curves take hours."""
     if "times" in asked.parts:
         options = {"minutes": GROUP_MINUTES, "groups": asked.groups, "again": asked.again}
@@ -132,7 +132,7 @@ def _do(spec: TimeToLossSpec, asked: Asked, cache: Path, find: Find, show: Show,
     if "every30" in asked.parts:
         every_30_steps.run_gap(spec, cache, minutes=asked.budget_minutes, show=show)
     if "bits" in asked.parts:
-        names = dict.fromkeys((*claimed(spec), *names_of(spec, asked)))
+        names = dict.fromkeys((*list_compared_contenders(spec), *names_of(spec, asked)))
         lab_check.run_in_lab(spec, list(names), cache, find, whole=False, show=show)
     if "confirm" in asked.parts:
         lab_check.run_in_lab(spec, (BASELINE, spec.winner), cache, find, whole=True, show=show)

@@ -52,9 +52,9 @@ class TimeToLossSpec(Section):
         default_factory=cpu_name, description="the machine on which steps are timed; default: this one"
     )
 
-    def curve(self, name: str, rate: float, steps: int, seed: int = 0) -> CurveSpec:
+    def make_curve_spec(self, name: str, rate: float, steps: int, seed: int = 0) -> CurveSpec:
         """Return the settings of one training run."""
-        return _curve(name, rate, steps, seed, self.hosts, self.scale, self.compute)
+        return _make_curve_spec(name, rate, steps, seed, self.hosts, self.scale, self.compute)
 
     def deciding_steps(self, optimizer: str) -> int:
         """Return the length of an optimizer's final sweep runs. For AdamW it is the baseline's."""
@@ -82,7 +82,9 @@ class TimeToLossSpec(Section):
 
 
 @functools.cache
-def _curve(name: str, rate: float, steps: int, seed: int, hosts: int, scale: str, compute: Compute) -> CurveSpec:
+def _make_curve_spec(
+    name: str, rate: float, steps: int, seed: int, hosts: int, scale: str, compute: Compute
+) -> CurveSpec:
     """Build a run's settings. This is cached because the searches request the same runs thousands of times."""
     values = {"name": name, "rate": rate, "steps": steps, "seed": seed, "hosts": hosts, "scale": scale}
     return check(CurveSpec, {**values, "compute": compute, "eval_every": 10 if steps >= EVALUATIONS_FROM else 5})

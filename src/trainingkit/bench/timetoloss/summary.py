@@ -14,7 +14,7 @@ from trainingkit.bench.timetoloss.catalogue import BASELINE, entry_of
 from trainingkit.bench.timetoloss.curve import Find
 from trainingkit.bench.timetoloss.learning_rates import describe_sweep
 from trainingkit.bench.timetoloss.notes import notes_of
-from trainingkit.bench.timetoloss.pending_curves import claimed, runs_at, target_of
+from trainingkit.bench.timetoloss.pending_curves import list_compared_contenders, runs_at, target_of
 from trainingkit.bench.timetoloss.spec import RATES, TimeToLossSpec
 from trainingkit.bench.timetoloss.steps_to_loss import reaches
 from trainingkit.bench.timetoloss.times import Times, read_times
@@ -46,7 +46,9 @@ def summarise(
 
 def to_prove(spec: TimeToLossSpec, names: Sequence[str], find: Find) -> list[str]:
     """Return the contenders that need a bitwise check: those in the checks, and requested ones with a curve."""
-    return list(dict.fromkeys((*claimed(spec), *(name for name in names if reaches(spec, name, find)))))
+    return list(
+        dict.fromkeys((*list_compared_contenders(spec), *(name for name in names if reaches(spec, name, find))))
+    )
 
 
 def bits_checks(bits: Mapping[str, bool | None], *, claims: bool) -> list[Check]:

@@ -77,14 +77,14 @@ class Times:
         turns = self.turns_with(name)
         return None if turns is None else turns.median_s(SAME_AS.get(name, name))
 
-    def behind(self, name: str, reference: str) -> list[float]:
+    def speed_ratios(self, name: str, reference: str) -> list[float]:
         """Return the reference's time divided by the contender's, for every round that includes both."""
         ours = SAME_AS.get(name, name)
         return [ratio for group in self.groups.values() for ratio in group.turns.ratios(reference, ours)]
 
     def rho(self) -> float | None:
         """Return plain DDP's ratio of communication time to compute time."""
-        ratios = self.behind(REFERENCE, PLAIN)
+        ratios = self.speed_ratios(REFERENCE, PLAIN)
         return statistics.median(ratios) - 1 if ratios else None
 
 
@@ -179,12 +179,12 @@ def time_missing(
                 if not limit.has(1 - SHARE):
                     return
                 asked = asked.model_copy(update={"until_s": time.monotonic() + limit.seconds_until(1 - SHARE)})
-            found = measure(asked, show=lambda status, at=f"{link}, {group}": show(_at(status, at)))
+            found = measure(asked, show=lambda status, at=f"{link}, {group}": show(_prefix_status(status, at)))
             if is_whole(found) or kept is None or not is_whole(kept):
                 keep(path, found.to_json())
             if found.facts.get(STOPPED):
                 raise KeyboardInterrupt
 
 
-def _at(status: Status, where: str) -> Status:
+def _prefix_status(status: Status, where: str) -> Status:
     return replace(status, part=f"{where}: {status.part}")

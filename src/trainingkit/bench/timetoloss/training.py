@@ -33,7 +33,7 @@ def train_here(spec: CurveSpec, *, watch: Watch = _ignore) -> Curve:
     """
     with job_folder(spec.model_dump_json()) as folder:
         run_here(WORKER, folder, workers=spec.hosts, on_report=watch)
-        return _curve(folder)
+        return _read_curve(folder)
 
 
 def train_in_lab(lab: Lab, spec: CurveSpec, steps: int, *, watch: Watch = _ignore) -> Curve:
@@ -45,8 +45,8 @@ def train_in_lab(lab: Lab, spec: CurveSpec, steps: int, *, watch: Watch = _ignor
     deadline_s = START_S + SLOWEST_STEP_S * steps
     with job_folder(spec.model_dump_json()) as folder:
         run_in_lab(lab, WORKER, folder, deadline_s=deadline_s, on_report=watch, arguments=[str(steps)])
-        return _curve(folder)
+        return _read_curve(folder)
 
 
-def _curve(folder: JobFolder) -> Curve:
+def _read_curve(folder: JobFolder) -> Curve:
     return check(Curve, json.loads(folder.measured.read_text(encoding="utf-8")))

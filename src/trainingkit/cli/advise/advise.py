@@ -10,7 +10,7 @@ from cyclopts import Parameter
 
 if TYPE_CHECKING:
     from trainingkit.advise.facts import Facts
-    from trainingkit.cli.advise.arguments import Asked
+    from trainingkit.cli.advise.arguments import AdviseOptions
     from trainingkit.trainer.config.recipe import Recipe
 
 
@@ -81,9 +81,11 @@ def advise(
     json_
         Where to write the recommendation as JSON.
     """
-    from trainingkit.cli.advise.arguments import Asked
+    from trainingkit.cli.advise.arguments import AdviseOptions
 
-    asked = Asked(recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs)
+    asked = AdviseOptions(
+        recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs
+    )
     asked.check()
     if params is not None:
         from trainingkit.advise.numbers import facts_of
@@ -95,11 +97,11 @@ def advise(
     name = recipe or "default"
     loaded = load_recipe(name, [*source_overrides(name, model=model, data=data), *overrides])
     loaded.model_section().download()
-    facts = _measured(loaded, asked)
+    facts = _run_measurements(loaded, asked)
     return 0 if facts is None else _say(facts, loaded, json_)
 
 
-def _measured(recipe: Recipe, asked: Asked) -> Facts | None:
+def _run_measurements(recipe: Recipe, asked: AdviseOptions) -> Facts | None:
     """Run the measurements. Under an external launcher, ranks other than 0 return None."""
     from trainingkit.advise import run
     from trainingkit.advise.rank import Request, measure_recipe

@@ -17,7 +17,7 @@ EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 
 
 @dataclass(frozen=True)
-class Asked:
+class AdviseOptions:
     """The options of the command, as they were typed."""
 
     recipe: str | None
@@ -36,7 +36,9 @@ class Asked:
         self._check_numbers()
         self._check_lab()
         if self.ranks is not None and self.ranks < 2:
-            raise _refused("ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it.")
+            raise _option_error(
+                "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
+            )
         if self.params is None and self.lab is None and (self.ranks is not None or self.delay != "0ms"):
             self._need_link()
 
@@ -74,7 +76,9 @@ class Asked:
 
         found = stated_link(self.link, self.delay)
         if found is None:
-            raise _refused("link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out.")
+            raise _option_error(
+                "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
+            )
         return found
 
     def lab_spec(self) -> LabSpec:
@@ -89,10 +93,12 @@ class Asked:
     def _check_numbers(self) -> None:
         if self.params is None:
             if self.step is not None or self.time_codecs:
-                raise _refused("params", "--step or --time-codecs without it", "a number", f"For example: {EXAMPLE}")
+                raise _option_error(
+                    "params", "--step or --time-codecs without it", "a number", f"For example: {EXAMPLE}"
+                )
             return
         if self.recipe is not None or self.workers is not None or self.lab is not None:
-            raise _refused(
+            raise _option_error(
                 "params", "a recipe, --model, --data, --workers or --lab, too", "one of the two", "Remove one."
             )
         missing = [
@@ -102,31 +108,33 @@ class Asked:
         ]
         if missing:
             expected = "--step, --link and --ranks as well"
-            raise _refused("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
+            raise _option_error("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
         if not 1 <= self.params < 1e14:
-            raise _refused("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
+            raise _option_error("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
         if not 0 < self.backward_share < 1:
-            raise _refused("backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds.")
+            raise _option_error(
+                "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
+            )
         assert self.step is not None
         if parse_seconds(self.step, field="--step") <= 0:
-            raise _refused("step", repr(self.step), "a positive duration", f"For example: {EXAMPLE}")
+            raise _option_error("step", repr(self.step), "a positive duration", f"For example: {EXAMPLE}")
 
     def _check_lab(self) -> None:
         if self.lab is None:
             return
         if self.lab < 2:
-            raise _refused("lab", self.lab, "2 or more hosts", "Raise it; one host sends nothing.")
+            raise _option_error("lab", self.lab, "2 or more hosts", "Raise it; one host sends nothing.")
         if self.workers is not None or self.ranks is not None:
             found = "--workers or --ranks, too"
-            raise _refused("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
+            raise _option_error("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
 
     def _need_link(self) -> None:
         if self.link is None:
             found = "--ranks or --delay without --link"
-            raise _refused("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
+            raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
 
 
-def _refused(option: str, found: object, expected: str, next_step: str) -> ConfigError:
+def _option_error(option: str, found: object, expected: str, next_step: str) -> ConfigError:
     return ConfigError(
         f"`--{option}` is missing, invalid or conflicts with another option.",
         field=f"--{option}",

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.advise.link_rate import STATED, wire_bps
-from trainingkit.cli.advise.train_options import overrides_of, paste_line, script_line, taken_out
+from trainingkit.cli.advise.train_options import list_settings_to_delete, overrides_of, paste_line, script_line
 from trainingkit.cli.json_file import write_json_file
 from trainingkit.cli.tables import print_table
 from trainingkit.core.units import format_bytes, format_count, format_seconds
@@ -59,7 +59,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
         "sentences": list(advice.sentences),
         "keeps_own": advice.keeps_own,
         "set": [] if advice.keeps_own else overrides_of(advice.chosen.level, sync),
-        "take_out": [] if advice.keeps_own else taken_out(advice.chosen.level, sync),
+        "take_out": [] if advice.keeps_own else list_settings_to_delete(advice.chosen.level, sync),
         "ranks": situation.ranks,
         "none_s": situation.none_s,
         "rest_s": situation.rest_s,

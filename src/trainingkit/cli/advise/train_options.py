@@ -27,7 +27,7 @@ def overrides_of(level: Level, sync: SyncSection) -> list[str]:
     return [f"sync.{name}={json.dumps(value)}" for name, value in changes.items()]
 
 
-def taken_out(level: Level, sync: SyncSection) -> list[str]:
+def list_settings_to_delete(level: Level, sync: SyncSection) -> list[str]:
     """Return the settings that must be deleted from the recipe, which `--set` cannot do."""
     return ["sync.warmup_steps"] if level.local_steps and sync.warmup_steps is not None else []
 
@@ -43,7 +43,7 @@ def script_line(level: Level, sync: SyncSection) -> str:
 def paste_line(level: Level, sync: SyncSection) -> str:
     """Format the shell options for this level, and any recipe edits that are also needed."""
     options = " ".join(f"--set {shlex.quote(text)}" for text in overrides_of(level, sync))
-    if out := taken_out(level, sync):
+    if out := list_settings_to_delete(level, sync):
         return f"Take {' and '.join(out)} out of the recipe; then, for trainingkit train: {options}"
     return f"For trainingkit train: {options}"
 

@@ -61,7 +61,7 @@ def bench_headline(
     """
     from trainingkit.bench.contender_lookup import split_names
     from trainingkit.bench.headline.measurements import Cache
-    from trainingkit.bench.headline.run import Asked, run
+    from trainingkit.bench.headline.run import WorkRequest, run
     from trainingkit.bench.headline.trials import PLANS
     from trainingkit.bench.timetoloss.run import check_known
     from trainingkit.cli.progress import progress
@@ -70,7 +70,7 @@ def bench_headline(
     names = list(dict.fromkeys(split_names(cases))) or [cases]
     for name in names:
         check_known(name, tuple(PLANS), "--cases")
-    asked = Asked(() if no_run else split_names(part), split_names(links), repeats, minutes)
+    asked = WorkRequest(() if no_run else split_names(part), split_names(links), repeats, minutes)
     kept = Cache(cache or cache_folder("headline"))
     with progress() as show:
         result = run([PLANS[name] for name in names], asked, kept, command=command_typed(), show=show)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 if TYPE_CHECKING:
-    from trainingkit.bench.timetoloss.run import Asked
+    from trainingkit.bench.timetoloss.run import WorkRequest
     from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 
 LINKS = "100mbit,25mbit,10mbit"
@@ -52,7 +52,7 @@ class Job:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Now:
+class WorkOptions:
     """Which parts to run, and their time limits."""
 
     part: str | None = None
@@ -70,13 +70,13 @@ class Now:
     again: bool = False
     """Repeat timings that are already cached."""
 
-    def asked(self) -> Asked:
+    def asked(self) -> WorkRequest:
         """Convert the options to the benchmark's work request. Raises ConfigError."""
         from trainingkit.bench.contender_lookup import split_names
-        from trainingkit.bench.timetoloss.run import PARTS, Asked
+        from trainingkit.bench.timetoloss.run import PARTS, WorkRequest
         from trainingkit.bench.timetoloss.times import GROUPS
 
-        return Asked(
+        return WorkRequest(
             parts=split_names(self.part) if self.part else PARTS,
             only=split_names(self.only) if self.only else (),
             groups=split_names(self.groups) if self.groups else tuple(GROUPS),

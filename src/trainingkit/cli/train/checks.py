@@ -15,7 +15,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.memory import left_in_memory
 from trainingkit.trainer.config.compatibility import check_compatibility
-from trainingkit.trainer.config.next_steps import go_on
+from trainingkit.trainer.config.next_steps import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def folder_taken(run: RunFolder, *, option: str = "run.folder") -> RunFolderErro
     """Build the error for a folder that already holds a run. It suggests resuming only if that can work."""
     complete, _ = newest_good(run.snapshots)
     choose = f"choose another {option}."
-    advice = f"{go_on(run)}, or {choose}" if complete else choose
+    advice = f"{describe_how_to_resume(run)}, or {choose}" if complete else choose
     return RunFolderError(
         "This run folder already holds snapshots of a run.",
         field=option,

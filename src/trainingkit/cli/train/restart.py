@@ -112,7 +112,7 @@ def launch_workers(
 
 def stopped_by_signal(attempt: Attempt, outcomes: dict[int, Outcome], workers: int, signal: str) -> Attempt:
     """Adjust the result of a launch that a signal stopped. Such a launch is never restarted."""
-    if _cut_short(outcomes, workers):
+    if _was_stopped_before_saving(outcomes, workers):
         text = f"Stopped by {signal} before every rank could finish a step and save."
         return Attempt(Verdict(exitcodes.PREEMPTED, "preempted", text))
     return Attempt(attempt.verdict)
@@ -134,7 +134,7 @@ def _launch_once(recipe: Recipe, run: RunFolder, workers: int, notify: Callable[
     return stopped_by_signal(attempt, outcomes, workers, result.signal.name)
 
 
-def _cut_short(outcomes: dict[int, Outcome], workers: int) -> bool:
+def _was_stopped_before_saving(outcomes: dict[int, Outcome], workers: int) -> bool:
     """Return whether some ranks were stopped before saving, although none failed on its own."""
     failures = [found for found in outcomes.values() if found.status == "failed"]
     return all(found.secondary for found in failures) and len(outcomes) - len(failures) < workers

@@ -53,7 +53,11 @@ def run_recipe(
         outcome.clear(run)
         _write_recipe(recipe, run)
         on_begin()
-        verdict = train_on_workers(recipe, run, notify=print_line) if recipe.workers > 1 else _alone(recipe, run)
+        verdict = (
+            train_on_workers(recipe, run, notify=print_line)
+            if recipe.workers > 1
+            else _read_single_rank_verdict(recipe, run)
+        )
         with ignore_stop_signals():
             return conclude(run, verdict)
 
@@ -106,7 +110,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     return verdict.exit_code
 
 
-def _alone(recipe: Recipe, run: RunFolder) -> Verdict:
+def _read_single_rank_verdict(recipe: Recipe, run: RunFolder) -> Verdict:
     from trainingkit.trainer.trainer import Trainer
 
     try:

@@ -32,7 +32,7 @@ from trainingkit.device import Event, is_gpu
 from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.header import HEADER_BYTES, read_header, write_header
-from trainingkit.exchange.inherited import Inherited
+from trainingkit.exchange.inherited import InheritedResiduals
 from trainingkit.exchange.messages import mean_factors, new_messages
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values, device_of
 from trainingkit.exchange.registry import (
@@ -55,14 +55,14 @@ WEIGHT = 1
 
 @EXCHANGES.register(HIERARCHICAL)
 class HierarchicalRound:
-    """One bucket's exchange on two levels.
+    """Averages one bucket in two stages: first within each island of fast links, then between the islands.
 
     Args:
-        parts: The bucket's parts, sharded according to `role`. Each local rank handles as many consecutive shards as
-            the exchange between islands has owners.
+        parts: The bucket's parts, sharded according to `role`. Each rank of an island handles one slice of a part, and
+            the exchange between islands may divide that slice into several consecutive shards.
         communicators: The first and the last connect the ranks of this island. The others connect the islands.
         weight: Returns this rank's weight in the mean.
-        each: Number of ranks whose gradients are already summed in the input.
+        each: The number of ranks whose gradients have already been summed into this rank's input.
     """
 
     @staticmethod
@@ -73,13 +73,16 @@ class HierarchicalRound:
     @staticmethod
     def groups(islands: Islands) -> tuple[Grouping, ...]:
         """Return the groups of the three phases: within the island, across islands, and within it again."""
-        across = _across(len(islands.groups)).groups(Islands.flat(len(islands.groups)))
+        across = _pick_cross_island_exchange(len(islands.groups)).groups(Islands.flat(len(islands.groups)))
         return (islands.groups, *(islands.across() for _ in across), islands.groups)
 
     @staticmethod
     def role(communicators: Sequence[Communicator]) -> Role:
         """Assign a range of shards by local rank. The cross-island exchange decides who re-encodes each shard."""
-        local, across = communicators[0], _across(communicators[1].world_size).role(communicators[1:-1])
+        local, across = (
+            communicators[0],
+            _pick_cross_island_exchange(communicators[1].world_size).role(communicators[1:-1]),
+        )
         owned = None if across.owned is None else local.rank * across.shards + across.owned
         return across._replace(shards=local.world_size * across.shards, owned=owned)
 
@@ -102,7 +105,7 @@ class HierarchicalRound:
         self._columns = _columns(parts, island_size)
         self._device = device_of(parts)
         self._carried = [_cross_island_part(part, communicators) for part in parts]
-        self._inherited = [Inherited(part.residuals, _span(part, communicators[0])) for part in parts]
+        self._inherited = [InheritedResiduals(part.residuals, _span(part, communicators[0])) for part in parts]
         self._island_weight = 0.0
         self._across = self._cross_island_round(each * island_size)
         self._sent: torch.Tensor | None = None
@@ -127,7 +130,7 @@ class HierarchicalRound:
 
     def _cross_island_round(self, each: int) -> Round:
         communicators = self._communicators[1:-1]
-        make = _across(communicators[0].world_size)
+        make = _pick_cross_island_exchange(communicators[0].world_size)
         this = weakref.proxy(self)  # a reference cycle would keep the residuals alive
         return make(self._carried, communicators, lambda: this._island_weight, self._clock, each=each)
 
@@ -232,7 +235,7 @@ class HierarchicalRound:
                 values.copy_(block[row, start : start + values.numel()])
 
 
-def _across(islands: int) -> Exchange:
+def _pick_cross_island_exchange(islands: int) -> Exchange:
     """Return the exchange used between islands."""
     return EXCHANGES.get(pick_exchange(islands))
 

@@ -21,7 +21,7 @@ class TritonMoments:
     @staticmethod
     def missing() -> str | None:
         """Return the reason why this kernel cannot run here, or None."""
-        return triton_support.missing()
+        return triton_support.unavailable_reason()
 
     @staticmethod
     def follow(mean: Tensor, square: Tensor, share: float) -> float:

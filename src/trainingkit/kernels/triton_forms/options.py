@@ -14,7 +14,7 @@ import torch
 import triton
 from triton.runtime import driver
 
-from trainingkit.kernels.triton_support import interpreted
+from trainingkit.kernels.triton_support import is_interpreted
 
 MAX_THREADS = 1024
 """Maximum threads per program, on both NVIDIA and AMD GPUs."""
@@ -40,7 +40,7 @@ def launch(
 ) -> None:
     """Run `kernel` in programs of `tile` values, on the current stream of the first argument's device."""
     with torch.cuda.device_of(arguments[0]):
-        active: Any = None if interpreted() else driver.active
+        active: Any = None if is_interpreted() else driver.active
         options = _options(active.get_current_device(), tile // per_thread) if active else {}
         kernel[grid](*arguments, **constants, **options)
 

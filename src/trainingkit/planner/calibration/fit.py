@@ -17,7 +17,7 @@ from trainingkit.planner.calibration.observed import ObservedHost, ObservedRun, 
 from trainingkit.planner.cluster.hosts import with_hosts, with_link
 from trainingkit.planner.cluster.spec import Calibration, Cluster, Host
 from trainingkit.planner.cost.compression import codec_seconds
-from trainingkit.planner.cost.stages import pipe_costs, scaled
+from trainingkit.planner.cost.stages import pipe_costs, scale_pass_times
 from trainingkit.planner.cost.step import StepTime, assemble, predict
 from trainingkit.planner.cost.update import optimizer_seconds, trained_params
 
@@ -70,7 +70,7 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
     # A short run may not have balanced its batches yet, so the measured compute time replaces the predicted one.
     compute_s = max(run.typical(_compute_s, host=host) for host in run.hosts)
     costs = pipe_costs(job, cluster, layout)
-    costs = scaled(costs, compute_s / costs.busiest_s / layout.micro_batches(job.global_batch))
+    costs = scale_pass_times(costs, compute_s / costs.busiest_s / layout.micro_batches(job.global_batch))
 
     def timed(where: Cluster) -> StepTime:
         return assemble(job, where, layout, costs, compute_s)

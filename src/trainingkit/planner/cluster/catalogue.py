@@ -14,7 +14,7 @@ from trainingkit.core.readings import report_reading
 from trainingkit.core.section import check
 from trainingkit.planner.cluster.gpu import Gpu
 from trainingkit.planner.cluster.naming import Facts, facts_of
-from trainingkit.planner.spelling import meant_by
+from trainingkit.planner.spelling import correct_spelling
 
 NAMED_BY = ("family", "arch", "form", "sizes", "clouds", "also")
 SIZE_SLACK = 0.07
@@ -130,7 +130,7 @@ def _nearest(facts: Facts) -> Gpu | None:
 
 def _unknown_gpu_error(name: str, field: str) -> ConfigError:
     facts = facts_of(name)
-    close = meant_by(facts.family, (family for card in _cards().values() for family in card.families))
+    close = correct_spelling(facts.family, (family for card in _cards().values() for family in card.families))
     meant = _nearest(Facts(close, facts.arch, facts.form, facts.gb)) if close else None
     return ConfigError(
         f"There is no GPU called {name!r} in the catalogue.",

@@ -40,13 +40,13 @@ def deal(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[t
     return tuple(tuple(counts[chunk * stages + stage] for chunk in range(chunks)) for stage in range(stages))
 
 
-def dealt(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
+def layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
     """Return a layout's layer counts by stage and chunk."""
     assert isinstance(job.model, Transformer)
     return deal(job.model.layers, layout.pp, layout.virtual, SCHEDULES.get(layout.schedule).folded)
 
 
-def dense_dealt(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
+def dense_layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
     """Return the number of dense layers of a mixture of experts, by stage and chunk."""
     model = job.model
     assert isinstance(model, Transformer)
@@ -135,7 +135,7 @@ def accumulate_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
 def pipe_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Estimate the time of one micro-batch by stage and chunk, on the slowest device."""
     fill = job.trainer.fill if job.trainer and layout.pp == 1 else 1.0  # a pipeline pads to the longest sample
-    costs = scaled(_nominal_costs(job, cluster, layout), fill / cluster.speed)
+    costs = scale_pass_times(_nominal_costs(job, cluster, layout), fill / cluster.speed)
     return replace(costs, send_s=0.0) if job.trainer and blocked_seconds(job, cluster, layout, 1) else costs
 
 
@@ -149,7 +149,7 @@ def blocked_seconds(job: Job, cluster: Cluster, layout: Layout, micros: int) -> 
     return (micros + 2 * layout.pp - 3) * send_time(job, cluster, layout)
 
 
-def scaled(costs: PipeCosts, factor: float) -> PipeCosts:
+def scale_pass_times(costs: PipeCosts, factor: float) -> PipeCosts:
     """Multiply the time of every pass by `factor`."""
     if factor == 1.0:
         return costs
@@ -186,7 +186,7 @@ def _nominal_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     blocking_s = send if job.software.blocking_p2p else 0.0
     accumulate_s = accumulate_seconds(job, cluster, layout)
     edges = embedding_seconds(job, cluster, layout), *head_seconds(job, cluster, layout)
-    layers = dealt(job, layout)
+    layers = layer_counts(job, layout)
     more = {"F": (blocking_s,), "B": (blocking_s, accumulate_s / layout.virtual), "W": ()}
     forward, backward, weight = (
         _table(job, layout, layers, (times, dense), edges, kind, splits, more[kind]) for kind in "FBW"
@@ -199,7 +199,7 @@ def _worker_costs(job: Job, workers: Workers, layout: Layout, send_s: float) -> 
     forward, backward = cost_workers.layer_seconds(job, workers, layout)
     head_f, head_b = cost_workers.head_seconds(job, workers, layout)
     splits = SCHEDULES.get(layout.schedule).splits
-    layers, last = dealt(job, layout), last_stage(layout)
+    layers, last = layer_counts(job, layout), last_stage(layout)
 
     def table(one: float, head: float, call: float = 0.0) -> tuple[tuple[float, ...], ...]:
         rows = [[count * one + call for count in line] for line in layers]
@@ -236,7 +236,7 @@ def _table(
     one, dense = (_pass_seconds(time, kind, splits) for time in times)
     start, head_f, head_b = edges
     kinds, places = _distinct_stages(
-        layers, dense_dealt(job, layout) if model.dense_layers else None, last_stage(layout)
+        layers, dense_layer_counts(job, layout) if model.dense_layers else None, last_stage(layout)
     )
     rows = []
     for counts, plain, first, last in kinds:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.stages import dealt, dense_dealt, last_stage
+from trainingkit.planner.cost.stages import dense_layer_counts, last_stage, layer_counts
 from trainingkit.planner.cost.update import expert_shards, experts_on_rank, layer_on_rank
 from trainingkit.planner.error_bars import Bar, Verdict, memory_bar, memory_verdict
 from trainingkit.planner.layout import Job, Layout
@@ -76,7 +76,7 @@ def _peak_candidates(job: Job, layout: Layout) -> tuple[int, ...]:
     """Return the stages that may need the most memory, because of activations, logits or layer count."""
     if not isinstance(job.model, Transformer):
         return (0,)
-    counts = [sum(line) for line in dealt(job, layout)]
+    counts = [sum(line) for line in layer_counts(job, layout)]
     return tuple(sorted({0, min(1, layout.pp - 1), counts.index(max(counts)), layout.pp - 1}))
 
 
@@ -120,7 +120,7 @@ def _owned_params(job: Job, layout: Layout, stage: int, params: float) -> float:
     """Count the parameters in a rank's shard, out of the `params` that it computes with."""
     if layout.ep == 1 or not isinstance(job.model, Transformer):
         return params / layout.shard_over
-    layers = sum(dealt(job, layout)[stage]) - sum(dense_dealt(job, layout)[stage])
+    layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
     experts = layers * experts_on_rank(job.model, layout)
     return (params - experts) / layout.shard_over + experts / expert_shards(layout)
 
@@ -137,7 +137,7 @@ def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     model = job.model
     if not isinstance(model, Transformer):
         return float(model.params()), float(model.params()) / 50
-    layers, dense = sum(dealt(job, layout)[stage]), sum(dense_dealt(job, layout)[stage])
+    layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     layer, plain = layer_on_rank(model, layout), model.dense_layer_params / layout.tp
     total = (layers - dense) * layer + dense * plain
     if stage == 0:
@@ -156,7 +156,7 @@ def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     model = job.model
     assert isinstance(model, Transformer)
     one = layer_bytes(job, layout)
-    layers, dense = sum(dealt(job, layout)[stage]), sum(dense_dealt(job, layout)[stage])
+    layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     micros = layout.micro_batches(job.global_batch)
     held = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
     kept = held * layers * one.kept

@@ -15,7 +15,7 @@ from trainingkit.planner.models.convnet import ConvNet
 from trainingkit.planner.models.huggingface import from_config
 from trainingkit.planner.models.presets import preset, preset_called, preset_names
 from trainingkit.planner.models.transformer import Transformer
-from trainingkit.planner.spelling import meant_by
+from trainingkit.planner.spelling import correct_spelling
 
 _HUB = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface\.co|hf\.co)/([^/\s]+/[^/\s?#]+).*")
 _HUB_NAME = re.compile(r"(?:[\w.-]+/)?[\w.-]+")
@@ -84,7 +84,7 @@ def _from_file(path: Path) -> Transformer | ConvNet:
 
 
 def _unknown_model_error(text: str) -> ModelError:
-    close, hub = meant_by(text, preset_names()), _strip_hub_url(text)
+    close, hub = correct_spelling(text, preset_names()), _strip_hub_url(text)
     folder = hub.rpartition("/")[2]
     where = hub if "/" in hub else f"ORGANISATION/{hub}"
     fetch = f"Fetch its config.json: hf download {where} config.json --local-dir {folder}; then use --model {folder}."

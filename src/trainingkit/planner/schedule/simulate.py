@@ -33,7 +33,7 @@ class PipeCosts:
         """The number of chunks per stage."""
         return len(self.forward_s[0])
 
-    def of(self, stage: int, work: Work) -> float:
+    def duration(self, stage: int, work: Work) -> float:
         """Return the time of one pass."""
         table = {"F": self.forward_s, "B": self.backward_s, "W": self.weight_s}[work.kind]
         return table[stage][work.chunk]
@@ -73,7 +73,7 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     shape = Shape(costs.stages, micros, costs.chunks)
     found = starts(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
     return [
-        Event(stage, work, start, start + costs.of(stage, work))
+        Event(stage, work, start, start + costs.duration(stage, work))
         for stage, line in enumerate(found)
         for work, start in zip(entry.order(shape, stage), line, strict=True)
     ]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from trainingkit.planner.score.missing import Way
+from trainingkit.planner.score.missing import WeightedConfiguration
 from trainingkit.planner.score.rows import Row
 
 RIDGE = 10.0
@@ -28,7 +28,7 @@ class Sample:
     traits: dict[str, float]
 
 
-def features(row: Row, way: Way) -> dict[str, float]:
+def features(row: Row, way: WeightedConfiguration) -> dict[str, float]:
     """Return features that may explain systematic errors: GPU family, precision, software and sharding."""
     del row
     return {

@@ -21,7 +21,7 @@ POSITIVE = (
 RECOMPUTES = ("", "none", "selective", "full")
 
 
-def why_not(row: Row) -> str:
+def exclusion_reason(row: Row) -> str:
     """Return the reason for excluding a row, or "" if it is usable."""
     return (
         row.text(UNREADABLE)

@@ -14,7 +14,7 @@ from trainingkit.planner.cluster import Cluster, Gpu, gpu_named
 from trainingkit.planner.layout import Job, Layout, Software
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import Model
-from trainingkit.planner.score.exclusions import SCHEDULE_NAMES, replicas, why_not
+from trainingkit.planner.score.exclusions import SCHEDULE_NAMES, exclusion_reason, replicas
 from trainingkit.planner.score.rows import Row
 from trainingkit.planner.score.shapes import model_of
 from trainingkit.planner.score.software import is_classic, precision_of, shard_of, softwares_of
@@ -25,7 +25,7 @@ they are fitted to the result."""
 
 
 @dataclass(frozen=True)
-class Way:
+class WeightedConfiguration:
     """One plausible configuration of a row, with its weight."""
 
     weight: float
@@ -34,9 +34,9 @@ class Way:
     layout: Layout
 
 
-def ways_of(row: Row) -> list[Way] | str:
+def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
     """Return all plausible configurations of a row, or the reason why it cannot be predicted."""
-    refusal = why_not(row)
+    refusal = exclusion_reason(row)
     if refusal:
         return refusal
     model = model_of(row)
@@ -57,7 +57,7 @@ def ways_of(row: Row) -> list[Way] | str:
     return [replace(way, weight=way.weight / total) for way in kept]
 
 
-def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[Way]:
+def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfiguration]:
     choices = product(
         softwares_of(row, gpu),
         _networks(row, gpu),
@@ -68,7 +68,7 @@ def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[Way]:
     for (sw, w1), (gbit, w2), (again, w3), (micro, w4), (virtual, w5) in choices:
         layout = _layout(row, sw, again, micro, virtual)
         job = Job(model, _length(row, model), row.whole("global_batch") or 1, precision_of(row), sw)
-        yield Way(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
+        yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
 
 
 def _length(row: Row, model: Model) -> int:

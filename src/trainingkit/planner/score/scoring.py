@@ -12,7 +12,7 @@ from trainingkit.planner.error_bars import kind_of
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.score.calibrate import features
 from trainingkit.planner.score.features import with_stack
-from trainingkit.planner.score.missing import Way, ways_of
+from trainingkit.planner.score.missing import WeightedConfiguration, list_configurations
 from trainingkit.planner.score.outcome import Excluded, MemoryRow, Predicted, Score
 from trainingkit.planner.score.rows import Row, read_rows
 from trainingkit.planner.score.summary import summarise
@@ -32,7 +32,7 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
     memory: list[MemoryRow] = []
     excluded: list[Excluded] = []
     for place, row in enumerate(rows):
-        ways = ways_of(row)
+        ways = list_configurations(row)
         measured = row.step_s
         if isinstance(ways, str):
             if measured or row.text("step_time_s"):
@@ -54,7 +54,7 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
     return summarise(rows, predictions, memory, excluded)
 
 
-def _predict(row: Row, measured_s: float, ways: Sequence[Way]) -> Predicted:
+def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration]) -> Predicted:
     """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
     times = [predict(way.job, way.cluster, way.layout).step_s for way in ways]
     middle = math.exp(sum(way.weight * math.log(t) for way, t in zip(ways, times, strict=True)))
@@ -62,7 +62,7 @@ def _predict(row: Row, measured_s: float, ways: Sequence[Way]) -> Predicted:
     return Predicted(row, measured_s, middle, min(times), max(times), features(row, ways[0]), kind)
 
 
-def _memory(row: Row, ways: Sequence[Way]) -> MemoryRow:
+def _memory(row: Row, ways: Sequence[WeightedConfiguration]) -> MemoryRow:
     """Predict peak memory as a weighted mean. Peaks reported by PyTorch exclude memory outside its allocator."""
     found = [peak_memory(way.job, way.cluster, way.layout) for way in ways]
     seen = "nvidia-smi" in row.text("notes")

@@ -82,7 +82,7 @@ def softwares_of(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
 
 def _profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     if gpu.has("fp8"):
-        return [(_modern(row), 1.0)]
+        return [(_hopper_era_profile(row), 1.0)]
     wide = "fp32 grad" in row.text("precision")
     deepspeed = bool(shard_of(row)[0]) or not row.text("zero_or_fsdp")
     kind = DEEPSPEED if deepspeed and (row.whole("pp") or 1) > 1 else CLASSIC
@@ -99,7 +99,7 @@ def _profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     return [(new, half), (replace(new, fp32_grads=False), half), (replace(old, fp32_grads=True), was_old)]
 
 
-def _modern(row: Row) -> Software:
+def _hopper_era_profile(row: Row) -> Software:
     """Return the profile of a Hopper-era framework: Megatron, or eager or compiled PyTorch.
 
     NVIDIA's 8-bit recipes reduce gradients in 16 bits.

@@ -6,7 +6,7 @@ import heapq
 from dataclasses import replace
 
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.stages import pipe_costs, scaled
+from trainingkit.planner.cost.stages import pipe_costs, scale_pass_times
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.memory.rank import peak_memory
 from trainingkit.planner.schedule import PipeCosts
@@ -47,4 +47,4 @@ def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int],
 
 def with_balance(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
     """Scale the slowest device's costs to those of balanced replicas."""
-    return scaled(costs, batch_shares(job, cluster, layout)[1]) if cluster.hosts else costs
+    return scale_pass_times(costs, batch_shares(job, cluster, layout)[1]) if cluster.hosts else costs

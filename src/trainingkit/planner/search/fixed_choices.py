@@ -56,7 +56,7 @@ def _value(name: str, value: str) -> str:
     return found
 
 
-def keeps(fixed: FixedChoices, layout: Layout) -> bool:
+def matches_fixed_settings(fixed: FixedChoices, layout: Layout) -> bool:
     """Return whether a layout matches all fixed settings."""
     return all(str(getattr(layout, name)).lower() == value for name, value in fixed)
 

@@ -24,7 +24,7 @@ from trainingkit.planner.memory.rank import Memory, peak_memory
 from trainingkit.planner.schedule import PipeCosts
 from trainingkit.planner.search.balance import with_balance
 from trainingkit.planner.search.bounds import pipe_bound_s, shared_bound_s
-from trainingkit.planner.search.fixed_choices import FixedChoices, explain_fixed, keeps
+from trainingkit.planner.search.fixed_choices import FixedChoices, explain_fixed, matches_fixed_settings
 from trainingkit.planner.search.memory_needed import too_little_memory
 from trainingkit.planner.search.plan import Plan, complexity
 from trainingkit.planner.search.space import Space, layouts
@@ -195,7 +195,7 @@ def _bounds(
 ) -> list[tuple[float, Layout]]:
     found = []
     for place, layout in enumerate(layouts(job, cluster, space, cut)):
-        if keeps(fixed, layout):
+        if matches_fixed_settings(fixed, layout):
             found.append((bound_s(job, cluster, layout), layout))
         if show is not None and place % SHOW_EVERY == 0:
             show(place / (place + 10 * SHOW_EVERY))

@@ -66,15 +66,17 @@ def layouts(job: Job, cluster: Cluster, space: Space, cut: Counter[str]) -> Iter
         for ep in _expert_degrees(job, dp * cp, cut):
             candidates = _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut)
             if job.trainer:
-                candidates = _accepted(candidates, lambda one: _is_trainable(one, job.global_batch), cut)
-            yield from candidates if space.accepts is None else _accepted(candidates, space.accepts, cut)
+                candidates = _filter_layouts(candidates, lambda one: _is_trainable(one, job.global_batch), cut)
+            yield from candidates if space.accepts is None else _filter_layouts(candidates, space.accepts, cut)
 
 
 def _is_trainable(layout: Layout, samples: int) -> bool:
     return not layout.sequence_parallel and obstacle(vars(layout), samples) is None
 
 
-def _accepted(candidates: Iterator[Layout], accepts: Callable[[Layout], bool], cut: Counter[str]) -> Iterator[Layout]:
+def _filter_layouts(
+    candidates: Iterator[Layout], accepts: Callable[[Layout], bool], cut: Counter[str]
+) -> Iterator[Layout]:
     for layout in candidates:
         if accepts(layout):
             yield layout

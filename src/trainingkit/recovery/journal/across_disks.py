@@ -58,7 +58,7 @@ class JournalScan:
         if disks.shared or self._group is None:
             return covered
         present = {path for path, leaders in self._holders.items() if disks.leader in leaders}
-        needed = self._needed(covered, present)
+        needed = self._select_needed_segments(covered, present)
         wanted = {self._name(path): self._holders[path][0] for path in sorted(needed - present) if disks.is_leader}
         offered = {self._name(path): path for path in present}
         copy_from_peers(self._group, wanted, offered, self._journal, label="Copying the journal")
@@ -69,7 +69,7 @@ class JournalScan:
         steps = (replace(step, entries={r: readable(e) for r, e in step.entries.items()}) for step in covered.steps)
         return replace(covered, steps=tuple(steps))
 
-    def _needed(self, covered: Cover, present: set[Path]) -> set[Path]:
+    def _select_needed_segments(self, covered: Cover, present: set[Path]) -> set[Path]:
         """Return `present`, the segments of this disk's ranks, and enough others to supply all messages and buffers."""
         needed = set(present)
         for step in covered.steps:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.journal.segments import Origin, Scan
-from trainingkit.recovery.journal.steps import Link, Step, chain, missing, step_at
+from trainingkit.recovery.journal.steps import Link, Step, chain, find_replay_obstacle, step_at
 from trainingkit.recovery.journal.writer import QUEUE_STEPS
 
 LAG_STEPS = QUEUE_STEPS + 1
@@ -160,7 +160,7 @@ def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
     age = step.numbers.get("loaded_age")
     if age is not None and snapshot.step < step.step - age:
         return f"step {step.step} applied a sync round that was stored only in a later snapshot"
-    return missing(step, snapshot.world_size)
+    return find_replay_obstacle(step, snapshot.world_size)
 
 
 def _describe_partial_steps(last: int, chains: Mapping[int, Mapping[int, Link]]) -> str | None:

@@ -13,7 +13,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal.segments import Origin, Slot, slots
 
 
-def unneeded(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
+def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
     """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
 
     A segment is obsolete once the next segment of the same rank and attempt starts at a step that every snapshot has

@@ -87,7 +87,7 @@ def _discard_after(
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
         moved = [_discard_segment(scan, end, aside) for scan, end in segments]
-        for place in layout.places(run.snapshots):
+        for place in layout.list_snapshot_folders(run.snapshots):
             if place.step > point.snapshot_step:
                 moved.append(_move(place.path, aside / "snapshots"))
         _invalidate_memory(run, found)

@@ -76,7 +76,7 @@ def slots(journal: Path) -> list[Slot]:
     return sorted(found, key=lambda slot: (slot.rank, slot.attempt, slot.first_step))
 
 
-def opening(origin: Origin) -> list[frames.Bytes]:
+def encode_segment_start(origin: Origin) -> list[frames.Bytes]:
     """Return the bytes with which a segment file starts."""
     return [OPENING, *frames.pack(origin.base_step, dataclasses.asdict(origin), {})]
 

@@ -90,7 +90,7 @@ def step_at(number: int, attempt: int, chains: Mapping[int, Mapping[int, Link]])
     )
 
 
-def missing(step: Step, world_size: int) -> str | None:
+def find_replay_obstacle(step: Step, world_size: int) -> str | None:
     """Return why a step cannot be replayed, or None if it can."""
     if step.numbers["committed"] and not step.shared["covered"]:
         return f"step {step.step} used an exchange that the journal does not record"

@@ -23,7 +23,7 @@ from trainingkit.core.files import fsync_folder
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal import frames, segments
 from trainingkit.recovery.journal.frames import Bytes
-from trainingkit.recovery.journal.outdated import remove, unneeded
+from trainingkit.recovery.journal.outdated import find_unneeded_segments, remove
 from trainingkit.recovery.journal.segments import Origin
 
 QUEUE_STEPS = 64
@@ -197,14 +197,16 @@ class JournalWriter:
         path = segments.segment_path(self._journal, origin)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._handle = FileIO(path, "xb")
-        self.written_bytes += frames.write(self._handle, segments.opening(origin))
+        self.written_bytes += frames.write(self._handle, segments.encode_segment_start(origin))
 
     def _sync_and_prune(self, begin: _SegmentRequest) -> None:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
         if self._handle is not None:
             self._sync()
             fsync_folder(segments.segment_path(self._journal, begin.origin).parent)
-            remove(unneeded(self._journal, begin.origin, oldest_step=begin.oldest_step, leader=self._leader))
+            remove(
+                find_unneeded_segments(self._journal, begin.origin, oldest_step=begin.oldest_step, leader=self._leader)
+            )
 
     def _write(self, record: _Record) -> None:
         if self._handle is None:

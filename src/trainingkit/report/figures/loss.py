@@ -12,7 +12,7 @@ from trainingkit.report.figures.style import NOTHING, TRAIN_COLOUR, VALIDATION_C
 from trainingkit.report.rundata import RunData
 from trainingkit.report.series import MAX_POINTS, keep_extremes, smooth
 from trainingkit.report.steptable import StepTable, place
-from trainingkit.report.summary import finite, validation_unit
+from trainingkit.report.summary import finite_or_none, validation_unit
 
 _MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
 
@@ -34,7 +34,7 @@ def unit_scale(run: RunData) -> tuple[str, float]:
     """
     ratios = []
     for record in run.evals:
-        bits, loss = finite(record.metrics.get("bits_per_byte")), finite(record.metrics.get("loss"))
+        bits, loss = finite_or_none(record.metrics.get("bits_per_byte")), finite_or_none(record.metrics.get("loss"))
         if bits is not None and loss:
             ratios.append(bits / loss)
     return ("bits per byte", statistics.median(ratios)) if ratios else ("loss", 1.0)
@@ -76,11 +76,13 @@ def _line(x: np.ndarray, y: np.ndarray, name: str, hover: str) -> dict[str, Any]
 
 def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -> list[dict[str, Any]]:
     metric = validation_unit(run)
-    if metric is None or all(finite(e.metrics.get(metric)) is None for e in run.evals):
+    if metric is None or all(finite_or_none(e.metrics.get(metric)) is None for e in run.evals):
         return []
     xs = [place(table, e.step) if against_time else float(e.step) for e in run.evals]
     ys = [e.metrics.get(metric) for e in run.evals]
-    line = _line(np.array(xs), np.array([np.nan if finite(y) is None else y for y in ys], dtype=np.float64), "", "")
+    line = _line(
+        np.array(xs), np.array([np.nan if finite_or_none(y) is None else y for y in ys], dtype=np.float64), "", ""
+    )
     return [
         line
         | {

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.choose_level import SLACK, pick_level, weighted
+from trainingkit.sync.auto.choose_level import SLACK, pick_level, weight_step_times
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_WORTH, PLAIN, Level, within_limits
 
@@ -29,7 +29,7 @@ TOLERABLE_SHARE = 0.1
 
 
 @dataclass(frozen=True)
-class Own:
+class RecipeCodecForecast:
     """The fixed codec that a recipe specifies.
 
     Args:
@@ -63,7 +63,7 @@ class JobProfile:
     rest_s: float
     loads: tuple[ExchangeLoad, ...]
     levels: tuple[Level, ...] = LEVELS
-    own: Own | None = None
+    own: RecipeCodecForecast | None = None
 
     @property
     def none_s(self) -> float:
@@ -146,9 +146,15 @@ def advise(
     if own is not None:
         rows[own.index] = replace(rows[own.index], own=own.text, allowed=own.added or rows[own.index].allowed)
         offered = rows[: own.index] if own.added else rows
-    best = _best(offered, situation.rest_s, local_steps_worth)
-    keeps = own is not None and own.added and _keeps(rows[own.index], rows[best], situation.rest_s, local_steps_worth)
-    text = [_kept(rows[own.index], rows[best])] if own and keeps else _sentences(offered, best, situation)
+    best = _pick_best_level(offered, situation.rest_s, local_steps_worth)
+    keeps = (
+        own is not None
+        and own.added
+        and _prefers_recipe_codec(rows[own.index], rows[best], situation.rest_s, local_steps_worth)
+    )
+    text = (
+        [_advise_keeping_codec(rows[own.index], rows[best])] if own and keeps else _sentences(offered, best, situation)
+    )
     rho = plain.sent_bytes / situation.link.bytes_per_s / situation.none_s
     return Advice(situation, tuple(rows), best, keeps, rho, tuple(text))
 
@@ -169,21 +175,23 @@ def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float
     )
 
 
-def _best(rows: Sequence[Row], rest_s: float, local_steps_worth: float) -> int:
+def _pick_best_level(rows: Sequence[Row], rest_s: float, local_steps_worth: float) -> int:
     """Return the level that the controller would choose, or plain DDP if the speedup is negligible."""
-    times = weighted([row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows])
+    times = weight_step_times(
+        [row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows]
+    )
     best = pick_level(times, [row.level.local_steps for row in rows], slack=SLACK, worth=local_steps_worth)
     return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + WORTH else best
 
 
-def _keeps(own: Row, best: Row, rest_s: float, local_steps_worth: float) -> bool:
+def _prefers_recipe_codec(own: Row, best: Row, rest_s: float, local_steps_worth: float) -> bool:
     """Return whether the controller would prefer the recipe's codec to its own best level."""
     times, local_steps = [row.step_s - rest_s for row in (best, own)], [row.level.local_steps for row in (best, own)]
     gains = own.step_s < best.step_s * (1.0 - WORTH)
     return gains and (all(local_steps) or pick_level(times, local_steps, slack=SLACK, worth=local_steps_worth) == 1)
 
 
-def _kept(own: Row, best: Row) -> str:
+def _advise_keeping_codec(own: Row, best: Row) -> str:
     other = "plain DDP" if best.level.codec == PLAIN else str(best.level)
     return (
         f"Keep {own.own}, which the recipe names: a step of {format_seconds(own.step_s)}, {own.vs_plain:.2g} times as "

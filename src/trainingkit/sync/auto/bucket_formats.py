@@ -21,9 +21,9 @@ from trainingkit.sync.auto.format_errors import (
     BucketErrors,
     ValueStats,
     choose,
-    expected,
     supports_bucket_formats,
     total,
+    total_expected_error,
 )
 from trainingkit.sync.auto.level_changes import LEARN_STEPS, FormatChoice
 from trainingkit.sync.auto.levels import Level
@@ -136,30 +136,30 @@ class BucketFormats:
     def _is_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
         if not costs or not supports_bucket_formats(level) or level.normalise != self._normalised:
             return False
-        if step < FIRST_STEPS or not self._seen(costs):
+        if step < FIRST_STEPS or not self._list_sampled_buckets(costs):
             return False
         return step % RENEW_STEPS == 0 or level != self._level or costs.keys() != self._chosen.keys()
 
     def _choose(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
         """Choose new formats. Buckets whose samples were all zero keep the level's codec."""
-        seen = self._seen(costs)
-        buckets = [BucketErrors.of(self._known[place], place.elements, costs[place]) for place in seen]
+        seen = self._list_sampled_buckets(costs)
+        buckets = [BucketErrors.from_sample(self._known[place], place.elements, costs[place]) for place in seen]
         before = {place: self.codec(place, level) for place in costs}
         found = choose(buckets, level.codec, [before[place] for place in seen])
         self._level = level
-        self._known = {place: self._known[place].faded(FADE) for place in seen}
+        self._known = {place: self._known[place].down_weight(FADE) for place in seen}
         self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(seen, found, strict=True))}
         if self._chosen != before:
             named = {place.name: codec for place, codec in self._chosen.items()}
-            self.on_choice(FormatChoice(step, named, _why(buckets, found, level.codec)))
+            self.on_choice(FormatChoice(step, named, _explain_choice(buckets, found, level.codec)))
 
-    def _seen(self, costs: dict[BucketId, dict[str, int]]) -> list[BucketId]:
+    def _list_sampled_buckets(self, costs: dict[BucketId, dict[str, int]]) -> list[BucketId]:
         return [place for place in costs if self._known.get(place, ValueStats()).energy > 0]
 
 
-def _why(buckets: Sequence[BucketErrors], found: Sequence[str], base: str) -> str:
+def _explain_choice(buckets: Sequence[BucketErrors], found: Sequence[str], base: str) -> str:
     same = [base] * len(buckets)
-    error = expected(buckets, found) / expected(buckets, same)
+    error = total_expected_error(buckets, found) / total_expected_error(buckets, same)
     size = total(buckets, found) / total(buckets, same)
     return f"{error:.0%} of the expected error of {base} in all buckets, in {size:.1%} of its bytes"
 
@@ -170,7 +170,7 @@ def _log(choice: FormatChoice) -> None:
 
 def part_stats(part: Part) -> ValueStats:
     """Return statistics of a part's decoded mean. They are empty if the part has no complete block."""
-    return block_statistics(sampled(part.values.pieces, part.layout.elements)).as_coded(str(part.codec.spec))
+    return block_statistics(sample_blocks(part.values.pieces, part.layout.elements)).as_coded(str(part.codec.spec))
 
 
 def block_statistics(blocks: Tensor) -> ValueStats:
@@ -188,7 +188,7 @@ def block_statistics(blocks: Tensor) -> ValueStats:
     )
 
 
-def sampled(pieces: Sequence[Piece], elements: int) -> Tensor:
+def sample_blocks(pieces: Sequence[Piece], elements: int) -> Tensor:
     """Copy up to `SAMPLE_BLOCKS` evenly spaced blocks to the host, as [n, 256]. Pieces must be aligned to 256."""
     blocks = elements // WIDE
     wanted = min(blocks, SAMPLE_BLOCKS)

@@ -26,7 +26,7 @@ class LevelTimes:
 
     Args:
         index: Index of the current level.
-        times: The result of `weighted` for each level, or None if the level is not allowed.
+        times: The result of `weight_step_times` for each level, or None if the level is not allowed.
         measured: Indices of the levels that have been measured.
     """
 
@@ -36,7 +36,7 @@ class LevelTimes:
     measured: Container[int]
 
 
-def weighted(levels: Sequence[Level], step_s: Sequence[float | None]) -> list[float | None]:
+def weight_step_times(levels: Sequence[Level], step_s: Sequence[float | None]) -> list[float | None]:
     """Scale each level's step time by the extra steps that it needs, so that the result compares times to a loss."""
     return [None if each is None else each * level.time_factor for level, each in zip(levels, step_s, strict=True)]
 

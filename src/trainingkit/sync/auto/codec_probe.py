@@ -20,7 +20,7 @@ def codec_seconds(codec: Codec, elements: int, device: torch.device) -> float:
     """Estimate the time to encode `elements` gradients, copy the message to the host and back, and decode it."""
     layout = Layout(min(elements, SAMPLE_ELEMENTS), 1, codec.granule)
     values = torch.linspace(-1.0, 1.0, layout.padded, dtype=torch.float32, device=device)
-    parts = [Part(codec, layout, Values.of(values), Residuals.zeros(layout, device))]
+    parts = [Part(codec, layout, Values.from_tensor(values), Residuals.zeros(layout, device))]
     message = messages.new_messages(parts, 1)
     synchronize(device)
     seconds = []

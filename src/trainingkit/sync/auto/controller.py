@@ -20,7 +20,14 @@ from typing import Any
 
 from trainingkit.cluster.islands import FEWEST_RANKS
 from trainingkit.core.errors import CheckpointError
-from trainingkit.sync.auto.choose_level import SLACK, LevelTimes, level_to_try, local_steps_to_try, pick_level, weighted
+from trainingkit.sync.auto.choose_level import (
+    SLACK,
+    LevelTimes,
+    level_to_try,
+    local_steps_to_try,
+    pick_level,
+    weight_step_times,
+)
 from trainingkit.sync.auto.first_steps import CLEAR_GAIN, STEPS_BEFORE_FINAL, FirstSteps, first_level
 from trainingkit.sync.auto.forecast import ExchangeLoad, Forecast, Link
 from trainingkit.sync.auto.guards import StabilityGuards
@@ -165,7 +172,7 @@ class Controller:
         if observations.take(seen):
             return (
                 self._restart_search(step)
-                if observations.has_changed and (observations.is_slower or not self._resting(step))
+                if observations.has_changed and (observations.is_slower or not self._is_resting(step))
                 else None
             )
         if observations.settled:
@@ -181,11 +188,11 @@ class Controller:
 
     def _check_guards(self, step: int, seen: Measurement) -> LevelChange | None:
         """Leave a level that exceeds the limits, or step back one level if a guard trips."""
-        if not (self._lifted or self._allowed(self.index)):
-            return self._change(step, self._within(self.index), "the level exceeds the new compression limits")
+        if not (self._lifted or self._is_allowed(self.index)):
+            return self._change(step, self._clamp_to_limits(self.index), "the level exceeds the new compression limits")
         if self.level.low_rank:  # each message covers a small subspace by design, and the residual keeps the rest
             seen = replace(seen, cosine=UNKNOWN)
-        complaint = self._guards.complaint(seen) if seen.committed else None
+        complaint = self._guards.check_step(seen) if seen.committed else None
         if complaint is None:
             return None
         self._steady, self._guards = 0, StabilityGuards()
@@ -198,7 +205,7 @@ class Controller:
         """
         self._no_local_steps = True
         below = min(self._barred, default=len(self.levels))
-        usable = [i for i in range(below) if self._allowed(i) or (self._lifted and not self._is_disabled(i))]
+        usable = [i for i in range(below) if self._is_allowed(i) or (self._lifted and not self._is_disabled(i))]
         less = max((i for i in usable if i < self.index), default=0)
         return self._change(step, self._gradients if self._gradients in usable else less, reason)
 
@@ -211,7 +218,7 @@ class Controller:
         found = self._estimates.on(link, self._observations, self.index)
         if found is None:
             return None
-        return [each.step_s if self._allowed(index) else math.inf for index, each in enumerate(found)]
+        return [each.step_s if self._is_allowed(index) else math.inf for index, each in enumerate(found)]
 
     def choose(self, times: Sequence[float | None]) -> int:
         """Return the index of the least lossy level that is nearly the fastest.
@@ -219,7 +226,7 @@ class Controller:
         Args:
             times: Seconds per step at each level, or None if the level is not allowed.
         """
-        times = weighted(self.levels, times)
+        times = weight_step_times(self.levels, times)
         shortest = min(seconds for seconds in times if seconds is not None)
         if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + HOLD):
             return 0
@@ -292,7 +299,7 @@ class Controller:
         times, target = self._times(step), self.index
         if times is not None:
             best = self.choose(times)
-            here, there = (weighted(self.levels, times)[index] or 0.0 for index in (self.index, best))
+            here, there = (weight_step_times(self.levels, times)[index] or 0.0 for index in (self.index, best))
             target = best if here > there * (1.0 + CLEAR_GAIN) and self._may_start_with(best, first) else target
         if first.is_over or (self._final_local_steps and self.levels[target].local_steps):
             self._first_steps = None
@@ -346,7 +353,7 @@ class Controller:
         return None
 
     def _level_to_try(self, times: Sequence[float | None], target: int) -> int:
-        known = LevelTimes(self.levels, self.index, weighted(self.levels, times), self._observations.measured)
+        known = LevelTimes(self.levels, self.index, weight_step_times(self.levels, times), self._observations.measured)
         chosen, found = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
         if chosen != target or target not in self._observations.measured or not self._try_local_steps or found is None:
             return chosen
@@ -389,7 +396,7 @@ class Controller:
         times: list[float | None] = []
         for index, level in enumerate(self.levels):
             reachable = (level.local_steps or not stays_local) and (level.is_mild or is_slow)
-            allowed = index == self.index or (self._allowed(index) and index < barred and reachable)
+            allowed = index == self.index or (self._is_allowed(index) and index < barred and reachable)
             times.append(self._observations.measured.get(index, found[index].step_s * bias) if allowed else None)
         return times
 
@@ -402,7 +409,7 @@ class Controller:
             return self.network.slow_link is not None
         return MERGE_SHARE * loads[0].sent_bytes > RETURN_STEPS * self._observations.step_s() * link.bytes_per_s
 
-    def _within(self, index: int) -> int:
+    def _clamp_to_limits(self, index: int) -> int:
         """Return the highest level index up to `index` that is within the limits."""
         return next((at for at in range(index, -1, -1) if self._is_within(at)), self._first)
 
@@ -414,10 +421,10 @@ class Controller:
         """Return whether the level takes local steps although they have been disabled."""
         return self._no_local_steps and self.levels[index].local_steps
 
-    def _allowed(self, index: int) -> bool:
+    def _is_allowed(self, index: int) -> bool:
         return self._is_within(index) or (self._steady >= STABLE_STEPS and not self._is_disabled(index))
 
-    def _resting(self, step: int) -> bool:
+    def _is_resting(self, step: int) -> bool:
         """Return whether the last search ended fewer than `REST_STEPS` steps ago."""
         return self._observations.settled and step - self._settled_at < REST_STEPS
 
@@ -435,7 +442,7 @@ class Controller:
         if times is None:
             return None
         target = self.choose(times)
-        costs = weighted(self.levels, times)
+        costs = weight_step_times(self.levels, times)
         here = costs[self.index]
         if target > self.index and here is not None and here <= min(s for s in costs if s is not None) * (1.0 + HOLD):
             target = self.index

@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from trainingkit.sync.auto.choose_level import SLACK, pick, weighted
+from trainingkit.sync.auto.choose_level import SLACK, pick, weight_step_times
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.measurement import Measurement
@@ -33,7 +33,7 @@ def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, pl
         forecast(ASSUMED_STEP, link, ExchangeLoad((plain_bytes / level.ratio,), 1, 0.0)).step_s if usable else None
         for level, usable in zip(levels, allowed, strict=True)
     ]
-    return pick(weighted(levels, times), slack=SLACK)
+    return pick(weight_step_times(levels, times), slack=SLACK)
 
 
 @dataclass

@@ -92,7 +92,7 @@ class ValueStats:
             return replace(self, spread=spread)
         return replace(self, peaks=self.energy * between(found, knots, CRESTS[::-1]), spread=spread)
 
-    def faded(self, share: float) -> ValueStats:
+    def down_weight(self, share: float) -> ValueStats:
         """Return the statistics down-weighted by `share`."""
         return ValueStats(self.energy * share, self.peaks * share, self.spread * share, self.count * share)
 
@@ -119,7 +119,7 @@ class BucketErrors:
         return self.energy * between(self.crest, CRESTS, ERRORS[codec])
 
     @staticmethod
-    def of(look: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
+    def from_sample(look: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
         """Extrapolate a sample's statistics to a bucket of `elements` elements."""
         own = {codec: costs[codec] for codec in CANDIDATES}
         each = look.energy / look.count
@@ -164,9 +164,13 @@ def choose(buckets: Sequence[BucketErrors], base: str, before: Sequence[str]) ->
         before: The current codecs. They are kept if they fit and the gain would be below `MIN_GAIN`.
     """
     budget = total(buckets, [base] * len(buckets))
-    chosen = _greedy(buckets, budget)
+    chosen = _choose_greedily(buckets, budget)
     kept = list(before) if total(buckets, before) <= budget else [base] * len(buckets)
-    return chosen if expected(buckets, chosen) < (1.0 - MIN_GAIN) * expected(buckets, kept) else kept
+    return (
+        chosen
+        if total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, kept)
+        else kept
+    )
 
 
 def total(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
@@ -174,7 +178,7 @@ def total(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
     return sum(each.costs[codec] for each, codec in zip(buckets, codecs, strict=True))
 
 
-def expected(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
+def total_expected_error(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
     """Return the total expected squared error."""
     found = 0.0
     for each, codec in zip(buckets, codecs, strict=True):
@@ -192,10 +196,10 @@ def between(x: float, knots: Sequence[float], values: Sequence[float]) -> float:
     return values[-1]
 
 
-def _greedy(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
+def _choose_greedily(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
     chosen = [min(each.costs, key=each.costs.__getitem__) for each in buckets]
     left = budget - total(buckets, chosen)
-    waiting = [_best(i, each, chosen[i], left) for i, each in enumerate(buckets)]
+    waiting = [_find_best_upgrade(i, each, chosen[i], left) for i, each in enumerate(buckets)]
     heap = [step for step in waiting if step is not None]
     heapq.heapify(heap)
     while heap:
@@ -203,7 +207,7 @@ def _greedy(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
         if more <= left:
             chosen[index] = codec
             left -= more
-        following = _best(index, buckets[index], chosen[index], left)
+        following = _find_best_upgrade(index, buckets[index], chosen[index], left)
         if following is not None:
             heapq.heappush(heap, following)
     return chosen
@@ -213,7 +217,7 @@ _Step = tuple[float, int, int, str]
 """A format upgrade: (negated error saved per byte, bucket index, extra bytes, codec)."""
 
 
-def _best(index: int, bucket: BucketErrors, now: str, left: int) -> _Step | None:
+def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) -> _Step | None:
     """Return the affordable upgrade of a bucket that saves the most error per byte."""
     steps: list[_Step] = []
     for codec, cost in bucket.costs.items():

@@ -30,7 +30,7 @@ class StabilityGuards:
     steps: int = 0
     low: int = 0
 
-    def complaint(self, seen: Measurement) -> str | None:
+    def check_step(self, seen: Measurement) -> str | None:
         """Update the averages, and return a description of the step's problem, or None."""
         return self._spike(seen) or self._low_similarity(seen)
 

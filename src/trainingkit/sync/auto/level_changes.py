@@ -135,7 +135,7 @@ class LevelSchedule:
         """Return the level of the zero-based `step`."""
         index = self._index(step)
         level = self._changes[index][1]
-        if level.normalise and step < self._learnt(index):
+        if level.normalise and step < self._moment_ready_step(index):
             return Level(START, normalise=True)
         return level
 
@@ -144,7 +144,7 @@ class LevelSchedule:
         if not level.normalise:
             return 0
         before = self._changes[-1][1]
-        return max(0, self._learnt(len(self._changes) - 1) - step) if before.normalise else LEARN_STEPS
+        return max(0, self._moment_ready_step(len(self._changes) - 1) - step) if before.normalise else LEARN_STEPS
 
     def state(self) -> list[list[Any]]:
         """Return the changes that affect future steps: the last unnormalized one and all later ones."""
@@ -160,7 +160,7 @@ class LevelSchedule:
     def _index(self, step: int) -> int:
         return max((i for i, (begin, _) in enumerate(self._changes) if begin <= step), default=0)
 
-    def _learnt(self, index: int) -> int:
+    def _moment_ready_step(self, index: int) -> int:
         """Return the step at which the second moment is ready. Consecutive normalized levels share it."""
         while index and self._changes[index - 1][1].normalise:
             index -= 1

@@ -106,13 +106,13 @@ def fit(transfers: Sequence[Transfer]) -> Link | None:
     latency_s = 0.0
     rate = _rate(busy, latency_s)
     for _ in range(2):
-        left = sorted(max(0.0, end - begin - sent / rate) for begin, end, sent in _unqueued(transfers))
+        left = sorted(max(0.0, end - begin - sent / rate) for begin, end, sent in _select_unqueued_transfers(transfers))
         latency_s = left[int(LATENCY_SHARE * (len(left) - 1))]
         rate = _rate(busy, latency_s)
     return Link(rate, latency_s)
 
 
-def _unqueued(transfers: Sequence[Transfer]) -> list[Transfer]:
+def _select_unqueued_transfers(transfers: Sequence[Transfer]) -> list[Transfer]:
     """Return the transfers that began on an idle link. The others also waited for earlier ones."""
     found, busy_until_s = list[Transfer](), -math.inf
     for each in sorted(transfers):

@@ -212,7 +212,7 @@ class ModelBucket:
 
     def mean(self) -> torch.Tensor:
         """Return the mean difference of the round that has been received."""
-        return self.delta if self.delta is not None else self._decoded(self.messages)
+        return self.delta if self.delta is not None else self._decode_mean(self.messages)
 
     def allocate_round(self) -> None:
         """Allocate `delta` and `launched` for a received round that is loaded from a snapshot."""
@@ -302,7 +302,7 @@ class ModelBucket:
         because an earlier replay may have dropped it.
         """
         loaded, self.delta = self.delta, None
-        mean = loaded if loaded is not None and not rows.any() else self._decoded(rows)
+        mean = loaded if loaded is not None and not rows.any() else self._decode_mean(rows)
         outer_step(self.global_weights, mean, self.momentum, self._every)
 
     def reset_to_global(self) -> None:
@@ -351,7 +351,7 @@ class ModelBucket:
                 part.put(mean, 1.0)
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
-    def _decoded(self, rows: torch.Tensor) -> torch.Tensor:
+    def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
         assert isinstance(self._round, Repeatable)
         mean = torch.empty_like(self.global_weights)
         for part in self.parts:

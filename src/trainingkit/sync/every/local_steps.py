@@ -37,7 +37,7 @@ from trainingkit.sync.every.round_messages import FragmentMessages, RoundMessage
 from trainingkit.sync.every.rounds import Rounds, StepCosts
 from trainingkit.sync.every.script_loop import ScriptLoop
 from trainingkit.sync.every.spec import EverySpec
-from trainingkit.sync.every.state import check_model, load_fragments, stored
+from trainingkit.sync.every.state import check_model, collect_state_views, load_fragments
 from trainingkit.sync.every.state_conversion import GRADIENTS, is_local_steps, log_detached, was_detached
 from trainingkit.sync.loop_checks import check_weight
 from trainingkit.sync.reducer import ddp_process_group
@@ -293,7 +293,7 @@ class LocalStepsSync(Sync):
         if self._detached:
             self._rounds.copy_local_to_global()
         counts = {"steps": self.steps, "rounds": self.rounds, "detached": self._detached}
-        return {**counts, **stored(self.fragments, self.spec, self.owner)}
+        return {**counts, **collect_state_views(self.fragments, self.spec, self.owner)}
 
     def rest(self) -> None:
         """Wait for rounds in flight. They are still applied at their scheduled step."""

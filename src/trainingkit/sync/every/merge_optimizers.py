@@ -177,7 +177,7 @@ def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[Opt
     mine = OptimizerSummary(
         [_options(each) for each in optimizer.param_groups],
         [tuple(parameter.shape) for parameter in parameters],
-        [_kept(optimizer.state.get(parameter, {})) for parameter in parameters],
+        [_convert_state_entries(optimizer.state.get(parameter, {})) for parameter in parameters],
     )
     return [_summary_from_json(*summary) for summary in all_gather_json(mine, group)]
 
@@ -219,7 +219,7 @@ def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> d
     return dict(sorted(found.items()))
 
 
-def _kept(state: Mapping[str, Any]) -> dict[str, StateEntry]:
+def _convert_state_entries(state: Mapping[str, Any]) -> dict[str, StateEntry]:
     return {str(name): _entry(value) for name, value in state.items() if value is not None}
 
 

@@ -55,7 +55,7 @@ class ReplacementDetector:
     def after_step(self) -> None:
         """Record the size of the optimizer step taken since the last call of `replaced`."""
         now = self._samples()
-        self._largest_step = torch.maximum(self._largest_step, self._moved(now).nan_to_num(0.0, 0.0, 0.0))
+        self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
         self._seen, self._begun = now, True
 
     def replaced(self) -> set[str]:
@@ -63,7 +63,7 @@ class ReplacementDetector:
         now = self._samples()
         if _same_bits(now, self._seen):
             return set()
-        far = self._moved(now) > REPLACED_FACTOR * self._largest_step
+        far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
         self._seen = now
         held = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
         return {
@@ -82,7 +82,7 @@ class ReplacementDetector:
         """Return the samples of all parameters as one flat fp32 tensor."""
         return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
 
-    def _moved(self, now: torch.Tensor) -> torch.Tensor:
+    def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
         """Return each parameter's mean absolute difference from the reference."""
         total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._seen).abs())
         return total / self._counts

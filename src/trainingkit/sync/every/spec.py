@@ -85,7 +85,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     name, arguments = split_part(head, field=field)
     assert name == NAME, "callers ask `takes_local_steps` first"
     values = bind(Every, arguments, field=f"{field}.{NAME}")
-    every = check(Every, {key: _word(value) for key, value in values.items()}, field=f"{field}.{NAME}")
+    every = check(Every, {key: _parse_boolean(value) for key, value in values.items()}, field=f"{field}.{NAME}")
     if every.exchange != AUTO:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
     rest = rest.strip() or DEFAULT_CODEC
@@ -101,7 +101,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     return EverySpec(every, codec)
 
 
-def _word(value: Any) -> Any:
+def _parse_boolean(value: Any) -> Any:
     return BOOLEANS.get(value.lower(), value) if isinstance(value, str) else value
 
 
@@ -186,9 +186,9 @@ class Every(Section):
             ),
         ):
             if wrong:
-                raise ValueError(problem) from _refused(problem, name, getattr(self, name), expected, remedy)
+                raise ValueError(problem) from _option_error(problem, name, getattr(self, name), expected, remedy)
         return self
 
 
-def _refused(problem: str, name: str, found: Any, expected: str, remedy: str) -> ConfigError:
+def _option_error(problem: str, name: str, found: Any, expected: str, remedy: str) -> ConfigError:
     return ConfigError(problem, field=f"every.{name}", found=found, expected=expected, next_step=remedy)

@@ -29,7 +29,7 @@ from trainingkit.sync.residual_state import ResidualState, check_fits, export, f
 Tensors = dict[str, torch.Tensor]
 
 
-def stored(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
+def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
     """Return views of the state. The caller must have waited for all rounds in flight."""
     buckets = [bucket for fragment in fragments for bucket in fragment.buckets]
     flying = [bucket for fragment in fragments if fragment.in_flight for bucket in fragment.buckets]
@@ -50,11 +50,11 @@ def stored(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[st
 def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
     """Load a state. If its fragments, period or outer optimizer differ, pending rounds are applied immediately."""
     same = fragments[0].replica_agrees(_same_rounds(state, fragments, spec.every))
-    if not same or _outer(parse_every(state["spec"]).every) != _outer(spec.every):
+    if not same or _outer_settings(parse_every(state["spec"]).every) != _outer_settings(spec.every):
         if any(each["flying"] for each in state["fragments"]):
             LOG.info("the snapshot used different settings (%s), so its pending rounds are applied now", state["spec"])
         state = apply_pending_rounds(state)
-    counted = state["fragments"] if same else [_joint(state)] * len(fragments)
+    counted = state["fragments"] if same else [_merge_counters(state)] * len(fragments)
     for fragment, counts in zip(fragments, counted, strict=True):
         fragment.restore(**{key: counts[key] for key in ("tokens", "since", "flying", "weight")})
     _put_decayed(fragments, [each.get("decayed", []) for each in state["fragments"]])
@@ -119,7 +119,7 @@ def _counts(fragment: Fragment) -> dict[str, Any]:
     }
 
 
-def _joint(state: Mapping[str, Any]) -> dict[str, Any]:
+def _merge_counters(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return counters for a different split into fragments, as if all had last synchronized in the oldest round."""
     counts = state["fragments"]
     tokens, since = max(each["tokens"] for each in counts), max(each["since"] for each in counts)
@@ -132,7 +132,7 @@ def _same_rounds(state: Mapping[str, Any], fragments: Sequence[Fragment], every:
     return (theirs.steps, theirs.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
 
 
-def _outer(every: Every) -> tuple[float, float, bool]:
+def _outer_settings(every: Every) -> tuple[float, float, bool]:
     return every.outer_lr, every.outer_momentum, every.nesterov
 
 

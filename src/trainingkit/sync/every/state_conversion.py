@@ -17,7 +17,7 @@ from trainingkit.exchange.messages import mean_factors
 from trainingkit.sync.every.outer_optimizer import outer_step
 from trainingkit.sync.every.spec import parse_every
 from trainingkit.sync.every.state import Tensors, apply_pending_rounds
-from trainingkit.sync.residual_state import ResidualState, extract_residuals, pending
+from trainingkit.sync.residual_state import ResidualState, extract_residuals, sum_pending_error
 from trainingkit.sync.residual_state import redistribute as spread
 
 Stored = Mapping[str, Any]
@@ -56,7 +56,9 @@ def outstanding_updates(states: Sequence[Stored]) -> Tensors:
     Args:
         states: The states of all ranks, in rank order.
     """
-    total = pending([ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states])
+    total = sum_pending_error(
+        [ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states]
+    )
     for name, parameter in states[0]["agreed"]["parameters"].items():
         total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
     for name, mean in states[0]["agreed"]["mean"].items():

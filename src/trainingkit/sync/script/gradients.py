@@ -94,13 +94,13 @@ class GradientTracker:
 
     def discarded(self) -> set[str]:
         """Return the names of the parameters whose last exchanged gradient was discarded."""
-        return {self._names[parameter] for parameter in self._unapplied() if self._was_cleared(parameter)}
+        return {self._names[parameter] for parameter in self._find_unapplied() if self._was_cleared(parameter)}
 
     def has_pending(self) -> bool:
         """Return whether an optimizer may still apply gradients of the last exchange."""
-        return any(not self._was_cleared(parameter) for parameter in self._unapplied())
+        return any(not self._was_cleared(parameter) for parameter in self._find_unapplied())
 
-    def _unapplied(self) -> list[nn.Parameter]:
+    def _find_unapplied(self) -> list[nn.Parameter]:
         if self._script_combines:
             return []
         return [

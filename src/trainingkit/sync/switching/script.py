@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.optim.check_optimizer import left_out
+from trainingkit.optim.check_optimizer import describe_missing_parameters
 from trainingkit.sync.compressed import CompressedSync
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.every.local_steps import LocalStepsSync
@@ -114,7 +114,7 @@ class ScriptSwitchingSync(SwitchingSync):
     def _refusal(self) -> str:
         if self._ddp._join_config.enable:
             return NO_LOCAL_STEPS + "the loop uses DDP's join"
-        if left_out(self._ddp.module, self._optimizer):
+        if describe_missing_parameters(self._ddp.module, self._optimizer):
             return NO_LOCAL_STEPS + "the optimizer that was passed to compress lacks some trainable parameters"
         return self._transitions.refusal()
 

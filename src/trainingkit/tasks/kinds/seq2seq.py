@@ -8,7 +8,7 @@ from pathlib import Path
 from trainingkit.data import chats
 from trainingkit.data.contract import Corpus
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import Dropped, Encoded
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.encoding import encode_for_model, text_of, tokenize_truncated
 from trainingkit.tasks.examples import write_example
 from trainingkit.tasks.overview import with_sample
@@ -37,7 +37,7 @@ class SequenceToSequence(Task):
             return with_sample(pretokenized_corpus(data, "separate"), tokenizer, "separate")
         *sources, target = columns = _columns(data)
 
-        def encode(rows: Sequence[Row]) -> list[Encoded | Dropped]:
+        def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
             texts = ["\n\n".join(filter(None, (text_of(row, column) for column in sources))) for row in rows]
             targets = [text_of(row, target) for row in rows]
             inputs = tokenize_truncated(tokenizer, data.seq_len, text=texts)
@@ -45,7 +45,7 @@ class SequenceToSequence(Task):
             return [
                 _combine_pair(inputs[row], outputs[row])
                 if texts[row] and targets[row]
-                else Dropped("no source or no target")
+                else DroppedRow("no source or no target")
                 for row in range(len(rows))
             ]
 
@@ -57,9 +57,9 @@ class SequenceToSequence(Task):
         return write_example(folder, lambda _, sentence: {"source": sentence, "target": sentence[7:]})
 
 
-def _combine_pair(source: Encoded, target: Encoded) -> Encoded:
+def _combine_pair(source: EncodedRow, target: EncodedRow) -> EncodedRow:
     sequences = {"input_ids": source.sequences["input_ids"], "labels": target.sequences["input_ids"]}
-    return Encoded(sequences, source.truncated or target.truncated)
+    return EncodedRow(sequences, source.truncated or target.truncated)
 
 
 def _columns(data: TaskInput) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.padding import IGNORED, LOSS_MASKS
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import Dropped, Encoded
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.chat_template import ChatRenderer, Span, install_template, is_answer
 from trainingkit.tasks.encoding import encode_for_model, valid_unicode
 from trainingkit.tasks.examples import write_example
@@ -79,7 +79,7 @@ class ChatEncoder:
     detect: bool
     seq_len: int
 
-    def __call__(self, rows: Sequence[Row]) -> list[Encoded | Dropped]:
+    def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
         texts, spans = zip(*map(self._render, rows), strict=True)
         encoded = self.tokenizer(list(texts), add_special_tokens=False, return_offsets_mapping=True, verbose=False)
@@ -98,9 +98,9 @@ class ChatEncoder:
         text, spans = self.renderer.render(messages, json.loads(tools) if isinstance(tools, str) else tools)
         return valid_unicode(text), spans
 
-    def _label(self, tokens: list[int], offsets: list[Span], answers: list[Span]) -> Encoded | Dropped:
+    def _label(self, tokens: list[int], offsets: list[Span], answers: list[Span]) -> EncodedRow | DroppedRow:
         if not answers:
-            return Dropped("no answer")
+            return DroppedRow("no answer")
         ids = np.array(tokens[: self.seq_len])
         starts, ends = np.array(offsets[: self.seq_len]).T
         in_answer = np.zeros(len(ids), bool)
@@ -108,8 +108,8 @@ class ChatEncoder:
             in_answer |= (ends > start) & (starts < end)
         in_answer[0] = False  # No position predicts the first token.
         if not in_answer.any():
-            return Dropped(f"no answer within the first {self.seq_len} tokens")
-        return Encoded({"input_ids": ids, "labels": np.where(in_answer, ids, IGNORED)}, len(tokens) > self.seq_len)
+            return DroppedRow(f"no answer within the first {self.seq_len} tokens")
+        return EncodedRow({"input_ids": ids, "labels": np.where(in_answer, ids, IGNORED)}, len(tokens) > self.seq_len)
 
 
 def _chat_formats(data: TaskInput) -> list[chats.ChatFormat]:

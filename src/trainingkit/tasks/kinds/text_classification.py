@@ -11,7 +11,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import Dropped, Encoded
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.encoding import EncodedSplits, encode_for_model, text_of, tokenize_truncated
 from trainingkit.tasks.examples import write_example
 from trainingkit.tasks.overview import line, name_list, with_sample
@@ -61,7 +61,7 @@ class TextClassification(Task):
         token_rows = TokenRows.for_table(data, "class") if data.is_tokenized else None
         inputs = {"ids": token_rows.columns} if token_rows else _text_inputs(data, label)
 
-        def encode(rows: Sequence[Row]) -> list[Encoded | Dropped]:
+        def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
             results = token_rows(rows) if token_rows else _tokenize(data, rows, inputs)
             return list(map(_attach_label, results, (_class_name(row, label, declared) for row in rows)))
 
@@ -88,16 +88,18 @@ def _text_inputs(data: TaskInput, label: str) -> dict[str, tuple[str, ...]]:
     return {"text": find_text_columns(data, without=(label,))}
 
 
-def _tokenize(data: TaskInput, rows: Sequence[Row], inputs: dict[str, tuple[str, ...]]) -> list[Encoded | Dropped]:
+def _tokenize(
+    data: TaskInput, rows: Sequence[Row], inputs: dict[str, tuple[str, ...]]
+) -> list[EncodedRow | DroppedRow]:
     texts = {argument: [text_of(row, *columns) for row in rows] for argument, columns in inputs.items()}
     results = tokenize_truncated(data.model.tokenizer, data.seq_len, **texts)
-    return [result if text else Dropped("no text") for result, text in zip(results, texts["text"], strict=True)]
+    return [result if text else DroppedRow("no text") for result, text in zip(results, texts["text"], strict=True)]
 
 
-def _attach_label(result: Encoded | Dropped, name: str) -> Encoded | Dropped:
-    if isinstance(result, Dropped):
+def _attach_label(result: EncodedRow | DroppedRow, name: str) -> EncodedRow | DroppedRow:
+    if isinstance(result, DroppedRow):
         return result
-    return dataclasses.replace(result, label=name) if name else Dropped("no label")
+    return dataclasses.replace(result, label=name) if name else DroppedRow("no label")
 
 
 def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:

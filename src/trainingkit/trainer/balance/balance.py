@@ -189,7 +189,7 @@ class LoadBalancer:
             loader.deal(self._counts)
         if self._follower is None:
             return None
-        self._follower.told(self._counts or tuple(loader.counts))
+        self._follower.register_split(self._counts or tuple(loader.counts))
         if self._known is None or self._counts is not None:
             return None
         held = [max(held, count) for held, count in zip(self._known.held, loader.counts, strict=True)]
@@ -205,7 +205,7 @@ class LoadBalancer:
         values[self._rank * WIDTH : (self._rank + 1) * WIDTH] = self._own
         return values
 
-    def stepped(
+    def record_step(
         self,
         step: int,
         phases: Mapping[str, float],
@@ -254,7 +254,7 @@ class LoadBalancer:
         self._cache_speeds(counts)
         return self._apply(move)
 
-    def fitted(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
+    def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
         """After an aborted step, halve the batch of each rank that ran out of memory and rewind the loader.
 
         Every rank must call this. Returns None if no rank ran out of memory.
@@ -295,7 +295,7 @@ class LoadBalancer:
                 next_step="Lower batch.size, and raise step.accumulate by the same factor.",
             )
         new = deal(samples, [Speed(1.0 / max(count, 1)) for count in counts], limits)
-        self._follower.told(new)
+        self._follower.register_split(new)
         return new
 
     def _out_of_memory_reason(self, short: Sequence[int], then: str) -> str:

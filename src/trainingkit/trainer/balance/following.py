@@ -97,9 +97,9 @@ class BatchSplitPolicy:
         if self._seen % math.ceil(INTERVAL_S * len(works) / max(step_now_s, 1e-3)):
             return None
         self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
-        return self._trial(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
+        return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
 
-    def _trial(self, counts: tuple[int, ...]) -> SplitChange | None:
+    def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
         """Give one sample to each idle rank that is due for a trial, and discard its old timings."""
         due = [rank for rank, idle in self._idle.items() if not counts[rank] and idle.trial_due]
         if not due:
@@ -171,7 +171,7 @@ class BatchSplitPolicy:
         speeds = [speed for each in self._estimates if (speed := each.speed(MAX_WINDOW)) is not None]
         return speeds if len(speeds) == len(self._estimates) else None
 
-    def told(self, counts: tuple[int, ...]) -> None:
+    def register_split(self, counts: tuple[int, ...]) -> None:
         """Register a split that was chosen elsewhere, and make no decision until timings reflect it."""
         self._pending = counts
 

@@ -93,7 +93,7 @@ class RepartitionPolicy:
         self._window = []
         speeds = self._cut.speeds(usual, self._places)
         slowest = slowest_speed_per_stage(speeds, self._places)
-        most = self._most(room or [math.inf] * len(speeds))
+        most = self._block_limits(room or [math.inf] * len(speeds))
         best = self._cut.with_speeds(slowest, most)
         now_s, then_s = self._cut.step_s(slowest), best.step_s(slowest)
         if now_s - then_s <= MIN_GAIN * now_s:
@@ -103,17 +103,17 @@ class RepartitionPolicy:
         if self._lost_s < self._cost_s or (left is not None and left * (now_s - then_s) < self._cost_s):
             return None
         return Repartition(
-            best, tuple(speeds), most, f"{self._slowest(speeds)}; {_gain(self._cut, best, now_s, then_s)}"
+            best, tuple(speeds), most, f"{self._describe_slowest(speeds)}; {_gain(self._cut, best, now_s, then_s)}"
         )
 
-    def _most(self, room: Sequence[float]) -> tuple[int, ...]:
+    def _block_limits(self, room: Sequence[float]) -> tuple[int, ...]:
         """Return each stage's block limit: its current blocks scaled by its memory headroom."""
         times = slowest_speed_per_stage(room, self._places)
         place = {stage: place for place, own in enumerate(self._cut.by_rank) for stage in own}
         everything = len(self._cut.costs)
         return tuple(int(min(times[place[stage]] * own, everything)) for stage, own in enumerate(self._cut.blocks))
 
-    def _slowest(self, speeds: Sequence[float]) -> str:
+    def _describe_slowest(self, speeds: Sequence[float]) -> str:
         slowest = min(range(len(speeds)), key=speeds.__getitem__)
         usual = statistics.median(speed for rank, speed in enumerate(speeds) if rank != slowest)
         return f"{self._name(slowest)}: {usual / speeds[slowest]:.1f}x slower for the same blocks"
@@ -167,7 +167,7 @@ class StageBalance(LoadBalancer):
         values[-1] = float(self._wanted)
         return values
 
-    def stepped(
+    def record_step(
         self,
         step: int,
         phases: Mapping[str, float],

@@ -85,7 +85,7 @@ class Dispatcher:
     def snapshot(self, step: int, waited_s: float, *, durable: bool) -> None:
         """Report a snapshot that blocked training for `waited_s` seconds. If `durable`, it is already on disk."""
         if self._kit.rank == 0:
-            size = _snapshot_bytes(layout.published(self._run.snapshots, step)) if durable else None
+            size = _snapshot_bytes(layout.published_path(self._run.snapshots, step)) if durable else None
             what = f"Snapshot of step {step}" if size is None else f"Snapshot of step {step}, {format_bytes(size)}"
             text = f"{what}: training waited {format_seconds(waited_s)} for it."
             detail = {"waited_s": waited_s} | ({} if size is None else {"bytes": size})
@@ -137,7 +137,7 @@ class Dispatcher:
         if self._callbacks:
             self.flush()
 
-    def decision(self, step: int, choice: str, value: Any, reason: str) -> None:
+    def record_decision(self, step: int, choice: str, value: Any, reason: str) -> None:
         """Append an automatic choice and its reason to `decisions.jsonl`."""
         self.write_shared(
             lambda run: decisions.record(run.decisions, step=step, choice=choice, value=value, reason=reason)

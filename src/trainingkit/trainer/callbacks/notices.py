@@ -110,7 +110,7 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
 def report_formats(changes: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
     """Report layers that change their number format, and update `precision.json`, from which another run can start."""
     for move in changes:
-        events.decision(step, decisions.FORMAT_OF + (move.module or "the model"), move.new, move.reason)
+        events.record_decision(step, decisions.FORMAT_OF + (move.module or "the model"), move.new, move.reason)
     events.write_shared(lambda run: write_formats(run.formats, compute.formats()))
     for (old, new), count in Counter((move.old, move.new) for move in changes).items():
         first = next(move for move in changes if (move.old, move.new) == (old, new))

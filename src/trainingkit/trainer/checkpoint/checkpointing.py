@@ -173,9 +173,11 @@ class Checkpointer:
         training, rest = training_tensors(self._model, self._optimizer)
         dtypes = {name: tensor.dtype for name, tensor in training.items()}  # local steps keep the global model in fp32
         if self._placed is None:
-            tensors, sync = local_steps.stored(training, self._sync.state_views(), self._session.rank)
+            tensors, sync = local_steps.collect_rank_state(training, self._sync.state_views(), self._session.rank)
         else:
-            tensors, sync = mesh_checkpointing.stored(self._placed, training, self._sync.state_views(), self._session)
+            tensors, sync = mesh_checkpointing.collect_rank_state(
+                self._placed, training, self._sync.state_views(), self._session
+            )
             assert isinstance(self._sync, MeshSync)
             extra = {**extra, MESH: str(self._placed.mesh.degrees), REFERENCE_WEIGHT: self._sync.reference_weight}
         own, kept = detach_tensors(extra.get(TENSORS) or {}, f"rank-{self._session.rank}/kept")
@@ -187,7 +189,7 @@ class Checkpointer:
             **extra,
             TENSORS: kept,
         }
-        self._replicas.verify(step, self._trainable(tensors))
+        self._replicas.verify(step, self._select_trainable(tensors))
         omitted = {f"model/{name}" for name in self._pretrained}
         save = partial(
             self._snapshots.save,
@@ -195,7 +197,7 @@ class Checkpointer:
             {name: tensor for name, tensor in tensors.items() if name not in omitted} | own,
             state,
             shared={PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, VALIDATION: self._validation},
-            frozen=list(self._frozen()),
+            frozen=list(self._select_frozen()),
             best_steps=[best for best, _ in self._improvements],
             dtypes=dtypes,
             staging_bytes=0 if wait else self._staging.bytes,
@@ -209,14 +211,14 @@ class Checkpointer:
             self._staging.report(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
         self.saved_step = step
 
-    def _trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Select the parameters that the replicas train together from a snapshot's tensors."""
         module = inner(self._model)
         ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
         names = [name for name, p in module.named_parameters() if p.requires_grad and name not in ignored]
         return {name: tensors[f"model/{name}"] for name in names if f"model/{name}" in tensors}
 
-    def _frozen(self) -> dict[str, torch.Tensor]:
+    def _select_frozen(self) -> dict[str, torch.Tensor]:
         """Return the frozen parameters that snapshots must store, because the recipe cannot load them again."""
         return {
             f"model/{name}": tensor
@@ -310,7 +312,7 @@ class Checkpointer:
         replicated = self._placed is None
         if replicated:
             own = snapshot.own_files(snapshot.surviving(self._session.rank % snapshot.world_size))
-            snapshot.fetch(snapshot.common_files() | own, self._frozen())
+            snapshot.fetch(snapshot.common_files() | own, self._select_frozen())
         else:
             snapshot.fetch(set())
         shared = read_shared(snapshot.path, verify=False)

@@ -43,7 +43,7 @@ def as_local_shards(model: nn.Module) -> LocalShards:
     return LocalShards(dict(model.named_parameters()), buffers)
 
 
-def stored(
+def collect_rank_state(
     placed: ParallelModel, training: Mapping[str, torch.Tensor], sync_state: dict[str, Any], session: Session
 ) -> tuple[dict[str, torch.Tensor], Any]:
     """Return the named tensors and the JSON sync state that a model-parallel rank saves."""

@@ -13,7 +13,7 @@ ARRAY, TENSOR = "array-base64", "tensor-base64"
 """Keys of the single-entry dictionaries that represent an array and a tensor."""
 
 
-def plain(value: Any) -> Any:
+def encode_arrays(value: Any) -> Any:
     """Return the state with each array and tensor encoded as its dtype, shape and base64 bytes."""
     if isinstance(value, torch.Tensor):
         raw = value.detach().cpu().contiguous()
@@ -24,12 +24,12 @@ def plain(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, Mapping):
-        return {key: plain(item) for key, item in value.items()}
-    return type(value)([plain(item) for item in value]) if type(value) in (list, tuple) else value
+        return {key: encode_arrays(item) for key, item in value.items()}
+    return type(value)([encode_arrays(item) for item in value]) if type(value) in (list, tuple) else value
 
 
-def arrays(value: Any) -> Any:
-    """Decode the arrays and tensors that `plain` has encoded."""
+def decode_arrays(value: Any) -> Any:
+    """Decode the arrays and tensors that `encode_arrays` has encoded."""
     if isinstance(value, Mapping):
         if set(value) == {TENSOR}:
             dtype, shape, data = value[TENSOR]
@@ -37,8 +37,8 @@ def arrays(value: Any) -> Any:
         if set(value) == {ARRAY}:
             dtype, shape, data = value[ARRAY]
             return np.frombuffer(base64.b64decode(data), dtype=dtype).reshape(shape).copy()
-        return {key: arrays(item) for key, item in value.items()}
-    return type(value)([arrays(item) for item in value]) if type(value) in (list, tuple) else value
+        return {key: decode_arrays(item) for key, item in value.items()}
+    return type(value)([decode_arrays(item) for item in value]) if type(value) in (list, tuple) else value
 
 
 def _tensor(data: bytes, dtype: torch.dtype) -> torch.Tensor:

@@ -19,7 +19,7 @@ def made_by_script(run: RunFolder) -> bool:
         return True
 
 
-def go_on(run: RunFolder) -> str:
+def describe_how_to_resume(run: RunFolder) -> str:
     """Return a lowercase clause that tells the user how to resume the run."""
     if made_by_script(run):
         return f"start the script again with run.folder = {str(run.root)!r}"

@@ -90,7 +90,7 @@ class KitConfig(Section):
     snapshot: SnapshotSection = SnapshotSection()
     journal: JournalSection = JournalSection()
     membership: MembershipSection = MembershipSection()
-    trackers: list[dict[str, Any]] = Field(default=[], description="experiment trackers, each a table with `kind`")
+    trackers: list[dict[str, Any]] = Field(default=[], description="experiment trackers; `kind` selects each one")
 
     @field_validator("trackers", mode="before")
     @classmethod
@@ -124,10 +124,10 @@ class Recipe(KitConfig):
     """The settings of `trainingkit train`. Each table with a `kind` is validated by its registry entry."""
 
     workers: int = Field(default=2, ge=1, description="worker processes on this host, when there is no outer launcher")
-    model: dict[str, Any] = Field(description="table with `kind`")
-    data: dict[str, Any] = Field(description="table with `kind`")
-    optimizer: dict[str, Any] = Field(default={"kind": "adamw"}, description="table with `kind`")
-    schedule: dict[str, Any] = Field(default={"kind": "cosine"}, description="table with `kind`")
+    model: dict[str, Any] = Field(description="the model to train; `kind` selects how it is built or loaded")
+    data: dict[str, Any] = Field(description="the training and validation data; `kind` selects the source")
+    optimizer: dict[str, Any] = Field(default={"kind": "adamw"}, description="the optimizer and its hyperparameters")
+    schedule: dict[str, Any] = Field(default={"kind": "cosine"}, description="the learning-rate schedule")
     lora: LoraSection = LoraSection(rank=0)
     parallel: ParallelSection = ParallelSection()
     batch: BatchSection = BatchSection()
@@ -316,17 +316,17 @@ def source_overrides(recipe: str, *, model: str | None = None, data: str | None 
     """Translate the `--model` and `--data` options into overrides for the named recipe."""
     overrides: list[str] = []
     if model is not None:
-        overrides += ["model.kind=hf", f"model.path={_path_value(model)}"]
+        overrides += ["model.kind=hf", f"model.path={_quote_path(model)}"]
     if data is not None:
         table = toml.load(find_recipe(recipe), named=bundled_recipes()).get("data")
         kind = SOURCES.find(str(table.get("kind"))) if isinstance(table, dict) else None
         if kind is None or "path" not in SOURCES.get(kind, field="data.kind").model_fields:
             overrides.append("data.kind=auto")
-        overrides.append(f"data.path={_path_value(data)}")
+        overrides.append(f"data.path={_quote_path(data)}")
     return overrides
 
 
-def _path_value(path: str) -> str:
+def _quote_path(path: str) -> str:
     """Quote a path as a TOML string. `./name` becomes absolute so that it is never taken for a Hub name."""
     return json.dumps(str(Path(path).absolute()) if path.startswith("./") else path, ensure_ascii=False)
 
@@ -450,7 +450,7 @@ def resolved_text(config: KitConfig) -> str:
             ("optimizer", config.optimizer_section()),
             ("schedule", config.schedule_section()),
         ):
-            table[key] = {"kind": table[key]["kind"], **_anchored(section.model_dump(mode="json"))}
+            table[key] = {"kind": table[key]["kind"], **_make_paths_absolute(section.model_dump(mode="json"))}
     return toml.dump(table)
 
 
@@ -478,7 +478,7 @@ def check_recipe_file(path: Path) -> None:
         )
 
 
-def _anchored(table: dict[str, Any]) -> dict[str, Any]:
+def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     """Make a table's local paths absolute, so that they work from any directory."""
     anchored = dict(table)
     if isinstance(table.get("path"), str) and table.get("revision") is None:

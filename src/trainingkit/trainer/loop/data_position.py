@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.core.stateful import Stateful
-from trainingkit.trainer.checkpoint.plainstate import arrays, plain
+from trainingkit.trainer.checkpoint.plainstate import decode_arrays, encode_arrays
 from trainingkit.trainer.loop.batch import batch_checksum
 from trainingkit.trainer.loop.loader_generators import LoaderGenerators, iter_samplers
 from trainingkit.trainer.loop.phases import PhaseClock
@@ -222,7 +222,7 @@ class ResumableLoader:
         state: dict[str, Any] = {"first": self.first, "pass": self._pass, "batches": self._batches}
         state["ranks"] = self._ranks
         if isinstance(self._loader, Stateful):
-            state["loader"] = plain(self._loader.state_dict())
+            state["loader"] = encode_arrays(self._loader.state_dict())
         else:
             state["pass_random"] = self._pass_rng_state
             state["mark"] = self._checksum
@@ -273,7 +273,7 @@ class ResumableLoader:
             self._generators.begin_pass(loader)
             return iter(loader)
         self._generators.repeat_pass(loader)
-        loader.load_state_dict(arrays(resume["loader"]))
+        loader.load_state_dict(decode_arrays(resume["loader"]))
         iterator = iter(loader)
         self._generators.resume_pass()
         return iterator

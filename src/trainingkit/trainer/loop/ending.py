@@ -10,7 +10,7 @@ from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, leave_failure
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.config.next_steps import go_on
+from trainingkit.trainer.config.next_steps import describe_how_to_resume
 from trainingkit.trainer.loop.state import ROLLBACK, TrainState
 from trainingkit.trainer.memory.budget import MemoryBudget, Overrun
 from trainingkit.trainer.setup.runtime import Runtime
@@ -73,7 +73,7 @@ def end_normally(
     if stopped:
         saved = "the run rolls back" if stopped == ROLLBACK else "the state is saved"
         text = f"Stopped by {stopped} after step {state.step}; {saved}."
-        text += f" To resume, {go_on(session.run)}." if in_script else ""
+        text += f" To resume, {describe_how_to_resume(session.run)}." if in_script else ""
         events.event(state.step, "preempted", text, show=in_script)
         if session.disks.is_leader and not state.restarting:
             session.run.stop.unlink(missing_ok=True)

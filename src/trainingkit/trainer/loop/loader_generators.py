@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from trainingkit.trainer.checkpoint.plainstate import arrays, plain
+from trainingkit.trainer.checkpoint.plainstate import decode_arrays, encode_arrays
 
 SEARCHED_SUFFIXES = ("sampler", "dataset")
 """Attributes whose names end like this are searched, whatever their type."""
@@ -36,14 +36,15 @@ KINDS: dict[type, _Kind] = {
         lambda own, state: own.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)),
     ),
     np.random.Generator: _Kind(
-        lambda own: plain(own.bit_generator.state),
-        lambda own, state: setattr(own.bit_generator, "state", arrays(state)),
+        lambda own: encode_arrays(own.bit_generator.state),
+        lambda own, state: setattr(own.bit_generator, "state", decode_arrays(state)),
     ),
     np.random.RandomState: _Kind(
-        lambda own: plain(own.get_state(legacy=False)), lambda own, state: own.set_state(arrays(state))
+        lambda own: encode_arrays(own.get_state(legacy=False)), lambda own, state: own.set_state(decode_arrays(state))
     ),
     random.Random: _Kind(
-        lambda own: plain(own.getstate()), lambda own, state: own.setstate((state[0], tuple(state[1]), state[2]))
+        lambda own: encode_arrays(own.getstate()),
+        lambda own, state: own.setstate((state[0], tuple(state[1]), state[2])),
     ),
 }
 """The getter and setter of the JSON state for each generator type."""

@@ -73,7 +73,7 @@ def _sent_bytes(sync: Sync) -> int:
     return int(sync.stats().get("sent_bytes", 0))
 
 
-def stored(training: Mapping[str, Tensor], sync_state: dict[str, Any], rank: int) -> tuple[Tensors, Any]:
+def collect_rank_state(training: Mapping[str, Tensor], sync_state: dict[str, Any], rank: int) -> tuple[Tensors, Any]:
     """Return the named tensors and the JSON sync state that this rank saves.
 
     Args:
@@ -90,7 +90,7 @@ def stored(training: Mapping[str, Tensor], sync_state: dict[str, Any], rank: int
 
 
 def read_back(tensors: Mapping[str, Tensor], state: Mapping[str, Any], rank: int) -> Restored:
-    """Rebuild the training state from the tensors and JSON state that `rank` saved with `stored`."""
+    """Rebuild the training state from the tensors and JSON state that `rank` saved with `collect_rank_state`."""
     prefix = f"rank-{rank}/"
     training = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
     return Restored(training, state["training"], attach_tensors(state["sync"], tensors))

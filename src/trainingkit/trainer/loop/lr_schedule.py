@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, MultiplicativeLR, ReduceLROnPlateau
 
 from trainingkit.optim import ScheduleSection
-from trainingkit.trainer.checkpoint.plainstate import arrays, plain
+from trainingkit.trainer.checkpoint.plainstate import decode_arrays, encode_arrays
 
 SET_BY_SCHEDULERS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "base_momentum", "max_momentum")
 """The keys that PyTorch schedulers write into an optimizer's parameter groups."""
@@ -95,7 +95,7 @@ class ScriptSchedule:
         self._scheduler = scheduler
         self._optimizer = optimizer
         self._notify = notify
-        self._initial_state = plain(copy.deepcopy(scheduler.state_dict()))
+        self._initial_state = encode_arrays(copy.deepcopy(scheduler.state_dict()))
         self._groups = self._group_settings()
         self._done = 0
 
@@ -106,19 +106,23 @@ class ScriptSchedule:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the scheduler's current and initial states, and the update count."""
-        return {"scheduler": plain(self._scheduler.state_dict()), "begun": self._initial_state, "done": self._done}
+        return {
+            "scheduler": encode_arrays(self._scheduler.state_dict()),
+            "begun": self._initial_state,
+            "done": self._done,
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the scheduler exactly, or fast-forward it if the script has changed its settings."""
         earlier = "begun" not in state_dict  # an earlier version kept the scheduler's own state alone
-        saved = arrays(state_dict if earlier else state_dict["scheduler"])
+        saved = decode_arrays(state_dict if earlier else state_dict["scheduler"])
         self._done = saved.get("last_epoch", 0) if earlier else state_dict["done"]
         before, now = (
             (_settings(saved), _settings(self._initial_state))
             if earlier
             else (state_dict["begun"], self._initial_state)
         )
-        changed = plain(before) != plain(now)
+        changed = encode_arrays(before) != encode_arrays(now)
         if changed or any(isinstance(each, (LambdaLR, MultiplicativeLR)) for each in _parts(self._scheduler)):
             restored = self._group_settings()
             rates = [float(group["lr"]) for group in restored]
@@ -127,7 +131,7 @@ class ScriptSchedule:
             if changed or not all(
                 math.isclose(a, b, rel_tol=1e-6, abs_tol=1e-12) for a, b in zip(rates, found, strict=True)
             ):
-                differing = _differing(before, now)
+                differing = _describe_changed_settings(before, now)
                 self._notify(
                     "schedule",
                     f"{_CHANGED}{differing}: the learning rate continues from {found[0]:.4g}, not {rates[0]:.4g}.",
@@ -180,7 +184,7 @@ def _settings(state: Any) -> Any:
     return [_settings(value) for value in state] if isinstance(state, (list, tuple)) else state
 
 
-def _differing(before: Any, now: Any) -> str:
+def _describe_changed_settings(before: Any, now: Any) -> str:
     """List the changed scalar settings in parentheses, or return an empty string."""
     names = [name for name in now if name not in PROGRESS and before.get(name) != now[name]]
     short = [f"{name}: {before.get(name)} -> {now[name]}" for name in names if not isinstance(now[name], (list, dict))]
@@ -213,7 +217,7 @@ class PlateauSchedule(ScriptSchedule):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
         self._evaluated, self._losses = state_dict.get("evaluated", False), list(state_dict.get("losses", []))
-        self._scheduler.load_state_dict(arrays(state_dict.get("scheduler", state_dict)))
+        self._scheduler.load_state_dict(decode_arrays(state_dict.get("scheduler", state_dict)))
 
     def after_step(self, loss: float, *, in_epoch: bool) -> None:
         """Record this rank's training loss."""
@@ -233,7 +237,7 @@ class PlateauSchedule(ScriptSchedule):
         if not self._evaluated:
             self._evaluated, self._losses = True, []
             self._set_group_settings(self._groups)
-            self._scheduler.load_state_dict(arrays(self._initial_state))
+            self._scheduler.load_state_dict(decode_arrays(self._initial_state))
         self._step_on(loss)
 
     def _step_on(self, loss: float) -> None:

@@ -15,7 +15,7 @@ from trainingkit.device import gpu_rng_state, set_gpu_rng_state
 def generator_states() -> dict[str, Any]:
     """Return the raw states of the Python, NumPy, PyTorch and (if initialized) CUDA generators.
 
-    The states can be compared with `==`. `packed` converts them to JSON.
+    The states can be compared with `==`. `rng_state_to_json` converts them to JSON.
     """
     name, keys, *rest = np.random.get_state(legacy=True)
     found: dict[str, Any] = {
@@ -28,14 +28,14 @@ def generator_states() -> dict[str, Any]:
     return found
 
 
-def packed(part: str, value: Any) -> Any:
+def rng_state_to_json(part: str, value: Any) -> Any:
     """Convert one state from `generator_states` to JSON. This is much slower than reading the state."""
     return _PACK[part](value)
 
 
 def random_state() -> dict[str, Any]:
     """Return the states of all global generators as JSON."""
-    return {part: packed(part, value) for part, value in generator_states().items()}
+    return {part: rng_state_to_json(part, value) for part, value in generator_states().items()}
 
 
 def set_random_state(state: dict[str, Any]) -> None:

@@ -120,7 +120,7 @@ class BatchSkipper:
     def filter(self, batches: Iterator[Any], next_step: Callable[[], int | None]) -> Iterator[Any]:
         """Yield the batches to keep. `next_step` returns the step that the next batch starts, or None."""
         while True:
-            for _ in range(self._due(next_step()) if self._spans else 0):
+            for _ in range(self._count_due_batches(next_step()) if self._spans else 0):
                 next(batches, None)
             try:
                 batch = next(batches)
@@ -128,7 +128,7 @@ class BatchSkipper:
                 return
             yield batch
 
-    def _due(self, step: int | None) -> int:
+    def _count_due_batches(self, step: int | None) -> int:
         due = [span for span in self._spans if span[0] == step]
         for first, last in due:
             self._spans.remove((first, last))

@@ -189,7 +189,7 @@ class StepRunner:
         state = self._state
         if self._balances:
             ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
-            move = state.balance.stepped(state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out)
+            move = state.balance.record_step(state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out)
             self._runtime.report_shares(move)
             if state.balance.begins_anew and state.stopped is None and not state.finished_early:
                 state.stopped = REPARTITION

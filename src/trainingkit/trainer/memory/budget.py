@@ -196,7 +196,8 @@ class MemoryBudget:
             return
         found = f"{format_bytes(peak)} in the {phase} phase"
         if is_fatal and phase == STEP:
-            found += f", even with activation checkpointing in all eligible blocks: {self._accounting.described(peak)}"
+            breakdown = self._accounting.format_breakdown(peak)
+            found += f", even with activation checkpointing in all eligible blocks: {breakdown}"
         advice = self._accounting.advice(peak, missing=peak - self._budget)
         self.overrun = Overrun(found, format_bytes(self._budget), advice, is_fatal)
         if is_fatal:

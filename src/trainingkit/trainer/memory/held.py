@@ -79,7 +79,7 @@ class MemoryAccounting:
         limit = staging_limit(config.snapshot.staging, on_gpu=False, budgeted=config.memory.budget is not None)
         return min(limit, tensors[PARAMETERS] + tensors[STATES])
 
-    def described(self, peak: int) -> str:
+    def format_breakdown(self, peak: int) -> str:
         """Format the breakdown as one line."""
         return ", ".join(f"{name} {format_bytes(size)}" for name, size in self.parts(peak).items() if size)
 
@@ -108,7 +108,7 @@ class MemoryAccounting:
         explanation = OutOfMemory(
             "A worker ran out of memory.",
             field="memory",
-            found=f"{format_bytes(peak)} in use: {self.described(peak)} ({first_line})",
+            found=f"{format_bytes(peak)} in use: {self.format_breakdown(peak)} ({first_line})",
             expected="enough memory for these and for the next operation",
             next_step=self.advice(peak) + (f"\n             {BALANCE_ADVICE}" if self._may_be_balanced() else ""),
         )

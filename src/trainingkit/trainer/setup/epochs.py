@@ -15,7 +15,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.find_snapshots import judge
-from trainingkit.recovery.layout import places
+from trainingkit.recovery.layout import list_snapshot_folders
 from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.setup.session import Session
 
@@ -31,7 +31,11 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     if recipe.run.epochs is None:
         return recipe
     path = session.run.root / BATCH_SIZES
-    saved = [place.step for place in places(session.run.snapshots) if judge(place, contents=False).problem is None]
+    saved = [
+        place.step
+        for place in list_snapshot_folders(session.run.snapshots)
+        if judge(place, contents=False).problem is None
+    ]
     epoch_samples = info.train_samples * session.data_ranks / session.data_shard[1]
     local = [max(saved, default=0) if step is None else step, _read_history(path), epoch_samples]
     gathered = all_gather_json(local, session.control_group)

@@ -23,4 +23,4 @@ def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, event
     else:
         form, reason = "gram", f"the device of rank {native.index(False)} would only emulate bf16"
     if optimizer.resolve_form(lambda _device: form):
-        events.decision(0, "optimizer.ns_form", form, reason)
+        events.record_decision(0, "optimizer.ns_form", form, reason)

@@ -104,7 +104,7 @@ def prepare_model(
     if quantization:
         session = _announce_quantization(model, quantized, session)
     split = _split(model, recipe, session, corpus) if recipe and corpus is not None and session.mesh else None
-    chunks = split.chunks if split else [_whole(model)]
+    chunks = split.chunks if split else [_as_single_chunk(model)]
     for chunk in chunks:
         if quantization:
             quantize_layers(chunk.model, quantized, quantization, session.device)
@@ -147,14 +147,17 @@ def prepare_local_model(
     if isinstance(config, Recipe) and config.quantization:
         quantize_layers(model, quantizable_layers(model), config.quantization, device)
     materialize(model, device)
-    checkpoint_blocks(model, _whole(model).blocks, checkpointing)
+    checkpoint_blocks(model, _as_single_chunk(model).blocks, checkpointing)
     chunk_loss(model, config.memory.chunked_loss)
     kind, _ = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
     return ComputePrecision(kind, device, model, weights=config.precision.weights)
 
 
 def has_large_compact_base(model: nn.Module) -> bool:
-    """Return whether many frozen weights are in bf16 or 4 bits. Expanding them for each use fragments a CPU's heap."""
+    """Return whether the frozen bf16 and 4-bit weights take at least `LARGE_BASE_BYTES`.
+
+    Such weights are converted to the compute dtype on each use. On a CPU, these temporary copies fragment the heap.
+    """
     compact = [each for each in model.parameters() if not each.requires_grad and each.element_size() < 4]
     return sum(each.nbytes for each in compact) >= LARGE_BASE_BYTES
 
@@ -207,7 +210,7 @@ def _shard_precision(model: nn.Module, config: KitConfig, session: Session) -> S
     return choose_shard_precision(model, config.precision.weights, computes, may_round=may_round)
 
 
-def _whole(model: nn.Module) -> Chunk:
+def _as_single_chunk(model: nn.Module) -> Chunk:
     return Chunk(model, model, model_blocks(model, outline_model(model)))
 
 

@@ -36,13 +36,13 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
                     step=0,
                     choice=decisions.TUNED + winner.choice,
                     value=winner.to_table(),
-                    reason=why(winner),
+                    reason=explain_winner(winner),
                 )
 
     return Tuner(users_cache(), anew=anew and place.local_rank == 0, on_winner=note, before_measuring=announce)
 
 
-def why(winner: Winner) -> str:
+def explain_winner(winner: Winner) -> str:
     """Explain why a candidate won, for the decision log."""
     if not winner.instead_of:
         return "no other candidate matches the reference result"

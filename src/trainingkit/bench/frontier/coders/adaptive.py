@@ -12,7 +12,7 @@ from trainingkit.bench.frontier.coders.form import Key
 from trainingkit.bench.frontier.coders.package import PackageForm
 from trainingkit.codec import message_bytes
 from trainingkit.exchange.parts import Piece
-from trainingkit.sync.auto.bucket_formats import BucketFormats, BucketId, block_statistics, sampled
+from trainingkit.sync.auto.bucket_formats import BucketFormats, BucketId, block_statistics, sample_blocks
 from trainingkit.sync.auto.format_errors import CANDIDATES
 from trainingkit.sync.auto.levels import Level
 
@@ -44,6 +44,6 @@ class AdaptiveForm:
             self._costs[place] = {codec: message_bytes(codec, n) for codec in CANDIDATES}
             if self._values.samples(key.step):
                 self._values.add_sample(
-                    place, block_statistics(sampled([Piece(0, decoded[0])], n)).as_coded(self._last)
+                    place, block_statistics(sample_blocks([Piece(0, decoded[0])], n)).as_coded(self._last)
                 )
         return decoded

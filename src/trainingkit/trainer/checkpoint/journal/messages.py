@@ -106,7 +106,7 @@ class GradientCollector:
                 "lrs": [lr.hex() for lr in result.lrs],
                 **_factors(result),
             },
-            shared=self._shared(pending, result),
+            shared=self._describe_buckets(pending, result),
             blobs=blobs if result.committed else {},
             probe=result.probe,
             gap=_gap(result, covered=bool(pending)),
@@ -124,7 +124,9 @@ class GradientCollector:
         """Copy a bucket's messages before the next step overwrites them. Runs on the exchange's last thread."""
         self._pending.append((agreed, {row: agreed.rows[row].numpy().tobytes() for row in self._rows}))
 
-    def _shared(self, pending: list[tuple[BucketMessages, dict[int, bytes]]], result: StepResult) -> dict[str, Any]:
+    def _describe_buckets(
+        self, pending: list[tuple[BucketMessages, dict[int, bytes]]], result: StepResult
+    ) -> dict[str, Any]:
         return {
             "covered": bool(pending),
             "buckets": [list(agreed.names) for agreed, _ in pending],

@@ -33,7 +33,7 @@ from trainingkit.sync.contract import Sync
 from trainingkit.trainer.checkpoint.journal.messages import MessageCollector, message_collector, unsupported_feature
 from trainingkit.trainer.config.sections import JournalSection
 from trainingkit.trainer.loop.buffers import ModelBuffers
-from trainingkit.trainer.loop.rng import generator_states, packed
+from trainingkit.trainer.loop.rng import generator_states, rng_state_to_json
 from trainingkit.trainer.loop.step_result import StepResult
 from trainingkit.trainer.setup.session import Session
 
@@ -136,7 +136,11 @@ class JournalRecorder:
         """Start a segment after `step`, whose state was produced by `base_attempt`."""
         self._recorded, self._written, self._random_before, self._begun_after = {}, {}, {}, step
         self._collector.forget()
-        kept = [place.step for place in layout.places(self._session.run.snapshots) if place.kind == layout.PUBLISHED]
+        kept = [
+            place.step
+            for place in layout.list_snapshot_folders(self._session.run.snapshots)
+            if place.kind == layout.PUBLISHED
+        ]
         self._writer.begin(
             Origin(
                 run=self._run,
@@ -169,13 +173,13 @@ class JournalRecorder:
             self._warn_once(step, taken.gap)
         head = {
             "numbers": dict(taken.numbers),
-            "shared": self._difference("shared", dict(taken.shared)),
-            "own": self._difference("own", {"extra": dict(extra)}),
+            "shared": self._diff_from_previous("shared", dict(taken.shared)),
+            "own": self._diff_from_previous("own", {"extra": dict(extra)}),
             "probe": dict(taken.probe),
             "loss": result.loss,
             "tokens": result.tokens,
         }
-        self._writer.append(step, head, {**taken.blobs, **self._random(), **self._buffer_blobs()})
+        self._writer.append(step, head, {**taken.blobs, **self._encode_rng_states(), **self._buffer_blobs()})
         for text in self._writer.problems():
             self.notify("journal", text)
 
@@ -188,17 +192,19 @@ class JournalRecorder:
         self._collector.listen(False)
         self._writer.close()
 
-    def _difference(self, kind: str, now: dict[str, Any]) -> dict[str, Any]:
+    def _diff_from_previous(self, kind: str, now: dict[str, Any]) -> dict[str, Any]:
         """Return the changes since the previous record, as a copy because the state may be modified in place."""
         before = self._recorded.get(kind, {})
         changed = copy.deepcopy(differing(before, now))
         self._recorded[kind] = patched(before, changed)
         return changed
 
-    def _random(self) -> dict[str, bytes]:
+    def _encode_rng_states(self) -> dict[str, bytes]:
         before, self._random_before = self._random_before, generator_states()
         changed = {part: value for part, value in self._random_before.items() if before.get(part) != value}
-        return {f"random/{part}": json.dumps(packed(part, value)).encode() for part, value in changed.items()}
+        return {
+            f"random/{part}": json.dumps(rng_state_to_json(part, value)).encode() for part, value in changed.items()
+        }
 
     def _buffer_blobs(self) -> dict[str, bytes]:
         if self._session.rank >= BUFFER_RANKS and not self._session.disks.is_leader:

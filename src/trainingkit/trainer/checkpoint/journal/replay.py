@@ -287,8 +287,8 @@ def find_common_state(session: Session, covered: Cover, state: Mapping[str, Any]
     """Compare the ranks' states in the snapshot and in their last records. All ranks must call this."""
     if not covered.lost:
         return CommonState()
-    before = on_all_ranks(session.snapshot_group, lambda: _common(state), doing="replaying the journal")
-    after = [_common(own["extra"]) for own in covered.steps[-1].own.values()]
+    before = on_all_ranks(session.snapshot_group, lambda: _extract_common_state(state), doing="replaying the journal")
+    after = [_extract_common_state(own["extra"]) for own in covered.steps[-1].own.values()]
     names = {name for each in after for name in each["kept"]}
 
     def same(name: str, *, of: str | None = None) -> bool:
@@ -298,7 +298,7 @@ def find_common_state(session: Session, covered: Cover, state: Mapping[str, Any]
     return CommonState(same("feed") and same("epoch"), frozenset(name for name in names if same(name, of="kept")))
 
 
-def _common(state: Mapping[str, Any]) -> dict[str, Any]:
+def _extract_common_state(state: Mapping[str, Any]) -> dict[str, Any]:
     feed = {name: value for name, value in (state.get("feed") or {}).items() if name != "pass_random"}
     return {"feed": feed, "epoch": state.get("epoch"), "kept": state.get("kept") or {}}
 

@@ -104,7 +104,7 @@ class Fp32Retry(StepGuard):
             text = f"Step {step} ran out of memory in fp32, so it is skipped."
         else:
             outputs = self._overflows.outputs
-            where = f", first in {_quoted(next(iter(outputs)))}" if outputs else ""
+            where = f", first in {_format_module_name(next(iter(outputs)))}" if outputs else ""
             text = f"Step {step} also produces NaN or Inf in fp32{where}."
         self._events.notify(EVENT, text)
 
@@ -113,7 +113,7 @@ class Fp32Retry(StepGuard):
         found, scaler = self._overflows, self._scaler
         in_backward = self._loss_was_finite and (found.gradients or not found.outputs)
         if in_backward and scaler is not None and not scaler.at_minimum:
-            where = f" in {_quoted(next(iter(found.gradients)))}" if found.gradients else ""
+            where = f" in {_format_module_name(next(iter(found.gradients)))}" if found.gradients else ""
             before = scaler.get_scale()
             fell = scaler.record_overflow(found.largest_gradient if found.gradients else None)
             scale = f"falls from {before:g} to {scaler.get_scale():g}" if fell else f"stays at {before:g}"
@@ -123,10 +123,12 @@ class Fp32Retry(StepGuard):
             return "a value was NaN or Inf, but no module's output shows where."
         names = list(dict.fromkeys(map(self._nearest_low_precision, modules)))
         what = "gradient" if in_backward else "output"
-        reason = f"the {what} of {_quoted(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
+        reason = (
+            f"the {what} of {_format_module_name(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
+        )
         self._compute.pin_to_fp32(names)
-        self._events.decision(step, EVENT, dict.fromkeys(names, "fp32"), reason)
-        return f"{reason}. From now on, {' and '.join(map(_quoted, names))} will run in fp32."
+        self._events.record_decision(step, EVENT, dict.fromkeys(names, "fp32"), reason)
+        return f"{reason}. From now on, {' and '.join(map(_format_module_name, names))} will run in fp32."
 
     def _nearest_low_precision(self, name: str) -> str:
         """Return the module, or its nearest ancestor, that is not yet kept in fp32."""
@@ -136,5 +138,5 @@ class Fp32Retry(StepGuard):
         return name
 
 
-def _quoted(name: str) -> str:
+def _format_module_name(name: str) -> str:
     return f"`{name}`" if name else "the whole model"

@@ -79,7 +79,7 @@ class OutOfMemoryGuard(StepGuard):
         """Turn a skip into a retry if any rank ran out of memory and the loader can repeat the samples."""
         if not isinstance(verdict, Skip) or attempt.is_local or attempt.is_retry:
             return verdict
-        move = self._balance.fitted(attempt.out_of_memory, self._group)
+        move = self._balance.shrink_after_out_of_memory(attempt.out_of_memory, self._group)
         if move is None:
             return verdict
         self._on_rebalance(move)

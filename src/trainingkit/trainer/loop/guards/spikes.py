@@ -100,7 +100,7 @@ class RepeatedSpikeGuard(StepGuard):
         """Record a skipped spike, and turn the last of a series into a rollback if one is possible."""
         if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
             return verdict
-        self._events.decision(attempt.step, "spike", "left out", verdict.reason)
+        self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
         if self._detector.count_skip() == IN_A_ROW and self._plan_rollback():
             return Rollback(verdict.reason)
         return verdict
