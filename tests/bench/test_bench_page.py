@@ -11,7 +11,7 @@ from selenium.webdriver.chrome.options import Options
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
-from trainingkit.bench.network.spec import Measured, NetworkSpec
+from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.page import render_bench, write_bench_page
@@ -28,7 +28,7 @@ def network(**more) -> Result:
     names = ("none", "none again", "squeezed", "plain")
     costs = {"none": 1.0, "none again": 1.0, "squeezed": 1.02, "plain": 5.0}
     curve = [[0, 5.5], [5, 4.0], [10, 3.2]]
-    found = Measured(
+    found = NetworkMeasurements(
         labels={name: f"label of {name}" for name in names},
         seconds={name: {n: costs[name] * (1 + n / 100) for n in range(8)} for name in names},
         wire_bytes={"squeezed": [8.7e6] * 3, "plain": [65e6] * 3},

@@ -9,15 +9,15 @@ import pytest
 from trainingkit import cli
 from trainingkit.bench.recovery.losses import Losses
 from trainingkit.bench.recovery.run import cpu_overhead, result_of
-from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, Seconds
+from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, TrialTimes
 from trainingkit.bench.result import read
 
 
 def found(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
     """Seven rounds on two busy cores: turns of 6 s, 12 of the processors', and what was given on top."""
     journal = 12.0 * (1 + journal_share)
-    cpu = Seconds(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
-    wall = Seconds(plain=(6.0, 6.0), journal=(6.0, 6.0), snapshot=(6.3, 6.3))
+    cpu = TrialTimes(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
+    wall = TrialTimes(plain=(6.0, 6.0), journal=(6.0, 6.0), snapshot=(6.3, 6.3))
     return RecoveryMeasurements(
         [Round(cpu, wall, 0.01)] * 7,
         journal_bytes=51.0,

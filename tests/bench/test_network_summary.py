@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trainingkit.bench.network.interfaces import sent_bytes
-from trainingkit.bench.network.spec import SCALES, Measured, NetworkSpec
+from trainingkit.bench.network.spec import SCALES, NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import loss_at, summarise
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ClusterError, ConfigError
@@ -13,9 +13,9 @@ from trainingkit.core.section import choose
 from trainingkit.models import MODELS
 
 
-def measured() -> Measured:
+def measured() -> NetworkMeasurements:
     none = {number: 1.0 + number / 10 for number in range(6)}
-    return Measured(
+    return NetworkMeasurements(
         labels={"none": "no communication", "none again": "no communication", "squeezed": "ours", "plain": "plain DDP"},
         seconds={
             "none": none,
@@ -80,7 +80,7 @@ def test_nothing_to_judge_is_an_error_with_the_reason():
 
 
 def test_a_measurement_survives_json():
-    assert Measured.from_json(measured().to_json()) == measured()
+    assert NetworkMeasurements.from_json(measured().to_json()) == measured()
 
 
 def test_the_full_scale_is_the_model_that_peers_were_measured_with():

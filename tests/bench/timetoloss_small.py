@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from trainingkit.bench.cache import keep
-from trainingkit.bench.network.spec import Measured
+from trainingkit.bench.network.spec import NetworkMeasurements
 from trainingkit.bench.timetoloss import every_30_steps, lab_check
 from trainingkit.bench.timetoloss.catalogue import list_contenders
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec, path_of, read_curve
@@ -44,11 +44,13 @@ def finding(kept: dict[str, Curve]) -> Callable[[CurveSpec], Curve | None]:
     return lambda spec: kept.get(spec.digest())
 
 
-def measured(step_s: dict[str, float], rounds: int = 5) -> Measured:
+def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
     """Turns in which every contender's ratio to all others is the same in each round."""
     seconds = {name: {number: s * (1 + 0.1 * number) for number in range(rounds)} for name, s in step_s.items()}
     sent = {name: [1e6 * s] * rounds for name, s in step_s.items()}
-    return Measured(labels={n: n for n in step_s}, seconds=seconds, wire_bytes=sent, said_bytes=sent, rounds=rounds)
+    return NetworkMeasurements(
+        labels={n: n for n in step_s}, seconds=seconds, wire_bytes=sent, said_bytes=sent, rounds=rounds
+    )
 
 
 def run_all(

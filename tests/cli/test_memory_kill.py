@@ -23,14 +23,14 @@ def test_only_a_kill_for_memory_is_explained(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(memory_kill, "memory_kills", lambda: OomKills(3, own=True))
     kills = memory_kill.MemoryKills(recipe, RunFolder(tmp_path))
     crashed = {1: "killed by SIGKILL"}
-    assert kills.explained(DIED, crashed) == DIED
+    assert kills.explain_verdict(DIED, crashed) == DIED
     monkeypatch.setattr(memory_kill, "memory_kills", lambda: OomKills(4, own=True))
-    assert kills.explained(DIED, {1: "exit code 3"}) == DIED
-    told = kills.explained(DIED, crashed)
+    assert kills.explain_verdict(DIED, {1: "exit code 3"}) == DIED
+    told = kills.explain_verdict(DIED, crashed)
     assert told.advised and told.exit_code == 1
     assert "ran out of memory" in told.message and "parameters 19.8 MB" in told.message and "--set " in told.message
     (budget,) = re.findall(r"memory.budget=(\d+)MB", told.message)
     assert PROCESS_BYTES < int(budget) * 10**6 < 10**9, "of the whole process"
     monkeypatch.setattr(memory_kill, "memory_kills", lambda: OomKills(4, own=False))
-    told = kills.explained(DIED, crashed)
+    told = kills.explain_verdict(DIED, crashed)
     assert told.message.startswith(f"{DIED.message} It probably ran out of memory"), "it may have been another process"

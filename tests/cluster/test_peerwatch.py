@@ -43,7 +43,7 @@ def held(context: Context, leaves_a_child: bool) -> str:
     context.store.wait([freed])
     if leaves_a_child and context.rank == 0:
         os.close(os.open(gate, os.O_WRONLY))
-    with pytest.raises(PeerLost) as caught, watch.blamed():
+    with pytest.raises(PeerLost) as caught, watch.translate_errors():
         raise ValueError("what came of it")
     return str(caught.value)
 
@@ -114,10 +114,10 @@ def test_a_closed_connection_alone_is_no_loss() -> None:
 def test_errors_with_a_cause_of_their_own_stay_what_they_are() -> None:
     store, told = HashStore(), threading.Event()
     watch = PeerWatch(store, 0, address=LOCAL, on_lost=lambda _rank: told.set())
-    with pytest.raises(ValueError, match="own"), watch.blamed():
+    with pytest.raises(ValueError, match="own"), watch.translate_errors():
         raise ValueError("the script's own")
     PeerWatch(store, 1, address=LOCAL, on_lost=lambda _rank: None).close(failed=True)
     assert told.wait(10)
-    with pytest.raises(StepError, match="alike"), watch.blamed():
+    with pytest.raises(StepError, match="alike"), watch.translate_errors():
         raise StepError("ranks fail alike")
     watch.close()

@@ -202,9 +202,9 @@ def test_a_file_that_shrinks_is_an_error_not_a_crash(make) -> None:
 @settings(deadline=None, max_examples=50)
 @given(names=st.lists(st.text(max_size=8), min_size=2, max_size=60, unique=True), share=st.floats(0.001, 0.999))
 def test_split_by_name_fills_both_sides_and_ignores_company(names: list[str], share: float) -> None:
-    chosen = split.by_name(names, share)
+    chosen = split.hold_out_by_name(names, share)
     assert 0 < sum(chosen) < len(names)
-    assert split.by_name(names[::-1], share) == chosen[::-1]
+    assert split.hold_out_by_name(names[::-1], share) == chosen[::-1]
 
 
 @settings(deadline=None, max_examples=50)

@@ -264,7 +264,7 @@ def test_a_rank_among_others_may_take_smaller_parts() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for ranks, balance, offered in ((1, "off", False), (2, "off", True), (2, "auto", False)):
         held = MemoryAccounting(model, optimizer, torch.device("cpu"), KitConfig(balance=balance), ranks=ranks)
-        told = held.explained(MemoryError())
+        told = held.explain_error(MemoryError())
         assert ("balance = 'auto'" in str(told)) is offered, (ranks, balance)
 
 

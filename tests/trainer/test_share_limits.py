@@ -32,11 +32,11 @@ def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) 
         _model = torch.ones(SAMPLE_BYTES, dtype=torch.uint8)
         memory.begin()
         held = torch.ones(8 * SAMPLE_BYTES, dtype=torch.uint8)
-    most = [memory.most(8) for _ in range(BUDGETED + 1)]
+    most = [memory.max_batch_size(8) for _ in range(BUDGETED + 1)]
     assert most == [*[8] * BUDGETED, 11]
     del held
     meter.reset_peak()  # as a budget does between two looks
-    assert memory.most(8) == most[-1]
+    assert memory.max_batch_size(8) == most[-1]
 
 
 def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:

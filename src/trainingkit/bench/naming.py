@@ -28,7 +28,7 @@ Compute = Literal["bf16", "fp32"]
 
 
 @dataclass(frozen=True)
-class Named:
+class ContenderName:
     """A parsed contender name.
 
     Attributes:
@@ -50,7 +50,7 @@ class BatchPart(Section):
     samples: int = Field(ge=1, description="samples per step and host")
 
 
-def read_name(name: str, *, field: str = "--contenders") -> Named:
+def read_name(name: str, *, field: str = "--contenders") -> ContenderName:
     """Parse a name. Raise ConfigError for an invalid optimizer or batch size, or for several optimizers."""
     way, *others = (part.strip() for part in name.split(SEPARATOR))
     optimizers, compute, batch = [], None, None
@@ -71,7 +71,7 @@ def read_name(name: str, *, field: str = "--contenders") -> Named:
             expected="at most one of " + ", ".join(OPTIMIZERS.names()),
             next_step="Remove the others from the name.",
         )
-    return Named(way, optimizers[0] if optimizers else {"kind": DEFAULT_OPTIMIZER}, compute, batch)
+    return ContenderName(way, optimizers[0] if optimizers else {"kind": DEFAULT_OPTIMIZER}, compute, batch)
 
 
 def _batch(text: str, field: str) -> int:

@@ -61,7 +61,7 @@ def run(file: Path, *, command: str, unseen: Path | None = None, show: Show = ig
     values = {**score.checks, "search_s": seconds}
     judged = [name for name in ("mape_factor", *GOALS) if not math.isnan(values[name])]
     checks = [_check(name, values[name], score) for name in judged]
-    facts = {k: v for k, v in score.facts.items() if k != "sweeps" and not _unknown(v)}
+    facts = {k: v for k, v in score.facts.items() if k != "sweeps" and not _is_nan(v)}
     facts |= {"file": file.name, "search_layouts": plans}
     notes = [*NOTES, *(f"Excluded: {name} ({source}): {why}." for name, source, why in score.excluded)]
     rows, scores = source_rows(score), [score]
@@ -69,7 +69,7 @@ def run(file: Path, *, command: str, unseen: Path | None = None, show: Show = ig
         other = score_file(unseen, show=lambda done: show(Status("scoring unseen sources", done)))
         scores.append(other)
         rows += [{**row, "source": f"unseen: {row['source']}"} for row in source_rows(other)]
-        facts |= {f"unseen_{name}": other.checks[name] for name in UNSEEN if not _unknown(other.checks[name])}
+        facts |= {f"unseen_{name}": other.checks[name] for name in UNSEEN if not _is_nan(other.checks[name])}
         notes.insert(0, _unseen_note(other))
     checks += _coverage_checks(scores)
     return make_result("planner", command=command, checks=checks, rows=rows, facts=facts, notes=notes)
@@ -108,21 +108,21 @@ def time_search() -> tuple[float, int]:
 
 def source_rows(score: Score) -> list[dict[str, Any]]:
     """Return one row per source by decreasing error, followed by their mean."""
-    rows = [{k: _rounded(v) for k, v in row.items()} for row in sorted(score.sources, key=lambda r: -r["stock"])]
+    rows = [{k: _round_if_float(v) for k, v in row.items()} for row in sorted(score.sources, key=lambda r: -r["stock"])]
     whole = {"source": "mean of sources", "rows": len(score.predictions), "stock": score.checks["mape_stock"]}
     whole |= {"factored": score.checks["mape_factor"], "loso": score.checks["mape_loso"]}
     whole |= {"mem": score.checks["mem_mape"], "trivial": score.facts["trivial"]}
     whole |= {"coverage": score.checks["coverage_by_source"]}
-    return [*rows, {k: _rounded(v) for k, v in whole.items()}]
+    return [*rows, {k: _round_if_float(v) for k, v in whole.items()}]
 
 
-def _rounded(value: Any) -> Any:
-    if _unknown(value):
+def _round_if_float(value: Any) -> Any:
+    if _is_nan(value):
         return None
     return round(value, 4) if isinstance(value, float) else value
 
 
-def _unknown(value: Any) -> bool:
+def _is_nan(value: Any) -> bool:
     return isinstance(value, float) and math.isnan(value)
 
 

@@ -84,7 +84,7 @@ class PeerWatch:
             raise lost_rank_error(self.lost)
 
     @contextlib.contextmanager
-    def blamed(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert errors that follow the loss of a rank into `PeerLost`.
 
         Errors with an independent cause are unchanged, so ranks that fail in the same way do not blame each other.

@@ -140,7 +140,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and any(words in str(error).lower() for words in _OOM_MESSAGES)
 
 
-def explained(error: BaseException) -> BaseException:
+def explain_out_of_memory(error: BaseException) -> BaseException:
     """Convert an allocation failure to `OutOfMemory` with advice. Return other errors unchanged.
 
     During training, `trainer.memory.held` does this instead and adds a memory breakdown.

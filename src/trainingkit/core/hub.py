@@ -48,7 +48,7 @@ _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 @dataclass(frozen=True)
-class Resolved:
+class ResolvedSource:
     """The location of a model, tokenizer or dataset on this machine.
 
     Attributes:
@@ -77,7 +77,7 @@ def resolve(
     revision: str | None = None,
     files: Sequence[str] = METADATA_FILES,
     repo_type: str = "model",
-) -> Resolved:
+) -> ResolvedSource:
     """Return the local files for a path or Hub name, downloading those that are not cached.
 
     A local path is returned unchecked. A cached commit needs no network. A branch or tag is looked up on the Hub,
@@ -94,14 +94,14 @@ def resolve(
         ConfigError: If the files are not cached and the repository is unknown, gated or unreachable.
     """
     if not is_hub_name(name, revision):
-        return Resolved(user_path(name))
+        return ResolvedSource(user_path(name))
     request = _Request(str(name), revision, list(files), repo_type, field)
     cached = request.cached()
     # Loading only the model with transformers caches config.json without the tokenizer.
     partial = cached is not None and "tokenizer*" in files and not matching_files(cached, PREPROCESSING_FILES)
     complete = cached if not partial else None
     if complete is not None and is_commit(revision):
-        return Resolved(complete, revision)
+        return ResolvedSource(complete, revision)
     try:
         commit = request.remote_commit(TIMEOUT_S if cached is None else CACHED_TIMEOUT_S)
         folder = complete if complete is not None and complete.name == commit else request.download()
@@ -111,7 +111,7 @@ def resolve(
         if not is_commit(revision):
             sys.stderr.write(f"Note: Could not check the Hub for {name}; using cached commit {cached.name[:12]}.\n")
         folder = cached
-    return Resolved(folder, folder.name)
+    return ResolvedSource(folder, folder.name)
 
 
 def matching_files(folder: Path, patterns: Sequence[str]) -> list[Path]:

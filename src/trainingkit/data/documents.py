@@ -50,7 +50,7 @@ def whole_files(files: Sequence[DataFile]) -> list[Span]:
 def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
     """Split into training and validation spans: by file with 20 or more files, else at a line near the end."""
     if len(files) >= split.FILES_FOR_SPLIT:
-        pairs = list(zip(files, split.by_name([file.name for file in files], share), strict=True))
+        pairs = list(zip(files, split.hold_out_by_name([file.name for file in files], share), strict=True))
         whole = [(Span(file, 0, file.n_bytes), held) for file, held in pairs]
         return [span for span, held in whole if not held], [span for span, held in whole if held]
     border = total_bytes(files) - round(total_bytes(files) * share)

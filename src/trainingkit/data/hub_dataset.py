@@ -48,14 +48,14 @@ class HubDatasetSection(FileSection):
             )
         return str(Path(self.path) / self.subset) if self.subset else self.path
 
-    def _download_validation(self) -> hub.Resolved | None:
+    def _download_validation(self) -> hub.ResolvedSource | None:
         # The path may be replaced by a local one on resume, so a recorded revision does not make it a Hub name.
         name, revision = self.validation_path, self.validation_revision
         if name is None or not _is_on_hub(name, None):
             return None
         return hub.resolve(name, field="data.validation_path", revision=revision, files=["*"], repo_type="dataset")
 
-    def _download(self) -> hub.Resolved:
+    def _download(self) -> hub.ResolvedSource:
         files = [f"{self.subset}/*" if self.subset else "*"]
         return hub.resolve(self.path, field="data.path", revision=self.revision, files=files, repo_type="dataset")
 

@@ -44,7 +44,7 @@ def split_images(
     if train and held:
         return _split_by_folder(images, train, held)
     _refuse_unclear_classes(images)
-    is_validation = split.by_name([image.file.name for image in images], share)
+    is_validation = split.hold_out_by_name([image.file.name for image in images], share)
     pairs = list(zip(images, is_validation, strict=True))
     return (
         [image for image, own in pairs if not own],

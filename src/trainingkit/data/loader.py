@@ -171,12 +171,12 @@ class Loader:
     def _start(self) -> Prefetcher[Batch]:
         indices = self.order.indices if self.shuffle else partial(_cyclic_indices, self.order.n)
         first = self._samples + sum(self.counts[: self.rank])
-        fetch = _Fetch(self.source, indices, first, self.global_batch, self.counts[self.rank])
+        fetch = _BatchReader(self.source, indices, first, self.global_batch, self.counts[self.rank])
         return Prefetcher(fetch, threads=self.threads, depth=self.depth)
 
 
 @dataclass(frozen=True)
-class _Fetch:
+class _BatchReader:
     """Reads batches starting at position `first`. It does not reference the Loader, which can thus be collected."""
 
     source: Source

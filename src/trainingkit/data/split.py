@@ -13,7 +13,7 @@ FILES_FOR_SPLIT = 20
 """A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
 
 
-def by_name(names: Sequence[str], share: float) -> list[bool]:
+def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
     """Return whether each name is held out, which it is if its hash falls in the lowest `share` of the range.
 
     With two or more names, neither split is left empty: the name with the lowest or highest hash is moved.

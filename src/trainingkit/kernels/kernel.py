@@ -101,7 +101,9 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     """
     kind = device and device.partition(":")[0]
     if name == "auto":
-        return _fastest_on_gpu(plan, device_name(device)) if kind == "cuda" else _fastest(plan, kind or "cpu")
+        return (
+            _fastest_on_gpu(plan, device_name(device)) if kind == "cuda" else _pick_fastest_kernel(plan, kind or "cpu")
+        )
     kernel = KERNELS.get(name, field="kernel")
     obstacle = _unavailable_reason(kernel, plan, kind)
     if obstacle is None and kind == "cuda":
@@ -147,7 +149,7 @@ def _fastest_on_gpu(plan: RowPlan, device: str) -> type[Kernel]:
     return codec_check(plan, device).require()
 
 
-def _fastest(plan: RowPlan, device: str) -> type[Kernel]:
+def _pick_fastest_kernel(plan: RowPlan, device: str) -> type[Kernel]:
     obstacles = {name: _unavailable_reason(KERNELS.get(name), plan, device) for name in KERNELS.names()}
     able = [KERNELS.get(name) for name, obstacle in obstacles.items() if obstacle is None]
     if able:

@@ -19,16 +19,16 @@ def set_gpu_attention(model: Any, name: str | None, *, on_gpu: bool) -> None:
     if name is None or name in PORTABLE_ATTENTION:
         return
     if not on_gpu:
-        raise _unsupported(name, "it trains only on GPUs, and this worker uses the CPU")
+        raise _unsupported_error(name, "it trains only on GPUs, and this worker uses the CPU")
     try:
         model.set_attn_implementation(name)
     except (ImportError, ValueError) as error:
-        raise _unsupported(name, str(error).rstrip(".")) from error
+        raise _unsupported_error(name, str(error).rstrip(".")) from error
     if model.config._attn_implementation in PORTABLE_ATTENTION:  # transformers only logs this
-        raise _unsupported(name, f"{type(model).__name__} cannot switch its attention")
+        raise _unsupported_error(name, f"{type(model).__name__} cannot switch its attention")
 
 
-def _unsupported(name: str, reason: str) -> ModelError:
+def _unsupported_error(name: str, reason: str) -> ModelError:
     return ModelError(
         f"This attention implementation cannot be used: {reason}.",
         field="model.attn_implementation",

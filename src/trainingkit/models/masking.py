@@ -71,16 +71,16 @@ def _masking_hook(model: nn.Module) -> MaskInputs | None:
 def _digest(ids: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:
     """Hash the unpadded tokens of each sample to a [batch, 1] int64 tensor."""
     positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
-    return (_mixed(ids * _MIX[0] + positions) * is_token).sum(1, keepdim=True)
+    return (_mix_bits(ids * _MIX[0] + positions) * is_token).sum(1, keepdim=True)
 
 
 def _noise(ids: torch.Tensor, seeds: torch.Tensor) -> torch.Tensor:
     """Return [batch, length] uniform float64 values in [0, 1) that depend only on the seeds, on any device."""
     positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
-    return (_mixed(_mixed(seeds) + positions * _MIX[0]) & ((1 << 52) - 1)).double() / (1 << 52)
+    return (_mix_bits(_mix_bits(seeds) + positions * _MIX[0]) & ((1 << 52) - 1)).double() / (1 << 52)
 
 
-def _mixed(values: torch.Tensor) -> torch.Tensor:
+def _mix_bits(values: torch.Tensor) -> torch.Tensor:
     values = (values ^ (values >> 30)) * _MIX[1]
     values = (values ^ (values >> 27)) * _MIX[2]
     return values ^ (values >> 31)

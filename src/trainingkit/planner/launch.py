@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from trainingkit.planner.schedule import SCHEDULES
-from trainingkit.planner.schedule.registry import Trained
+from trainingkit.planner.schedule.registry import TrainerSchedule
 
 
 def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -87,6 +87,6 @@ def _pipeline_obstacles(layout: Mapping[str, Any], samples: int | None) -> Itera
         )
 
 
-def _trainer_schedule(layout: Mapping[str, Any]) -> Trained | None:
+def _trainer_schedule(layout: Mapping[str, Any]) -> TrainerSchedule | None:
     known = SCHEDULES.find(layout["schedule"])
     return None if known is None else SCHEDULES.get(known).trained

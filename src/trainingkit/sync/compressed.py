@@ -234,7 +234,7 @@ class CompressedSync(Sync):
     def commit_open_step(self) -> None:
         """Commit an exchange that the loop left open, except for gradients that it discarded."""
         if self._open_step:
-            self._commit_step(self._tracker.discarded())
+            self._commit_step(self._tracker.find_discarded())
 
     def abort(self) -> SyncStats:
         """Discard the new residuals and keep the old ones."""

@@ -101,7 +101,7 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
     if choice == NO_ISLANDS:
         return DetectedIslands(Islands.flat(ranks), f'{FIELD} = "{NO_ISLANDS}"')
     if choice != AUTO_ISLANDS:
-        return DetectedIslands(_explicit(choice, ranks), f"{FIELD} says so")
+        return DetectedIslands(_parse_explicit_islands(choice, ranks), f"{FIELD} says so")
     if ranks < FEWEST_RANKS:
         return probe_islands(group)
     measuring = new_group(dist.get_process_group_ranks(group), timeout_s)
@@ -132,7 +132,7 @@ def _own_group(
     return new_group([whole[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
 
 
-def _explicit(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
+def _parse_explicit_islands(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
     assert not isinstance(choice, str)
     islands = Islands.from_groups(choice, field=FIELD)
     if islands.ranks != ranks:

@@ -388,7 +388,7 @@ class Kit:
     def _after_evaluation(self, loss: float) -> None:
         state, runtime = self._state, self._runtime
         if runtime.engine.between_steps and not (state.restarting or self._closed):
-            runtime.saving.evaluated(state.step, loss)
+            runtime.saving.save_if_best(state.step, loss)
         self._agree_on_finish()
 
     def _run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
@@ -497,7 +497,7 @@ class Kit:
         if self._closed:
             return
         try:
-            end_after_error(self._state, self._runtime, self._events, self._memory.explained(error))
+            end_after_error(self._state, self._runtime, self._events, self._memory.explain_error(error))
         finally:
             self._release()
             self._stop.restore()  # last, because the launcher sends SIGTERM as soon as any rank dies

@@ -86,7 +86,7 @@ def sweep(
     require_writable(cache)
     all_pairs = list(dict.fromkeys([*((task, reference_of(scheme_of(name)).name) for task, name in pairs), *pairs]))
     first = _load_or_run([RunSpec(*pair, 0, workers, cache, steps) for pair in all_pairs], jobs, "first seed", show)
-    chosen = _near(first) if only_near else set(all_pairs)
+    chosen = _select_near_frontier(first) if only_near else set(all_pairs)
     remaining = [pair for pair in all_pairs if pair in chosen]
     further = [RunSpec(*pair, seed, workers, cache, steps) for seed in range(1, seeds) for pair in remaining]
     return first + _load_or_run(further, jobs, "further seeds", show)
@@ -183,7 +183,7 @@ class _Progress:
         self._show(Status(self._part, self._finished / self._runs, left_s, text))
 
 
-def _near(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
+def _select_near_frontier(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
     """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
     names = {reference_of(scheme_of(run.scheme)).name for run in first}
     for task in {run.task for run in first}:

@@ -9,7 +9,7 @@ from typing import Any
 from trainingkit.bench.contender_lookup import builder_of
 from trainingkit.bench.jobs import run_in_lab
 from trainingkit.bench.naming import read_name
-from trainingkit.bench.network.spec import Measured, NetworkSpec
+from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import STOPPED
@@ -41,7 +41,7 @@ def run(spec: NetworkSpec, *, command: str, show: Show = ignore) -> Result:
     return summarise(spec, measure(limited, show=show), command=command)
 
 
-def measure(spec: NetworkSpec, *, show: Show = ignore) -> Measured:
+def measure(spec: NetworkSpec, *, show: Show = ignore) -> NetworkMeasurements:
     """Run the workers in a lab and return their measurements.
 
     Raises:
@@ -55,7 +55,7 @@ def measure(spec: NetworkSpec, *, show: Show = ignore) -> Measured:
         while True:
             left = [name for name in spec.contenders if name not in dropped]
             outcome = _attempt(lab, spec.model_copy(update={"contenders": left}), show)
-            if isinstance(outcome, Measured):
+            if isinstance(outcome, NetworkMeasurements):
                 break
             if outcome.contender not in left:
                 raise outcome.error
@@ -91,7 +91,7 @@ class _Crash:
     error: ClusterError
 
 
-def _attempt(lab: Lab, spec: NetworkSpec, show: Show) -> Measured | _Crash:
+def _attempt(lab: Lab, spec: NetworkSpec, show: Show) -> NetworkMeasurements | _Crash:
     pace = Pace(show)
     running = ""
 
@@ -105,5 +105,5 @@ def _attempt(lab: Lab, spec: NetworkSpec, show: Show) -> Measured | _Crash:
             completed = run_in_lab(lab, WORKER, folder, deadline_s=START_S + 2 * 60 * spec.minutes, on_report=note)
         except ClusterError as error:
             return _Crash(running, error)
-        measured = Measured.from_json(folder.measured.read_text(encoding="utf-8"))
+        measured = NetworkMeasurements.from_json(folder.measured.read_text(encoding="utf-8"))
     return measured if completed else replace(measured, facts={**measured.facts, STOPPED: True})

@@ -107,7 +107,7 @@ class NetworkSpec(Section):
 
 
 @dataclass
-class Measured:
+class NetworkMeasurements:
     """The workers' measurements. Except for `facts`, the dictionaries are keyed by contender.
 
     Args:
@@ -139,9 +139,9 @@ class Measured:
         return json.dumps(dataclasses.asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Measured:
+    def from_json(text: str) -> NetworkMeasurements:
         """Parse the output of `to_json`, converting round numbers back to integers."""
-        measured = Measured(**json.loads(text))
+        measured = NetworkMeasurements(**json.loads(text))
         measured.seconds = {
             name: {int(number): seconds for number, seconds in by_round.items()}
             for name, by_round in measured.seconds.items()

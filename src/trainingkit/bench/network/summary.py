@@ -22,7 +22,7 @@ from trainingkit.bench.network.spec import (
     REFERENCE,
     TWIN,
     VS_PLAIN_GOAL,
-    Measured,
+    NetworkMeasurements,
     NetworkSpec,
 )
 from trainingkit.bench.paired import Turns
@@ -34,7 +34,7 @@ from trainingkit.sync.section import AUTO_CODEC
 Curve = list[list[float]]
 
 
-def summarise(spec: NetworkSpec, measured: Measured, *, command: str) -> Result:
+def summarise(spec: NetworkSpec, measured: NetworkMeasurements, *, command: str) -> Result:
     """Build the benchmark result. Raise `ClusterError` if the contender under test failed."""
     turns = measured.turns
     if not turns.ratios(JUDGED, REFERENCE):
@@ -68,7 +68,7 @@ def checks_of(spec: NetworkSpec, turns: Turns) -> list[Check]:
     return checks
 
 
-def row_of(name: str, measured: Measured) -> dict[str, Any]:
+def row_of(name: str, measured: NetworkMeasurements) -> dict[str, Any]:
     """Build a contender's row, with None for values that were not measured."""
     turns, labels = measured.turns, measured.labels
     ratio, kept = turns.ratio(name, REFERENCE), turns.kept_share(name, REFERENCE)
@@ -94,7 +94,7 @@ def row_of(name: str, measured: Measured) -> dict[str, Any]:
     }
 
 
-def facts_of(spec: NetworkSpec, measured: Measured) -> dict[str, Any]:
+def facts_of(spec: NetworkSpec, measured: NetworkMeasurements) -> dict[str, Any]:
     """Return the settings and the measurements that apply to all rows."""
     turns = measured.turns
     none_s, plain_s = turns.median_s(REFERENCE), turns.median_s(PLAIN)
@@ -112,7 +112,7 @@ def facts_of(spec: NetworkSpec, measured: Measured) -> dict[str, Any]:
     }
 
 
-def notes_of(spec: NetworkSpec, measured: Measured) -> list[str]:
+def notes_of(spec: NetworkSpec, measured: NetworkMeasurements) -> list[str]:
     """Return caveats about the result."""
     notes = [f"{measured.labels.get(name, name)} stopped: {why}" for name, why in measured.failed.items()]
     if measured.rounds < spec.rounds:
@@ -127,14 +127,14 @@ def notes_of(spec: NetworkSpec, measured: Measured) -> list[str]:
     return notes
 
 
-def common_step(measured: Measured) -> int | None:
+def common_step(measured: NetworkMeasurements) -> int | None:
     """Return the last step at which all evaluated contenders have a loss."""
     curves = [curve for name, curve in measured.losses.items() if curve and name not in measured.failed]
     shared = set.intersection(*({int(step) for step, _ in curve} for curve in curves)) if curves else set()
     return max(shared, default=None)
 
 
-def common_time_s(measured: Measured) -> float | None:
+def common_time_s(measured: NetworkMeasurements) -> float | None:
     """Return the earliest time at which a contender reaches its last evaluation."""
     ends = [
         curve[-1][0] * measured.turns.median_s(name)

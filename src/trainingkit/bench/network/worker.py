@@ -14,7 +14,7 @@ from pathlib import Path
 
 from trainingkit.bench.network.open_rank import open_rank
 from trainingkit.bench.network.rank import ContenderState, Rank
-from trainingkit.bench.network.spec import JUDGED, NO_TIME, REFERENCE, TWIN, Measured, NetworkSpec
+from trainingkit.bench.network.spec import JUDGED, NO_TIME, REFERENCE, TWIN, NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.time_budget import TimeBudget
 from trainingkit.bench.paired import ContenderFailed, Plan, Turns, measure
 from trainingkit.cluster.jobfolder import JobFolder
@@ -38,11 +38,11 @@ class Worker:
         self.spec = rank.spec
         self.folder = folder
         self.chief = rank.joined.rank == 0
-        self.measured = Measured()
+        self.measured = NetworkMeasurements()
         self.entrants: dict[str, ContenderState] = {}
         self.budget = TimeBudget(rank)
 
-    def run(self) -> Measured:
+    def run(self) -> NetworkMeasurements:
         """Run all phases and return the measurements on every rank."""
         self._warm_up()
         self._settle(searching=False)

@@ -46,7 +46,7 @@ class RecoverySpec(Section):
 
 
 @dataclass(frozen=True)
-class Seconds:
+class TrialTimes:
     """One round's trial times, with one value per training instance. All trials have the same length.
 
     Args:
@@ -80,8 +80,8 @@ class Round:
         waited_s: The time that rank 0 waited for the journal's queue.
     """
 
-    cpu: Seconds
-    wall: Seconds
+    cpu: TrialTimes
+    wall: TrialTimes
     waited_s: float
 
     @property
@@ -123,5 +123,5 @@ def _round(cpu: dict[str, list[float]], wall: dict[str, list[float]], waited_s: 
     return Round(_seconds(cpu), _seconds(wall), waited_s)
 
 
-def _seconds(of: dict[str, list[float]]) -> Seconds:
-    return Seconds(**{kind: tuple(copies) for kind, copies in of.items()})
+def _seconds(of: dict[str, list[float]]) -> TrialTimes:
+    return TrialTimes(**{kind: tuple(copies) for kind, copies in of.items()})

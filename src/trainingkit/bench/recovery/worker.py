@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, Seconds
+from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, TrialTimes
 from trainingkit.bench.training import STEPS, Training
 from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
@@ -85,7 +85,7 @@ class Worker:
         waited_s = self._queue_wait_s(copies)
         turns = [self._time_trials(each) for each in copies]
         cpu, wall = (
-            Seconds(*zip(*([kind[clock] for kind in copy] for copy in turns), strict=True)) for clock in range(2)
+            TrialTimes(*zip(*([kind[clock] for kind in copy] for copy in turns), strict=True)) for clock in range(2)
         )
         return Round(cpu, wall, waited_s=self._queue_wait_s(copies) - waited_s)
 

@@ -34,14 +34,14 @@ BYTES_GOAL = "<= 2.5e-4"
 STALL_GOAL = "<= 0.05"
 
 
-def small(spec: TimeToLossSpec) -> TimeToLossSpec:
+def make_small_spec(spec: TimeToLossSpec) -> TimeToLossSpec:
     """Return the settings for 100 sync rounds at the small scale."""
     return spec.model_copy(update={"scale": "tiny", "steps": STEPS, "sweep_steps": SWEEP_STEPS})
 
 
 def pending_gaps(spec: TimeToLossSpec, find: Find) -> list[CurveSpec]:
     """Return the small-scale runs known to be missing: the sweep, the baseline and every(30)."""
-    asked = small(spec)
+    asked = make_small_spec(spec)
     rate = rate_of(asked, "adamw", find)
     wanted = sweep_of(asked, "adamw", find)
     if rate is not None:
@@ -59,7 +59,7 @@ def run_gap(spec: TimeToLossSpec, cache: Path, *, minutes: float | None, show: S
 
 def gap_rows(spec: TimeToLossSpec, find: Find) -> list[dict[str, Any]]:
     """Return both runs' losses by sync round, or no rows if a run is missing."""
-    asked = small(spec)
+    asked = make_small_spec(spec)
     rate = rate_of(asked, "adamw", find)
     if rate is None:
         return []

@@ -33,8 +33,8 @@ def notes_of(
         bits: of each contender, whether its bits are the same on a shaped link; None: not tried.
     """
     return [
-        *_confirmed(spec, times, cache, find),
-        *_not_reached(spec, find),
+        *_confirmation_notes(spec, times, cache, find),
+        *_missed_target_notes(spec, find),
         *_sweeps(spec, find),
         *_bits(bits),
         *_missing_curves(spec, names, groups, find),
@@ -42,7 +42,7 @@ def notes_of(
     ]
 
 
-def _confirmed(spec: TimeToLossSpec, times: Mapping[str, Times], cache: Path, find: Find) -> list[str]:
+def _confirmation_notes(spec: TimeToLossSpec, times: Mapping[str, Times], cache: Path, find: Find) -> list[str]:
     link = lab_check.CONFIRMED_LINK
     notes = []
     for name, shaped in lab_check.load_shaped_link_runs(spec, cache, find).items():
@@ -56,7 +56,7 @@ def _confirmed(spec: TimeToLossSpec, times: Mapping[str, Times], cache: Path, fi
     return notes
 
 
-def _not_reached(spec: TimeToLossSpec, find: Find) -> list[str]:
+def _missed_target_notes(spec: TimeToLossSpec, find: Find) -> list[str]:
     """Report the seeds of the contender under test, and the bf16 baseline, that miss the target."""
     target = target_of(spec, find)
     notes = []
@@ -98,10 +98,10 @@ def _missing_curves(spec: TimeToLossSpec, names: Sequence[str], groups: Sequence
         *list_missing_runs(spec, names, find),
         *(every_30_steps.pending_gaps(spec, find) if APART in groups else []),
     ]
-    return [f"Missing curve: {_words(each)}." for each in wanted]
+    return [f"Missing curve: {_describe_run(each)}." for each in wanted]
 
 
-def _words(spec: CurveSpec) -> str:
+def _describe_run(spec: CurveSpec) -> str:
     scale = "" if spec.scale == "full" else f", {spec.scale}"
     return f"{spec.name}, rate {spec.rate:g}, {spec.steps} steps, seed {spec.seed}{scale}"
 

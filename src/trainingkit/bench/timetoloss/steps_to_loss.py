@@ -22,7 +22,7 @@ SLACK = 1e-9
 
 
 @dataclass(frozen=True)
-class Reach:
+class StepsToTarget:
     """The result of one contender and seed.
 
     Args:
@@ -61,7 +61,7 @@ def whole_rounds(steps: float, period: int) -> int:
     return period * max(1, math.ceil((steps - SLACK) / period))
 
 
-def reach(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> Reach | None:
+def reach(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> StepsToTarget | None:
     """Return the steps to the target for one seed, or None if a curve is missing.
 
     The target is the baseline's mean final loss. A baseline seed that ends above it counts as reaching it at its last
@@ -74,11 +74,11 @@ def reach(spec: TimeToLossSpec, name: str, seed: int, find: Find) -> Reach | Non
         return None
     steps = steps_to(curve.losses, target)
     if steps is None:
-        return Reach(float(curve.spec.steps), dense == BASELINE, curve)
-    return Reach(float(min(curve.spec.steps, whole_rounds(steps, period_of(dense)))), True, curve)
+        return StepsToTarget(float(curve.spec.steps), dense == BASELINE, curve)
+    return StepsToTarget(float(min(curve.spec.steps, whole_rounds(steps, period_of(dense)))), True, curve)
 
 
-def reaches(spec: TimeToLossSpec, name: str, find: Find) -> list[Reach]:
+def reaches(spec: TimeToLossSpec, name: str, find: Find) -> list[StepsToTarget]:
     """Return the results of all seeds that have been run."""
     found = [reach(spec, name, seed, find) for seed in spec.seeds_of(entry_of(name).trained_as)]
     return [each for each in found if each is not None]

@@ -19,7 +19,7 @@ import torch
 
 from trainingkit.bench.cache import keep
 from trainingkit.bench.network.run import measure
-from trainingkit.bench.network.spec import JUDGED, NO_TIME, PLAIN, REFERENCE, Measured, NetworkSpec
+from trainingkit.bench.network.spec import JUDGED, NO_TIME, PLAIN, REFERENCE, NetworkMeasurements, NetworkSpec
 from trainingkit.bench.paired import Turns
 from trainingkit.bench.time_limit import STOPPED, TimeLimit
 from trainingkit.bench.timetoloss.catalogue import (
@@ -65,7 +65,7 @@ class Times:
     """The timing trials on one link, by group."""
 
     link: str
-    groups: dict[str, Measured]
+    groups: dict[str, NetworkMeasurements]
 
     def turns_with(self, name: str) -> Turns | None:
         """Return the trials of the first group in which the contender was timed."""
@@ -127,16 +127,16 @@ def path_of(cache: Path, spec: TimeToLossSpec, link: str, group: str) -> Path:
     return cache / "times" / f"{link}-{group}-{digest[:16]}.json"
 
 
-def read_group(path: Path) -> Measured | None:
+def read_group(path: Path) -> NetworkMeasurements | None:
     """Read a group's cached trials, or return None if they are missing or damaged."""
     try:
-        found = Measured.from_json(path.read_text(encoding="utf-8"))
+        found = NetworkMeasurements.from_json(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, TypeError, AttributeError):
         return None
     return found if found.seconds.get(REFERENCE) else None
 
 
-def is_whole(measured: Measured) -> bool:
+def is_whole(measured: NetworkMeasurements) -> bool:
     """Return whether every contender has all its trials. Incomplete groups are measured again."""
     failed = measured.failed
     return NO_TIME not in failed.values() and all(

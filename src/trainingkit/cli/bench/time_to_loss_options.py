@@ -89,7 +89,7 @@ class WorkOptions:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Kept:
+class StorageOptions:
     """Where measurements and results are kept."""
 
     cache: Path | None = None

@@ -66,7 +66,7 @@ def run_elastic_host(
             result = job.run(paths, recipe.workers, slot, should_kill=should_kill, on_change=record_position)
     if not (result.outcomes or result.crashed):
         return Verdict(exitcodes.FAILED, "failed", "Another host failed before training began. See its output.")
-    verdict = kills.explained(judge_elastic(result).verdict, result.crashed)
+    verdict = kills.explain_verdict(judge_elastic(result).verdict, result.crashed)
     if verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
         other = next(member for member in job.members if member.host_id != job.host_id)
         print_line(f"The other hosts may still be training. To return: trainingkit join {other.ip}")

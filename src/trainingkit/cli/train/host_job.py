@@ -222,7 +222,7 @@ class HostJob:
         with ignore_stop_signals():
             results = parse_body(list[_HostResult | None], group.all_gather(asdict(own), timeout_s=ANSWER_S))
         attempt = self._judge(results, host_of_rank)
-        verdict = kills.explained(attempt.verdict, result.crashed)
+        verdict = kills.explain_verdict(attempt.verdict, result.crashed)
         lost = {host for host in host_of_rank if results[host] is None}
         ends = [each for each in results if each is not None]
         if any(end.signal or not all(each.secondary for each in end.outcomes) for end in ends):

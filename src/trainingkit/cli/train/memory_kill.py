@@ -24,7 +24,7 @@ class MemoryKills:
         self._before = memory_kills()
         self._room = available_memory() // recipe.workers
 
-    def explained(self, verdict: Verdict, crashed: dict[int, str]) -> Verdict:
+    def explain_verdict(self, verdict: Verdict, crashed: dict[int, str]) -> Verdict:
         """Add a memory breakdown and advice to the verdict if the OOM killer ended a worker."""
         kills = memory_kills()
         if verdict.rank not in crashed or "SIGKILL" not in crashed[verdict.rank] or kills.count <= self._before.count:
@@ -34,7 +34,7 @@ class MemoryKills:
 
         certain = f"Rank {verdict.rank} ran out of memory: the kernel has killed it."
         probable = f"{verdict.message} It probably ran out of memory: the kernel has killed a process for that."
-        held = self._held(verdict.rank)
+        held = self._estimate_memory(verdict.rank)
         parts = ", ".join(f"{name} {format_bytes(size)}" for name, size in held.items() if size)
         error = OutOfMemory(
             certain if kills.own else probable,
@@ -45,7 +45,7 @@ class MemoryKills:
         )
         return Verdict(verdict.exit_code, verdict.status, str(error), verdict.rank, verdict.step, advised=True)
 
-    def _held(self, rank: int) -> dict[str, int]:
+    def _estimate_memory(self, rank: int) -> dict[str, int]:
         """Estimate a rank's memory by category from its latest timeline, or else from the parameter count."""
         from trainingkit.cluster.worker_memory import PROCESS_BYTES
         from trainingkit.trainer.memory.remedies import PROCESS

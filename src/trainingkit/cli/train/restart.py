@@ -125,12 +125,12 @@ def _launch_once(recipe: Recipe, run: RunFolder, workers: int, notify: Callable[
         job = ElasticJob(recipe, Elastic(max_hosts=1, min_workers=fewest), notify)
         ended = job.run((run.root,), workers, HostSlot(0, workers, LOOPBACK, store.port, LOOPBACK))
         attempt = judge_elastic(ended)
-        return replace(attempt, verdict=kills.explained(attempt.verdict, ended.crashed))
+        return replace(attempt, verdict=kills.explain_verdict(attempt.verdict, ended.crashed))
     result = launch_workers(recipe, (run.root,), workers, notify)
     outcomes = outcome.read(run)
     attempt = judge_launch(outcomes, workers, result.crashed)
     if result.signal is None:
-        return replace(attempt, verdict=kills.explained(attempt.verdict, result.crashed))
+        return replace(attempt, verdict=kills.explain_verdict(attempt.verdict, result.crashed))
     return stopped_by_signal(attempt, outcomes, workers, result.signal.name)
 
 

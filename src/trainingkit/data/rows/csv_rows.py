@@ -11,7 +11,7 @@ from typing import Any
 
 from trainingkit.data.rows.csv_header import Header, find_header
 from trainingkit.data.rows.decoding import read_lines
-from trainingkit.data.rows.row import MAX_ROW_CHARS, Row, excerpt, malformed, row_too_large
+from trainingkit.data.rows.row import MAX_ROW_CHARS, Row, excerpt, malformed_row_error, row_too_large
 
 HEADER_LINES = 100
 """The header must be within this many lines of the start."""
@@ -35,7 +35,7 @@ def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:
         if cells in ([], ["```"], ["\x1a"]) or (len(cells) > 1 and cells == titles):  # joined files repeat the header
             continue
         if any(cell.strip() for cell in cells[len(names) :]):
-            raise malformed(
+            raise malformed_row_error(
                 path,
                 line,
                 f"the row has {len(cells)} cells, but the header has {len(names)}",
@@ -103,7 +103,9 @@ def _records(path: Path, header: Header, dialect: dict[str, Any]) -> Iterator[tu
         for cells in csv.reader(lines(), **dialect):
             if '"' in raw[0] and (fault := _quoting_fault([padding.sub('"', text) for text in raw], dialect)):
                 found = excerpt(raw[0].rstrip())
-                raise malformed(path, line, fault, found=found, expected="paired quotes", next_step=_HOW_TO_QUOTE)
+                raise malformed_row_error(
+                    path, line, fault, found=found, expected="paired quotes", next_step=_HOW_TO_QUOTE
+                )
             yield line, cells
             line += len(raw)
             raw.clear()

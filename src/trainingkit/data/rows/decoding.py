@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from trainingkit.core.textfile import SAMPLE, detect_encoding, is_mostly_utf8, likely_encoding
-from trainingkit.data.rows.row import MAX_ROW_CHARS, TableError, malformed, row_too_large
+from trainingkit.data.rows.row import MAX_ROW_CHARS, TableError, malformed_row_error, row_too_large
 from trainingkit.data.streams import open_decompressed
 
 
@@ -31,7 +31,7 @@ def read_blocks(path: Path) -> Iterator[str]:
             try:
                 text = carry + (decoder.decode(block, final=not block) if decoder else block.decode("ascii"))
             except UnicodeDecodeError as error:
-                raise _undecodable(path, line, error) from None
+                raise _decoding_error(path, line, error) from None
             carry = "\r" if block and text.endswith("\r") else ""
             yield text.removesuffix(carry)
             if not block:
@@ -61,7 +61,7 @@ def _choose_encoding(sample: bytes) -> str:
     return "utf-8" if encoding is None or (encoding == "cp1252" and is_mostly_utf8(sample)) else encoding
 
 
-def _undecodable(path: Path, first_line: int, error: UnicodeDecodeError) -> TableError:
+def _decoding_error(path: Path, first_line: int, error: UnicodeDecodeError) -> TableError:
     data = bytes(error.object)
     cause, next_step = "the text is not valid UTF-8", "Correct that line, or save the file as UTF-8."
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
@@ -72,4 +72,6 @@ def _undecodable(path: Path, first_line: int, error: UnicodeDecodeError) -> Tabl
         cause, next_step = f"{cause} (it may be {likely})", "Save the file as UTF-8."
     line = first_line + data.count(b"\n", 0, error.start)
     found = f"byte 0x{data[error.start]:02x}"
-    return malformed(path, line, cause, found=found, expected="UTF-8, UTF-16 or Windows-1252", next_step=next_step)
+    return malformed_row_error(
+        path, line, cause, found=found, expected="UTF-8, UTF-16 or Windows-1252", next_step=next_step
+    )

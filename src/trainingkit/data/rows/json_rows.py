@@ -13,7 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.data.rows.decoding import read_blocks
-from trainingkit.data.rows.row import COMMON_NAMES, MAX_ROW_CHARS, Row, TableError, excerpt, malformed, row_too_large
+from trainingkit.data.rows.row import (
+    COMMON_NAMES,
+    MAX_ROW_CHARS,
+    Row,
+    TableError,
+    excerpt,
+    malformed_row_error,
+    row_too_large,
+)
 
 _SPACE = re.compile(r"[\s\ufeff\x1a]*")  # concatenated Windows files have byte order marks and Ctrl-Z between rows
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
@@ -194,4 +202,4 @@ class _Scanner:
         if line != self.line:
             found += f", in the row that starts on line {self.line}"
         expected = "one JSON object per line, or a JSON array of objects"
-        return malformed(self.path, line, cause, found=found, expected=expected, next_step=next_step)
+        return malformed_row_error(self.path, line, cause, found=found, expected=expected, next_step=next_step)

@@ -50,11 +50,11 @@ def read_rows(
     """
     kind = table_format(path)
     if kind is None:
-        raise _unreadable(path, "its extension is not that of a table", f"Use one of {', '.join(FORMATS)}.")
+        raise _unreadable_error(path, "its extension is not that of a table", f"Use one of {', '.join(FORMATS)}.")
     try:
         with open_decompressed(path) as stream:
             if is_pointer(stream.read(SAMPLE)):
-                raise _unreadable(path, "it is a git-lfs pointer, not the data", NEXT_STEP)
+                raise _unreadable_error(path, "it is a git-lfs pointer, not the data", NEXT_STEP)
         if kind in ("JSON", "JSONL"):
             yield from read_json(path, json_lines=kind == "JSONL")
         elif kind in ("CSV", "TSV"):
@@ -62,14 +62,14 @@ def read_rows(
         else:
             yield from (read_parquet if kind == "Parquet" else read_arrow)(path, columns)
     except ImportError as error:
-        raise _unreadable(path, "this format needs pyarrow", "Run: pip install pyarrow") from error
+        raise _unreadable_error(path, "this format needs pyarrow", "Run: pip install pyarrow") from error
     except (FileNotFoundError, PermissionError, IsADirectoryError) as error:
-        raise _unreadable(path, str(error.strerror).lower(), "Check the path and its permissions.") from error
+        raise _unreadable_error(path, str(error.strerror).lower(), "Check the path and its permissions.") from error
     except ERRORS as error:
-        raise _unreadable(path, f"the file is damaged ({error})", "Download or export the file again.") from error
+        raise _unreadable_error(path, f"the file is damaged ({error})", "Download or export the file again.") from error
 
 
-def _unreadable(path: Path, cause: str, next_step: str) -> TableError:
+def _unreadable_error(path: Path, cause: str, next_step: str) -> TableError:
     return TableError(
         f"{path.name} cannot be read: {cause}.", found=str(path), expected="a complete table file", next_step=next_step
     )

@@ -44,14 +44,14 @@ class TableError(DataError):
     """A table file is malformed or cannot be read."""
 
 
-def malformed(path: Path, line: int, cause: str, *, found: str, expected: str, next_step: str) -> TableError:
+def malformed_row_error(path: Path, line: int, cause: str, *, found: str, expected: str, next_step: str) -> TableError:
     """Build the error for a fault on one line of a file."""
     return TableError(f"{path.name}, line {line}: {cause}.", found=found, expected=expected, next_step=next_step)
 
 
 def row_too_large(path: Path, line: int) -> TableError:
     """Build the error for a row that exceeds `MAX_ROW_CHARS`."""
-    return malformed(
+    return malformed_row_error(
         path,
         line,
         "the row is too large",

@@ -51,7 +51,7 @@ class StdlibData(DataSection):
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation files, and their metadata."""
         files = stdlib_files(Path(sysconfig.get_path("stdlib")))
-        is_validation = split.by_name([file.name for file in files], self.validation_share)
+        is_validation = split.hold_out_by_name([file.name for file in files], self.validation_share)
         pairs = list(zip(whole_files(files), is_validation, strict=True))
         name = f"Python {platform.python_version()} standard library source"
         info = byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))

@@ -86,7 +86,7 @@ class TextData(FileSection):
 
 def _splits(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
     if len(files) >= split.FILES_FOR_SPLIT:
-        is_validation = split.by_name([file.name for file in files], share)
+        is_validation = split.hold_out_by_name([file.name for file in files], share)
         pairs = list(zip(files, is_validation, strict=True))
         train = MappedFiles([file for file, held in pairs if not held], separator=FILE_SEPARATOR)
         return train, MappedFiles([file for file, held in pairs if held], separator=FILE_SEPARATOR)

@@ -119,10 +119,10 @@ def find_gpu(name: str) -> Gpu | None:
     for card in cards:
         if text in card.names or any(fnmatchcase(text.removeprefix("ml."), cloud) for cloud in card.clouds):
             return card.gpu
-    return _nearest(facts_of(name))
+    return _find_nearest_card(facts_of(name))
 
 
-def _nearest(facts: Facts) -> Gpu | None:
+def _find_nearest_card(facts: Facts) -> Gpu | None:
     fits = [(difference, place, card.gpu) for place, card in enumerate(_cards().values())
             if (difference := card.distance(facts)) is not None]  # fmt: skip
     return min(fits, key=lambda fit: fit[:2])[2] if fits else None
@@ -131,7 +131,7 @@ def _nearest(facts: Facts) -> Gpu | None:
 def _unknown_gpu_error(name: str, field: str) -> ConfigError:
     facts = facts_of(name)
     close = correct_spelling(facts.family, (family for card in _cards().values() for family in card.families))
-    meant = _nearest(Facts(close, facts.arch, facts.form, facts.gb)) if close else None
+    meant = _find_nearest_card(Facts(close, facts.arch, facts.form, facts.gb)) if close else None
     return ConfigError(
         f"There is no GPU called {name!r} in the catalogue.",
         field=field,

@@ -27,7 +27,7 @@ class Shape:
 
 
 @dataclass(frozen=True)
-class Trained:
+class TrainerSchedule:
     """Describes how `trainingkit train` runs a schedule.
 
     Args:
@@ -56,7 +56,7 @@ class Schedule(Protocol):
     needs_chunks: bool
 
     @property
-    def trained(self) -> Trained | None:
+    def trained(self) -> TrainerSchedule | None:
         """The settings with which `trainingkit train` runs this schedule, or None if it cannot."""
         ...
 

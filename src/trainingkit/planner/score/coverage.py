@@ -8,16 +8,16 @@ from statistics import fmean
 from typing import Any
 
 from trainingkit.planner.error_bars import KINDS, error_bar
-from trainingkit.planner.score.outcome import MemoryRow, Predicted
+from trainingkit.planner.score.outcome import MemoryRow, PredictedRow
 
 
-def coverage(runs: Sequence[Predicted | MemoryRow]) -> float:
+def coverage(runs: Sequence[PredictedRow | MemoryRow]) -> float:
     """Return the fraction of measurements that lie within their error bar, or NaN if there are none."""
     covered = [run.covered for run in runs if run.covered is not None]
     return fmean(covered) if covered else math.nan
 
 
-def by_kind(predictions: Sequence[Predicted], memory: Sequence[MemoryRow]) -> list[dict[str, Any]]:
+def by_kind(predictions: Sequence[PredictedRow], memory: Sequence[MemoryRow]) -> list[dict[str, Any]]:
     """Return the coverage of each measured quantity and kind, with the bar that `plan` shows for it."""
     table = []
     for quantity in ("time", "memory"):

@@ -9,7 +9,7 @@ from trainingkit.planner.error_bars import Bar, Verdict, error_bar, memory_verdi
 from trainingkit.planner.score.rows import Row
 
 
-class Excluded(NamedTuple):
+class ExcludedRow(NamedTuple):
     """A row that has a measured step time but cannot be predicted."""
 
     name: str
@@ -18,7 +18,7 @@ class Excluded(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Predicted:
+class PredictedRow:
     """A row with its measured and predicted step time. `low_s` and `high_s` span the settings that it omits."""
 
     row: Row
@@ -99,8 +99,8 @@ class Score:
 
     checks: dict[str, float]
     sources: list[dict[str, Any]]
-    excluded: list[Excluded]
-    predictions: list[Predicted]
+    excluded: list[ExcludedRow]
+    predictions: list[PredictedRow]
     memory: list[MemoryRow]
     facts: dict[str, Any] = field(default_factory=dict)
     kinds: list[dict[str, Any]] = field(default_factory=list)

@@ -13,7 +13,7 @@ from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.score.calibrate import features
 from trainingkit.planner.score.features import with_stack
 from trainingkit.planner.score.missing import WeightedConfiguration, list_configurations
-from trainingkit.planner.score.outcome import Excluded, MemoryRow, Predicted, Score
+from trainingkit.planner.score.outcome import ExcludedRow, MemoryRow, PredictedRow, Score
 from trainingkit.planner.score.rows import Row, read_rows
 from trainingkit.planner.score.summary import summarise
 from trainingkit.planner.stack import Stack
@@ -28,15 +28,15 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
         DataError: If the file is invalid or none of its rows can be predicted.
     """
     rows = [with_stack(row, stack) if stack else row for row in read_rows(path)]
-    predictions: list[Predicted] = []
+    predictions: list[PredictedRow] = []
     memory: list[MemoryRow] = []
-    excluded: list[Excluded] = []
+    excluded: list[ExcludedRow] = []
     for place, row in enumerate(rows):
         ways = list_configurations(row)
         measured = row.step_s
         if isinstance(ways, str):
             if measured or row.text("step_time_s"):
-                excluded.append(Excluded(row.name, row.source, ways))
+                excluded.append(ExcludedRow(row.name, row.source, ways))
             continue
         if measured:
             predictions.append(_predict(row, measured, ways))
@@ -54,12 +54,12 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
     return summarise(rows, predictions, memory, excluded)
 
 
-def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration]) -> Predicted:
+def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration]) -> PredictedRow:
     """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
     times = [predict(way.job, way.cluster, way.layout).step_s for way in ways]
     middle = math.exp(sum(way.weight * math.log(t) for way, t in zip(ways, times, strict=True)))
     kind = kind_of(ways[0].job, ways[0].layout)
-    return Predicted(row, measured_s, middle, min(times), max(times), features(row, ways[0]), kind)
+    return PredictedRow(row, measured_s, middle, min(times), max(times), features(row, ways[0]), kind)
 
 
 def _memory(row: Row, ways: Sequence[WeightedConfiguration]) -> MemoryRow:

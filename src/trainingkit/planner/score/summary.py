@@ -11,7 +11,7 @@ from typing import Any
 from trainingkit.planner.score.baselines import one_mfu_errors, repeat_floor
 from trainingkit.planner.score.calibrate import Sample, leave_one_out
 from trainingkit.planner.score.coverage import by_kind, coverage
-from trainingkit.planner.score.outcome import Excluded, MemoryRow, Predicted, Score
+from trainingkit.planner.score.outcome import ExcludedRow, MemoryRow, PredictedRow, Score
 from trainingkit.planner.score.regret import mean_regret, sweeps
 from trainingkit.planner.score.rows import Row
 
@@ -20,9 +20,9 @@ BySource = dict[str, float]
 
 def summarise(
     rows: Sequence[Row],
-    predictions: list[Predicted],
+    predictions: list[PredictedRow],
     memory: list[MemoryRow],
-    excluded: list[Excluded],
+    excluded: list[ExcludedRow],
 ) -> Score:
     """Compute all summary statistics. Requires at least one prediction."""
     pairs = [(p.row, p.measured_s) for p in predictions]
@@ -78,7 +78,7 @@ def by_source(items: Iterable[tuple[str, float]]) -> BySource:
     return {source: mean(values) for source, values in groups.items()}
 
 
-def factors(predictions: Sequence[Predicted]) -> BySource:
+def factors(predictions: Sequence[PredictedRow]) -> BySource:
     """Return the median ratio of measured to predicted time for each source."""
     groups: dict[str, list[float]] = defaultdict(list)
     for p in predictions:
@@ -86,12 +86,12 @@ def factors(predictions: Sequence[Predicted]) -> BySource:
     return {source: median(ratios) for source, ratios in groups.items()}
 
 
-def _errors_after_scaling(predictions: Sequence[Predicted]) -> BySource:
+def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
     found = factors(predictions)
     return by_source((p.row.source, abs(p.predicted_s * found[p.row.source] / p.measured_s - 1)) for p in predictions)
 
 
-def _leave_one_out_errors(predictions: Sequence[Predicted]) -> BySource:
+def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
     samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
     shifts = leave_one_out(samples)
     errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
@@ -108,7 +108,7 @@ def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
     }
 
 
-def _table(predictions: Sequence[Predicted], columns: dict[str, BySource]) -> list[dict[str, Any]]:
+def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) -> list[dict[str, Any]]:
     """Build one table row per source, with None for missing statistics."""
     counts: dict[str, int] = defaultdict(int)
     for p in predictions:

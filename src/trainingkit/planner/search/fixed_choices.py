@@ -73,12 +73,12 @@ def explain_fixed(job: Job, cluster: Cluster, space: Space, fixed: FixedChoices)
                 field=f"--fix {name}",
                 found=value,
                 expected=f"one of {words}",
-                next_step=f"The nearest that works: --fix {name}={_closest(value, legal)}",
+                next_step=f"The nearest that works: --fix {name}={_find_closest_value(value, legal)}",
             )
     return None
 
 
-def _closest(value: str, legal: list[object]) -> object:
+def _find_closest_value(value: str, legal: list[object]) -> object:
     if value.isdecimal() and all(isinstance(one, int) for one in legal):
         return min((one for one in legal if isinstance(one, int)), key=lambda one: abs(one - int(value)))
     return nearest(value, [str(one) for one in legal]) or legal[0]

@@ -104,7 +104,7 @@ def search(
         timed += 1
         _insert(best, timed_plan(job, cluster, layout, memory), top)
     limit_s = best[0].merit_s / TIGHT_SPEEDUP if best else math.inf
-    risky = _fastest(job, cluster, tight, 1 if best else top, limit_s)
+    risky = _find_fastest_layouts(job, cluster, tight, 1 if best else top, limit_s)
     if not best and not risky:
         raise too_little_memory(job, cluster, space, [layout for _, layout in bounds], advise=advise)
     if show is not None:
@@ -113,7 +113,9 @@ def search(
     return Found(best or risky, len(bounds), too_big, timed or len(risky), rules, risky[0] if best and risky else None)
 
 
-def _fastest(job: Job, cluster: Cluster, bounds: list[tuple[float, Layout]], top: int, limit_s: float) -> list[Plan]:
+def _find_fastest_layouts(
+    job: Job, cluster: Cluster, bounds: list[tuple[float, Layout]], top: int, limit_s: float
+) -> list[Plan]:
     """Return the `top` best of the layouts that beat `limit_s`, regardless of memory."""
     best: list[Plan] = []
     for bound, layout in bounds:

@@ -151,14 +151,14 @@ class Estimates:
         loads, window, link = self.loads(), self._window(observations, index), observations.link()
         if loads is None or window is None or link is None:
             return None
-        return self._on(window, link, observations, index, loads)
+        return self._forecast_on_link(window, link, observations, index, loads)
 
     def on(self, link: Link, observations: Observations, index: int) -> list[Forecast] | None:
         """Forecast each level on a different link, using the last known compute times if there are no samples."""
         loads, window = self.loads(), self._window(observations, index) or self._last_window
         if loads is None or window is None:
             return None
-        return self._on(window, link, observations, index, loads)
+        return self._forecast_on_link(window, link, observations, index, loads)
 
     def leave(self, observations: Observations, index: int) -> None:
         """Save the codec time and overlap measured at level `index`, before switching away from it."""
@@ -169,7 +169,7 @@ class Estimates:
         if not self._levels[index].local_steps:
             self._hide_share = median(observations.samples, lambda seen: seen.hide_s / seen.window_s)
 
-    def _on(
+    def _forecast_on_link(
         self, window: ComputeWindow, link: Link, observations: Observations, index: int, loads: Sequence[ExchangeLoad]
     ) -> list[Forecast]:
         limit = self._host_rate if self._levels[index].codec == PLAIN else math.inf

@@ -135,7 +135,7 @@ class AutoPolicy(Policy):
         self._loads = loads
         change = self._controller.observe(step, combine_measurements(rows)) if rows is not None else None
         if change is not None and change.level.local_steps and not self._schedule.at(step).local_steps:
-            change = self._unless_refused(change)
+            change = self._substitute_if_refused(change)
         if not is_starting:
             self._rows_exchange.start(measurement.row())
         if change is None:
@@ -149,7 +149,7 @@ class AutoPolicy(Policy):
     def _loads_at(self, indices: Sequence[int]) -> list[ExchangeLoad] | None:
         return None if self._loads is None else [self._loads[index] for index in indices]
 
-    def _unless_refused(self, change: LevelChange) -> LevelChange:
+    def _substitute_if_refused(self, change: LevelChange) -> LevelChange:
         """Return the change to local steps, or disable them and return a substitute if the check refuses."""
         refusal = self._refusal()
         return self._controller.forbid_local_steps(change.step, refusal) if refusal else change

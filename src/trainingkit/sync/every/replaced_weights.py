@@ -53,12 +53,12 @@ class ReplacementDetector:
         self._seen = self._samples()
 
     def after_step(self) -> None:
-        """Record the size of the optimizer step taken since the last call of `replaced`."""
+        """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
         now = self._samples()
         self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
         self._seen, self._begun = now, True
 
-    def replaced(self) -> set[str]:
+    def detect_replaced(self) -> set[str]:
         """Return the names of replaced parameters, and take the current weights as the reference."""
         now = self._samples()
         if _same_bits(now, self._seen):

@@ -206,14 +206,14 @@ class Rounds:
 
     def _align(self, fragment: Fragment) -> None:
         assert self.status_exchange is not None
-        with self._costs.waiting(), detect_lost_peers():
+        with self._costs.time_network_wait(), detect_lost_peers():
             self.status_exchange.sent_bytes += align_replaced(fragment, self.status_exchange.group)
 
     def _wait(self, fragment: Fragment) -> None:
         if not fragment.in_flight:
             return
         try:
-            with self._costs.waiting(), detect_lost_peers():
+            with self._costs.time_network_wait(), detect_lost_peers():
                 counts = fragment.land()
         except PeerLost as error:
             if self.status_exchange is not None:
@@ -261,7 +261,7 @@ class StepCosts:
         self._events.append(text)
 
     @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
+    def time_network_wait(self) -> Iterator[None]:
         """Record the time that the training thread waits for the network."""
         begin = time.perf_counter()
         yield

@@ -140,7 +140,7 @@ class ScriptLoop:
         if not self._sync.local_steps:
             return
         self._model.before_read()
-        names = self._model.union_over_shards(self._weights.replaced())
+        names = self._model.union_over_shards(self._weights.detect_replaced())
         if names:
             self._rounds.take_over(names)
 

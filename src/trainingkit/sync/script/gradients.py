@@ -92,7 +92,7 @@ class GradientTracker:
         self._passed_through = self._input_has_graph and self._has_own_passes
         self._has_own_passes |= not self._input_has_graph
 
-    def discarded(self) -> set[str]:
+    def find_discarded(self) -> set[str]:
         """Return the names of the parameters whose last exchanged gradient was discarded."""
         return {self._names[parameter] for parameter in self._find_unapplied() if self._was_cleared(parameter)}
 

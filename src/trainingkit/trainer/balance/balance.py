@@ -232,7 +232,7 @@ class LoadBalancer:
         count = self._loader.counts[self._rank]
         if ran_out:
             self._own_limit = count // 2
-        most = self._memory.most(count) if self._memory is not None else math.inf
+        most = self._memory.max_batch_size(count) if self._memory is not None else math.inf
         self._own = [float(count), *growing, fixed_s, min(most, self._own_limit, float(self._loader.global_batch))]
         rows = [agreed[at : at + WIDTH] for at in range(0, self.width, WIDTH)]
         if sum(row[0] for row in rows) != self._loader.global_batch:

@@ -178,7 +178,7 @@ class BatchSplitPolicy:
     def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, new: Sequence[int]) -> str:
         then_s = step_s(new, speeds)
         took = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
-        parts = [self.slowest(speeds, steps), took]
+        parts = [self.describe_slowest(speeds, steps), took]
         if idle := [rank for rank, count in enumerate(new) if not count]:
             names = " and ".join(map(self._name, idle))
             parts.append(f"no samples go to {names}, where even one would delay the step")
@@ -188,7 +188,7 @@ class BatchSplitPolicy:
             parts.append(f"the run would be faster without {self._name(last)}")
         return "; ".join(parts)
 
-    def slowest(self, speeds: Sequence[Speed], steps: int) -> str:
+    def describe_slowest(self, speeds: Sequence[Speed], steps: int) -> str:
         """Describe the slowest rank, the phase in which it is slow, and when that began. For example:
 
         "rank 3 (host b): 3.1x slower in backward since step 412"

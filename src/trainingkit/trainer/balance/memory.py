@@ -62,7 +62,7 @@ class Memory:
         reset_peak(self._device)
         self._before = process_bytes().get("VmRSS", 0)
 
-    def most(self, samples: int) -> float:
+    def max_batch_size(self, samples: int) -> float:
         """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
         grown, self._held = samples > self._held, max(self._held, samples)
         self._calls += 1
@@ -75,7 +75,7 @@ class Memory:
             self._most = self._held + max(0.0, USABLE * self.free_bytes()) // sample_bytes
         return max(self._most, samples)
 
-    def times(self) -> float:
+    def headroom_factor(self) -> float:
         """Return the factor by which this process's peak memory could grow and still fit."""
         return 1.0 + max(0.0, USABLE * self.free_bytes()) / max(1, self._highest_bytes())
 

@@ -59,16 +59,16 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
         return None  # The run resumed on a different mesh; `make_balance` reports that.
     if not is_adaptive_split(recipe.balance):
         return None
-    known = _recorded(session, CHOICE)
+    known = _read_last_decision(session, CHOICE)
     if known is None and session.attempt == 1:
-        known = _known_before(recipe.balance, session)
+        known = _look_up_speeds(recipe.balance, session)
     if known is None or len(known) != session.world_size:
         return None
     speeds = slowest_speed_per_stage(known, degrees.pipeline_places)
     return None if max(speeds) < SAME_SPEED_RATIO * min(speeds) else speeds
 
 
-def _known_before(setting: str, session: Session) -> list[float] | None:
+def _look_up_speeds(setting: str, session: Session) -> list[float] | None:
     """Look up cached or probed speeds, and record them so that a resume uses the same partition."""
     places = gather_rank_hardware(session)
     found = known_speeds(session, setting, [host for host, _ in places], SpeedCache(name_workers(places), task=""))
@@ -93,7 +93,7 @@ def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> 
     """
     if session.mesh is None or session.mesh.degrees.pipeline == 1 or not is_adaptive_split(recipe.balance):
         return None
-    recorded = _recorded(session, MOST)
+    recorded = _read_last_decision(session, MOST)
     blocks = len(model_blocks(model, outline_model(model)))
     if recorded is not None or not blocks:
         return recorded
@@ -133,7 +133,7 @@ def record_block_limits(run: RunFolder, most: Sequence[int], *, step: int, reaso
         decisions.record(run.decisions, step=step, choice=MOST, value=list(most), reason=reason)
 
 
-def _recorded(session: Session, choice: str) -> list[Any] | None:
+def _read_last_decision(session: Session, choice: str) -> list[Any] | None:
     """Return the latest value of `choice` in rank 0's decision log, on every rank."""
 
     def newest() -> list[Any] | None:

@@ -179,7 +179,7 @@ class StageBalance(LoadBalancer):
         """Record a finished step and request a restart if needed. Returns None, since batch sizes never change."""
         self._spent_s = phases.get("forward", 0.0) + phases.get("backward", 0.0)
         if step % WINDOW == 0 or not self._room:
-            self._room = self._memory.times()
+            self._room = self._memory.headroom_factor()
         self.begins_anew = agreed[-1] > 0 and self.beginning_s is not None and left != 0
         if self._session.rank == 0 and not self._wanted:
             recut = self._follow(agreed, left)

@@ -114,7 +114,7 @@ class SaveCoordinator:
         if self._due is not None and not result.control.defer_snapshot:
             self.save_due()
 
-    def evaluated(self, step: int, loss: float) -> None:
+    def save_if_best(self, step: int, loss: float) -> None:
         """Save the model if `snapshot.keep_best` is set and its validation loss is the lowest so far."""
         if self._checkpointer.improves(step, loss):
             self.save(step, wait=False)

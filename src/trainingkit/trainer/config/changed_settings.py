@@ -145,7 +145,7 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
     """
     check_recipe_file(run.recipe)
     after = _settings(config)
-    stored = dict(_flat(toml.load(run.recipe), ""))
+    stored = dict(_flatten_table(toml.load(run.recipe), ""))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
     before = {**_settings(load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)), **stored}
     for name in [name for name in before if name not in after and find_resume_rule(name) is None]:
@@ -211,12 +211,12 @@ def _check_change(setting: str, old: Any, new: Any, anew: str) -> SettingChange:
 
 def _settings(recipe: KitConfig) -> dict[str, Any]:
     """Flatten a resolved recipe into a dict with dotted keys."""
-    return dict(_flat(tomllib.loads(resolved_text(recipe)), ""))
+    return dict(_flatten_table(tomllib.loads(resolved_text(recipe)), ""))
 
 
-def _flat(table: Mapping[str, Any], prefix: str) -> Iterable[tuple[str, Any]]:
+def _flatten_table(table: Mapping[str, Any], prefix: str) -> Iterable[tuple[str, Any]]:
     for key, value in table.items():
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{key}.")
+            yield from _flatten_table(value, f"{prefix}{key}.")
         else:
             yield prefix + key, value

@@ -104,7 +104,7 @@ class AllocationTracer(TorchDispatchMode):
                 highest, at_peak = total, dict(now)
         return at_peak
 
-    def most(self) -> dict[str, int]:
+    def peak_by_category(self) -> dict[str, int]:
         """Return the peak bytes of each category. These peaks need not coincide."""
         now: Counter[str] = Counter()
         peaks: Counter[str] = Counter()

@@ -95,7 +95,7 @@ class MemoryAccounting:
             find_remedies(parts, self._config, ranks=self._ranks, blocks=blocks, missing=missing, small_states=small)
         )
 
-    def explained(self, error: BaseException) -> BaseException:
+    def explain_error(self, error: BaseException) -> BaseException:
         """Convert an allocation failure to `OutOfMemory` with a breakdown and remedies.
 
         Other errors are returned unchanged. The explanation is also added as a note to the original error, for scripts

@@ -135,8 +135,8 @@ def predict(
             shares = count(tracing.build())
             traces = [tracing.extrapolate(each) for each in shares]
         how = f"steps on two and four samples, because this model does not run on fake tensors ({type(error).__name__})"
-    phases = _largest([_combine(each.device, trace) for each, trace in zip(shares, traces, strict=True)])
-    host = _largest([each.host for each in shares]) if on_gpu else phases
+    phases = _pick_largest_rank([_combine(each.device, trace) for each, trace in zip(shares, traces, strict=True)])
+    host = _pick_largest_rank([each.host for each in shares]) if on_gpu else phases
     host = {phase: parts + measured for phase, parts in host.items()}
     blocks = max(len(each.share.blocks) for each in shares)
     return Prediction(phases, host, 0, how, blocks) if on_gpu else Prediction(host, {}, process, how, blocks)
@@ -147,7 +147,7 @@ def _combine(counted: Phases, traced: Phases) -> Phases:
     return {phase: Counter({**parts, GRADIENTS: 0}) + traced.get(phase, Counter()) for phase, parts in counted.items()}
 
 
-def _largest(ranks: list[Phases]) -> Phases:
+def _pick_largest_rank(ranks: list[Phases]) -> Phases:
     return max(ranks, key=lambda phases: max(map(Counter.total, phases.values())))
 
 

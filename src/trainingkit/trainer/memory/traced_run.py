@@ -50,7 +50,9 @@ class TracedRun:
             model.set_submodule(name, _PackedLinear(model.get_submodule(name)))
         with log.named(PARAMETERS):
             materialize(model.train(), device)
-            self._compute = prepare_local_model(model, _traceable(recipe), device, checkpointing=checkpointing)
+            self._compute = prepare_local_model(
+                model, _adapt_recipe_for_tracing(recipe), device, checkpointing=checkpointing
+            )
         self._trainable = {p: name for name, p in model.named_parameters() if p.requires_grad}
         self._quantized_states = recipe.optimizer.get("states") == "8bit"  # its kernels cannot run on fake tensors
         self._optimizer = (
@@ -81,7 +83,7 @@ class TracedRun:
         log, phases = self._log, {}
 
         def end_phase(name: str) -> None:
-            parts = phases[name] = Counter(log.most() if separate_peaks else log.peak())
+            parts = phases[name] = Counter(log.peak_by_category() if separate_peaks else log.peak())
             if name == STEP or self._recipe.memory.budget is None:  # a budget releases free memory between phases
                 parts[GAPS] = max(0, log.heap.peak - parts.total())
             del parts[PARAMETERS], parts[STATES]
@@ -148,7 +150,7 @@ class TracedRun:
             return torch.empty(size, dtype=torch.uint8, device=self._device)
 
 
-def _traceable(recipe: Recipe) -> Recipe:
+def _adapt_recipe_for_tracing(recipe: Recipe) -> Recipe:
     """Adapt the recipe so that a single traced process allocates like the real ranks."""
     memory = recipe.memory.model_copy(update={"chunked_loss": "off"} if recipe.parallel.tensor > 1 else {})
     model = {key: value for key, value in recipe.model.items() if key != "quantization"}

@@ -100,7 +100,7 @@ def check_ranks_agree(fingerprint: Mapping[str, Any], group: dist.ProcessGroup |
         ConfigError: On all ranks, naming the first host and key that differ.
     """
     with detect_lost_peers():  # a rank that could not open its data never arrives
-        digests = all_gather_json(hashlib.sha256(_canonical(fingerprint).encode()).hexdigest(), group)
+        digests = all_gather_json(hashlib.sha256(_to_canonical_json(fingerprint).encode()).hexdigest(), group)
     if len(set(digests)) == 1:
         return
     gathered = all_gather_json([socket.gethostname(), fingerprint], group)
@@ -112,7 +112,11 @@ def compare_fingerprints(hosts: Sequence[str], fingerprints: Sequence[Mapping[st
     """Raise `ConfigError` naming the first host and key that differ from the first host's fingerprint."""
     expected = fingerprints[0]
     for host, found in zip(hosts, fingerprints, strict=True):
-        keys = [key for key in {**expected, **found} if _canonical(expected.get(key)) != _canonical(found.get(key))]
+        keys = [
+            key
+            for key in {**expected, **found}
+            if _to_canonical_json(expected.get(key)) != _to_canonical_json(found.get(key))
+        ]
         if keys:
             key, *more = keys
             also = f" Also different: {', '.join(more[:_MORE_KEYS_SHOWN])}." if more else ""
@@ -125,5 +129,5 @@ def compare_fingerprints(hosts: Sequence[str], fingerprints: Sequence[Mapping[st
             )
 
 
-def _canonical(value: Any) -> str:
+def _to_canonical_json(value: Any) -> str:
     return json.dumps(value, sort_keys=True)

@@ -74,7 +74,7 @@ def _read_ranks(run: RunFolder) -> dict[int, _Rank]:
             elif isinstance(record, StepRecord) and record.committed and start and record.attempt == start.attempt:
                 attempts.setdefault(start.attempt, {}).setdefault(start.rank, (start, {}))[1][record.step] = record
     if not attempts:
-        raise _too_short(run, 0, MIN_STEPS)
+        raise _short_run_error(run, 0, MIN_STEPS)
     return attempts[max(attempts)]
 
 
@@ -100,10 +100,10 @@ def _steady_steps(run: RunFolder, recipe: Recipe, start: StartRecord, recorded: 
         if len(numbers) >= max(MIN_STEPS, 2 * level.every):
             return level, numbers[-max(MAX_STEPS, 2 * level.every) :]
         end, longest = begin, max(longest, len(numbers))
-    raise _too_short(run, longest, max(MIN_STEPS, 2 * levels[-1][1].every))
+    raise _short_run_error(run, longest, max(MIN_STEPS, 2 * levels[-1][1].every))
 
 
-def _too_short(run: RunFolder, found: int, needed: int) -> RunFolderError:
+def _short_run_error(run: RunFolder, found: int, needed: int) -> RunFolderError:
     return RunFolderError(
         "The run is too short for calibration.",
         field="--calibrate",

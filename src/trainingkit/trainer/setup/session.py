@@ -153,7 +153,7 @@ class Session:
 
     def watched(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that converts errors caused by a dead rank into a `PeerLost` that names it."""
-        return self.peers.blamed() if self.peers is not None else contextlib.nullcontext()
+        return self.peers.translate_errors() if self.peers is not None else contextlib.nullcontext()
 
     def close(self) -> None:
         """Destroy the process groups, close the log file and unlock the run folder."""

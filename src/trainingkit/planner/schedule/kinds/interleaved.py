@@ -6,7 +6,7 @@ in 1F1B.
 
 from __future__ import annotations
 
-from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Trained, Work
+from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work
 
 
 def _require_whole_rounds(stages: int, micros: int) -> str | None:
@@ -20,7 +20,7 @@ class Interleaved:
     splits = False
     folded = False
     needs_chunks = True
-    trained = Trained("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_whole_rounds)
+    trained = TrainerSchedule("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_whole_rounds)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""

@@ -5,7 +5,7 @@ With p stages and m micro-batches, the bubble is (p-1)/(m+p-1). Stage i holds th
 
 from __future__ import annotations
 
-from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Trained, Work
+from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work
 
 
 def _require_full_pipeline(stages: int, micros: int) -> str | None:
@@ -18,7 +18,7 @@ class OneForwardOneBackward:
     splits = False
     folded = False
     needs_chunks = False
-    trained = Trained("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
+    trained = TrainerSchedule("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, steady state and cool-down."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from trainingkit.planner.schedule.needs import folded_needs
-from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Trained, Work
+from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work
 
 
 class ZeroBubbleV:
@@ -23,7 +23,7 @@ class ZeroBubbleV:
     splits = True
     folded = True
     needs_chunks = True
-    trained = Trained("zbv", "ScheduleZBVZeroBubble", chunks=2)
+    trained = TrainerSchedule("zbv", "ScheduleZBVZeroBubble", chunks=2)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes in the greedy order."""
