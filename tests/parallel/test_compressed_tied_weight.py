@@ -1,6 +1,7 @@
 """Both pipeline stages keep the same tied weight when each compresses its copy for the other replicas."""
 
 import contextlib
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from trainingkit.parallel.placing import place
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.every.build import build_local_steps
 from trainingkit.sync.plain import wrap
+from trainingkit.sync.single_process import SingleProcess
 from trainingkit.sync.step_ddp import StepDDP
 
 INT4 = "all|int4(block=64)"
@@ -49,3 +51,29 @@ def tied_update(_context, local_steps):
 def test_all_copies_get_the_same_update(pool, local_steps):
     first, *others = pool.run(tied_update, 4, local_steps)
     assert first.any() and all(torch.equal(first, other) for other in others)
+
+
+def tied_gradient(_context, embeddings):
+    """Return the gradient, and the bytes that this rank wrote during the step."""
+    torch.manual_seed(0)
+    model, sample = llama(tie_word_embeddings=True, vocab_size=8000), batch("llama", 2)
+    mesh = Mesh(Degrees(pipeline=2), "cpu")
+    placed = place(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2, boundary="int8")
+    with contextlib.closing(MeshSync(placed, SingleProcess(placed.parts), embeddings=embeddings)) as sync:
+        before = written_bytes()
+        sync.begin()
+        with sync.micro_batch(last=True):
+            placed.module(**sample).backward()
+        return placed.parts.get_parameter("model.embed_tokens.weight").grad, written_bytes() - before
+
+
+def written_bytes():
+    return int(Path("/proc/self/io").read_text().split()[3])
+
+
+@pytest.mark.long
+def test_the_gradient_is_sent_between_stages_in_the_boundary_format(pool):
+    (exact, plain_bytes), _ = pool.run(tied_gradient, 2, False)
+    (first, sent_bytes), (last, _) = pool.run(tied_gradient, 2, True)
+    assert torch.equal(first, last) and 0 < (first - exact).norm() < 0.01 * exact.norm()
+    assert sent_bytes < plain_bytes / 3

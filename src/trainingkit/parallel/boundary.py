@@ -91,6 +91,18 @@ class CompressedStage(PipelineStage):
             decode(self._codec, message, out)
 
 
+def all_reduce_compressed(codec: Codec, values: torch.Tensor, group: dist.ProcessGroup) -> None:
+    """Replace `values` with the sum of all ranks' decoded messages. Summing in rank order gives all the same bits."""
+    own = encode(codec, values)
+    messages = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(messages, own, group=group)
+    decode(codec, messages[0], values)
+    other = torch.empty_like(values)
+    for message in messages[1:]:
+        decode(codec, message, other)
+        values.add_(other)
+
+
 def empty_message(codec: Codec, values: torch.Tensor) -> torch.Tensor:
     """Allocate a message buffer for a tensor of this size."""
     return torch.empty(codec.message_bytes(values.numel()) + 1, dtype=torch.uint8, device=values.device)

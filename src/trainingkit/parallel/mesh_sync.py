@@ -27,11 +27,13 @@ class MeshSync(ReplicaSync):
 
     Args:
         copies: The synchronizer between replicas, built over `placed.parts`.
+        embeddings: Send the gradient of a tied weight between stages in the format of `parallel.boundary`.
     """
 
-    def __init__(self, placed: ParallelModel, copies: Sync) -> None:
+    def __init__(self, placed: ParallelModel, copies: Sync, *, embeddings: bool = False) -> None:
         super().__init__(placed.module, copies, ranks=placed.mesh.degrees.ranks)
         self._parallel_model = placed
+        self._tied_codec = placed.module.codec if embeddings and isinstance(placed.module, Pipeline) else None
         self._reference_weight = 0.0
         self._latest_weight = self._weight_correction = 0.0
         self._early: EarlyExchange | None = None
@@ -82,7 +84,7 @@ class MeshSync(ReplicaSync):
             return
         self._parallel_model.parts.take_gradients()
         self._parallel_model.average_replicated_gradients()
-        self._parallel_model.all_reduce_tied_gradients()
+        self._parallel_model.all_reduce_tied_gradients(self._tied_codec)
         factor = self._gradient_factor()
         for part in self._parallel_model.parts.parameters() if factor != 1.0 else ():
             if part.grad is not None:

@@ -65,7 +65,7 @@ class Pipeline(nn.Module):
         self._micro_batches = micro_batches
         self._weighting = weighting
         self._hidden = frozenset(hidden)
-        self._codec = boundary_codec(boundary, self._group)
+        self.codec = boundary_codec(boundary, self._group)
         self.timer: Timer = lambda _phase, _name: contextlib.nullcontext()
         self._schedules: dict[Any, Any] = {}
         self._losses: MicroBatchLosses | None = None
@@ -113,7 +113,7 @@ class Pipeline(nn.Module):
             device = next(self.parameters()).device
             stages = [
                 TimedStage(
-                    part, number, self._stage_count, device, group=self._group, codec=self._codec, timer=self._timed
+                    part, number, self._stage_count, device, group=self._group, codec=self.codec, timer=self._timed
                 )
                 for number, part in self._parts.items()
             ]

@@ -14,9 +14,11 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.codec import Codec
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
 from trainingkit.models.stand_ins import mark_tied
+from trainingkit.parallel.boundary import all_reduce_compressed
 from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.mesh import Mesh
@@ -71,8 +73,12 @@ class ParallelModel:
         if self.replicated:
             average_gradients(self.replicated, self.mesh.group("shard"))
 
-    def all_reduce_tied_gradients(self) -> None:
-        """Sum the gradients of trainable parameters that several stages share, such as a tied embedding."""
+    def all_reduce_tied_gradients(self, codec: Codec | None = None) -> None:
+        """Sum the gradients of trainable parameters that several stages share, such as a tied embedding.
+
+        Args:
+            codec: The format in which they are sent, or None to send them uncompressed.
+        """
         parameters = dict(self.parts.named_parameters())
         for name, group in self.ties.items():
             part = parameters[name]
@@ -80,7 +86,10 @@ class ParallelModel:
                 continue
             if part.grad is None:
                 part.grad = torch.zeros_like(part)
-            dist.all_reduce(part.grad, group=group)
+            if codec is None:
+                dist.all_reduce(part.grad, group=group)
+            else:
+                all_reduce_compressed(codec, part.grad, group)
 
     def equalize_tied_gradients(self, *, compressed: bool) -> None:
         """Average a tied parameter's gradients over its stages if compression has made them differ.

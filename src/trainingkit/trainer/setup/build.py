@@ -153,7 +153,8 @@ def make_replica_sync(
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
         replicas = make_sync(model, optimizer, session, config, group=group, all_agree=parallel.all_agree)
-        sync, buffer_group = MeshSync(parallel, replicas), parallel.mesh.same_part()
+        sync = MeshSync(parallel, replicas, embeddings=config.sync.embeddings is True)
+        buffer_group = parallel.mesh.same_part()
     sync.scaler = state.scaler
     return sync, buffer_group
 
