@@ -118,7 +118,6 @@ LEVELS = (
     Level(INT2, normalise=True, extra_steps=0.05),
     Level("lowrank(rank=48)|int4(block=64)", extra_steps=0.08, code_cost=6.0),
     Level(TOP_12, extra_steps=0.3),
-    Level("lowrank(rank=16)|int4(block=64)", extra_steps=0.4, code_cost=4.0),
     Level(TOP_5, extra_steps=0.8),
     Level(TOP_1, extra_steps=1.5),
 )
