@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: bench-auto bench-balance bench-precision bench-changes help venv dev train finetune test check lint style format test-long test-cover test-gpu test-slow test-pretrained acceptance bench-network bench-codec bench-quality bench-frontier bench-planner bench-advise bench-exchange bench-recovery bench-parallel bench-headline bench-time-to-loss bench-update bench-memory clean
+.PHONY: bench-auto bench-balance bench-precision bench-changes help venv dev train finetune test check lint style format test-long test-cover test-gpu test-slow test-pretrained acceptance bench-network bench-codec bench-quality bench-rivals bench-frontier bench-planner bench-advise bench-exchange bench-recovery bench-parallel bench-headline bench-time-to-loss bench-update bench-memory clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -126,6 +126,10 @@ bench-codec: $(VENV)/.runtime ## compare codec throughput with a memory copy, on
 bench-quality: $(VENV)/.runtime ## compare the loss with a codec and with plain DDP, on three seeds; 15 minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench quality --json benchmarks/results/quality.json $(ARGS)
+
+bench-rivals: $(VENV)/.runtime ## compare bytes and loss on distilgpt2 with DDP and PowerSGD; 40 minutes, but it can be interrupted
+	@mkdir -p benchmarks/results
+	@$(BIN)/trainingkit bench quality --task full --json benchmarks/results/quality-full.json $(ARGS)
 
 bench-frontier: $(VENV)/.runtime ## measure quality versus bits per value on three tasks; hours, but it can be interrupted
 	@mkdir -p benchmarks/results

@@ -45,10 +45,12 @@ def _network_scale(result: Result) -> str:
 
 
 def _traffic(result: Result) -> tuple[str, str]:
-    bits = find_row(result, task="decoder", scheme="u4-int4")["bits"]
-    return PARTLY, (
-        f"Local steps with a 4-bit round every fourth step sent 1/{32 / bits:.0f} of the bits of fp32 gradients, for "
-        "a small decoder on simulated workers. The bits were computed, not counted on a network."
+    codec, facts = "lowrank(48)|int4+embeddings", result.facts
+    reached = find_row(result, codec=codec)["ratio"] >= 20
+    return REPRODUCED if reached else PARTLY, (
+        f"`{codec}` sent 1/{_figure(result, f'ratio[{codec}]', '.0f')} of plain DDP's bytes, as counted by the kernel, "
+        f"and kept {_figure(result, f'kept[{codec}]', '.1%')} of its loss improvement. {facts['ranks']} ranks "
+        f"fine-tuned {facts['model']} for {facts['steps']} steps (seeds: {facts['seeds']})."
     )
 
 
@@ -129,9 +131,9 @@ CLAIMS = (
     Claim(
         "Traffic cut to 1/10 and 1/20",
         "These are 3.2 and 1.6 bits per parameter and step. Local steps allow any ratio, at a cost in quality.",
-        "frontier",
+        "quality-full",
         _traffic,
-        note="This counts bytes per step. Such ratios [raise the loss](benchmarks/frontier.md) of a small decoder.",
+        note="This counts bytes per step. From scratch, such ratios [raise the loss](benchmarks/frontier.md).",
     ),
     Claim(
         "87% less data at 99.2% of the accuracy (ResNet-152)",

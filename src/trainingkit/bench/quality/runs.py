@@ -29,8 +29,8 @@ def measure(trials: Sequence[Trial], cache: Path, show: Show) -> list[Outcome]:
     text = hashlib.sha256(read_text(trials[0].text).encode()).hexdigest()
     paths = [cache / _file_name(trial, text) for trial in trials]
     missing = [(trial, path) for trial, path in zip(trials, paths, strict=True) if read_kept(path, Outcome) is None]
-    if missing and trials[0].text is not None:
-        token_rows(trials[0])  # refuses a short text before any worker starts
+    if missing:
+        token_rows(trials[0])  # refuses a wrong model or a short text before any worker starts
     for done, (trial, path) in enumerate(missing):
 
         def report(step: int, trial: Trial = trial, done: int = done) -> None:

@@ -29,12 +29,12 @@ class Trial(Section):
     """
 
     task: Task
-    model: str
-    text: str | None
-    contender: str
-    seed: int
-    steps: int = Field(gt=START_STEPS)
-    ranks: int = Field(ge=2, le=64)
+    model: str = DEFAULT_MODEL
+    text: str | None = None
+    contender: str = "none"
+    seed: int = 0
+    steps: int = Field(default=100, gt=START_STEPS, le=100_000)
+    ranks: int = Field(default=2, ge=2, le=64)
 
 
 class Outcome(Section):

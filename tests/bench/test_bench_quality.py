@@ -1,0 +1,72 @@
+"""`bench quality --task`: its arithmetic, its refusals, and a real run with a tiny model."""
+
+import json
+
+import pytest
+
+from ranks.cli import run_cli
+from support.pretrained import tiny_chat_model
+from trainingkit.bench.quality import rivals
+from trainingkit.bench.quality.trial import Outcome, Trial
+from trainingkit.cli.bench.quality import bench_quality
+from trainingkit.core.errors import ConfigError
+
+
+def test_checks_use_the_worst_seed(monkeypatch, tmp_path):
+    losses = {"none": (3.0, 3.5), "all|int4": (3.0, 3.51), "every(8)": (3.01, 3.505), "powersgd-8": (3.1, 3.6)}
+    sent = {"none": 1000, "all|int4": 40, "every(8)": 5, "powersgd-8": 20}
+
+    def measure(trials, _cache, _show):
+        return [
+            Outcome(
+                first_loss=4.0, loss=losses[t.contender][t.seed], start_bytes=0, later_bytes=sent[t.contender], cpu_s=1
+            )
+            for t in trials
+        ]
+
+    monkeypatch.setattr(rivals, "measure", measure)
+    result = rivals.run(Trial(task="full", steps=5), list(losses), seeds=2, cache=tmp_path, command="")
+    checks = {check.name: check for check in result.checks}
+    assert (checks["kept[all|int4]"].low, checks["kept[all|int4]"].value) == pytest.approx((0.98, 0.99))
+    assert {name: check.holds for name, check in checks.items()} == {
+        "ratio[all|int4]": True,
+        "kept[all|int4]": False,
+        "bytes_vs_powersgd-8[all|int4]": False,
+        "loss_vs_powersgd-8[all|int4]": True,
+        "ratio[every(8)]": True,
+        "kept[every(8)]": True,
+    }
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"steps": 10}, "--steps needs --task"),
+        ({"task": "full", "recipe": "x"}, "--recipe has no effect with --task"),
+        ({"task": "full", "steps": 4}, "greater than 4"),
+        ({"task": "full", "codec": ["powersgd"]}, "codec"),
+        ({"seeds": 0}, "--seeds"),
+    ],
+)
+def test_wrong_options_are_refused_before_any_run(options, words):
+    with pytest.raises(ConfigError) as caught:
+        bench_quality(**options)
+    assert words in str(caught.value)
+
+
+@pytest.mark.slow
+def test_a_real_run_counts_the_bytes_and_is_cached(tmp_path):
+    model = tiny_chat_model(tmp_path / "model", hidden_size=256, intermediate_size=512)
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 400)
+    arguments = ["bench", "quality", "--task", "lora", "--model", str(model), "--text", "text.txt", "--steps", "8"]
+    arguments += ["--seeds", "1", "--codec", "powersgd-1", "--cache", "cache", "--json", "result.json"]
+    results = []
+    for _ in range(2):
+        done = run_cli(arguments, cwd=tmp_path, deadline_s=600)
+        assert done.code == 0, done.stderr
+        results.append(json.loads((tmp_path / "result.json").read_text())["rows"])
+    plain, powersgd = results[0]
+    adapters = 2 * 8 * (4 * (256 + 256) + 3 * (256 + 512))
+    assert plain["bytes"] == pytest.approx(4 * adapters, rel=0.1)
+    assert powersgd["ratio"] > 4 and powersgd["kept"] > 0
+    assert results[0] == results[1]
