@@ -46,7 +46,7 @@ def test_a_frozen_host_is_named_and_dropped_and_rejoins_when_it_thaws(hosts):
 
 
 @pytest.mark.slow
-def test_a_restarted_host_catches_up_from_its_journal_and_the_messages_it_missed(hosts):
+def test_a_restarted_host_loads_its_journal_instead_of_downloading_the_state(hosts):
     overrides = (*ENDLESS, "sync.codec=all|int2", "sync.normalise=true", "journal.steps=squeezed", "journal.fsync_s=0")
     hosts.train("3:3", *overrides, "optimizer.momentum=0.9", strikes={1: "forward:9:SIGKILL"})
     hosts.expect(0, "Only 2 of at least 3 hosts remain. Step 8 is saved.")

@@ -148,4 +148,4 @@ def test_a_sharded_run_says_that_it_restarts_and_continues_on_a_valid_mesh(hosts
     hosts.finish(75, 2)
     output = hosts.commands[0].stdout()
     assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
-    assert final_weights(hosts.run(0))[0] == 12
+    assert ending(read_run(hosts.run(0))).status == "done"

@@ -95,15 +95,21 @@ def send_bytes(
     source: int = 0,
     receivers: Collection[int] | None = None,
     label: str = "Transferring data",
+    max_bytes: int | None = None,
 ) -> bytearray:
     """Send the source's `data` to the receivers, which need not know its length. See `send_tensors` for the arguments.
 
     Returns:
         The data on the source and the receivers, and an empty array on other ranks.
+
+    Raises:
+        ValueError: If the source announces more than `max_bytes`.
     """
     transfer = _Transfer(group, source, receivers, label)
     buffer = bytearray(data or b"") if transfer.sends else bytearray()
     n_bytes = transfer.announce(len(buffer))
+    if max_bytes is not None and n_bytes > max_bytes:
+        raise ValueError(f"a message of {n_bytes} bytes exceeds the limit of {max_bytes}")
     if transfer.receives:
         buffer = bytearray(n_bytes)
     transfer.run([torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes)

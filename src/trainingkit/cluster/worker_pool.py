@@ -66,9 +66,13 @@ class WorkerPool:
         self.running = [worker for worker in self.running if worker not in ended]
         return ended
 
+    def kill_after_grace(self) -> None:
+        """Kill the workers that have not ended after the grace period."""
+        self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
+
     def stop(self, number: signal.Signals) -> None:
         """Send a signal to all workers, and kill them if they have not ended after the grace period."""
-        self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
+        self.kill_after_grace()
         for worker in self.running:
             with contextlib.suppress(ProcessLookupError):
                 worker.process.send_signal(number)

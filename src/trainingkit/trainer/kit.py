@@ -470,6 +470,8 @@ class Kit:
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime. Internal, for `MembershipChanges`."""
         self._runtime = runtime
+        spans, accumulate = read_skips(runtime.session.run), self._state.config.step.accumulate
+        self._skipper = BatchSkipper(spans, accumulate=accumulate, notify=self.event)  # the position may precede a skip
         if self._has_started:
             self._runner = StepRunner(self._state, runtime, self._events, self._stop, self._budget)
             watch_compression(runtime.sync, self._events, resumed=True)

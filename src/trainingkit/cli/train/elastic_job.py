@@ -113,6 +113,8 @@ class ElasticJob:
                     if fatal is None and not self._continues_without(worker, ended, pool):
                         fatal = ended
                         pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
+                    if any(each.status != "failed" for each in ended.outcomes.values()):
+                        pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
                     result.outcomes |= ended.outcomes
                     result.crashed |= ended.crashed
         finished = {rank: each for rank, each in result.outcomes.items() if each.status != "failed"}

@@ -226,7 +226,10 @@ class Heartbeats:
             except ConnectionRefusedError:
                 with self._changing():
                     peer.exited = True
-            except (OSError, ValueError):
+            except (OSError, ValueError) as error:
+                if isinstance(error, TimeoutError) and peer.doubted_at is None:
+                    with self._changing():  # a refusal after a silence may come from a firewall
+                        peer.doubted_at = time.monotonic()
                 delay_s = RETRY_S[0] if peer.silent_s <= 2 * TICK_S else min(2 * delay_s, RETRY_S[1])
                 await asyncio.sleep(delay_s)
 

@@ -48,6 +48,12 @@ class ExtraState:
         stateful.load_state_dict(_to_matching_devices(saved, now))
         return True
 
+    def load(self, restored: Mapping[str, Any]) -> None:
+        """Replace all states, including those of the registered objects."""
+        self._plain, self._tensors = dict(restored[PLAIN]), dict(restored[TENSORS])
+        for name, stateful in list(self._objects.items()):
+            self.add(name, stateful)
+
     def holds_tensors(self, name: str | None = None) -> bool:
         """Return whether the named object's state contains tensors. Without a name, check all objects."""
         return bool(self._with_tensors) if name is None else name in self._with_tensors

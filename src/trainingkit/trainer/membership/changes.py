@@ -27,6 +27,7 @@ from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
+from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
@@ -239,12 +240,16 @@ class MembershipChanges:
         """Save, then wait until a worker is ready or the run should stop."""
         state, began_s, reminded_s = self._state, time.monotonic(), -math.inf
         with state.clock.excluded():
-            runtime.saving.save(state.step, wait=True)
+            saved = f"Step {state.step} is saved."
+            try:
+                runtime.saving.save(state.step, wait=True)
+            except NotWritten as error:
+                saved = error.problem
             while not (state.admitting or state.stopped):
                 waited_s = time.monotonic() - began_s
                 if waited_s > reminded_s + REMINDER_S:
                     reminded_s, left = waited_s, format_seconds(max(0.0, self._section.wait_s - waited_s))
-                    text = f"Only {shortage} remain. Step {state.step} is saved. Waiting up to {left} for one to join."
+                    text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
                     self._events.notify("waiting", text)
                 time.sleep(POLL_S)
                 self._donor.between_steps(self._views)

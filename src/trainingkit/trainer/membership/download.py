@@ -77,7 +77,7 @@ class Donor:
         try:
             store = TCPStore(member.ip, member.store_port, timeout=datetime.timedelta(seconds=CONNECT_S))
             group = _connect(store, member, joiner.request, DONOR, self._timeout_s)
-            while (request := send_value(None, group, source=JOINER)) is not None:
+            while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
                 send_value(self._answer(request), group, source=DONOR, label=f"Sending the state to {member.host}")
         except Exception as error:
             LOG.warning("the download of %s has ended: %s", member.host, error)

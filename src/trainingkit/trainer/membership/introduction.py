@@ -35,6 +35,7 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
     return {
         "fingerprint": _fingerprint(state, runtime.session),
         "run": read_history(runtime.session.run).run,
+        "rollbacks": len(read_history(runtime.session.run).rollbacks),
         "state_bytes": state_bytes(state),
         PRETRAINED: dict(pretrained),
     }
@@ -54,12 +55,15 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
         CheckpointError: If the pretrained weights differ, which are never sent.
     """
     run = session.joins or session.run
-    own_run = read_history(run).run if published_paths(run.snapshots) else ""
+    history, has_snapshots = read_history(run), bool(published_paths(run.snapshots))
+    own_run = (history.run or "none") if has_snapshots else ""
+    # A folder with more rollbacks would take precedence over the members' folders.
+    rollbacks = max(hello["rollbacks"], len(history.rollbacks) if has_snapshots else 0)
     compare_fingerprints(
         [printable(donor.host), socket.gethostname()],
         [
-            {"run ID": hello["run"] or own_run} | hello["fingerprint"],
-            {"run ID": own_run or hello["run"]} | _fingerprint(state, session),
+            {"run ID": hello["run"] or own_run, "rollbacks": hello["rollbacks"]} | hello["fingerprint"],
+            {"run ID": own_run or hello["run"], "rollbacks": rollbacks} | _fingerprint(state, session),
         ],
     )
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])

@@ -15,7 +15,7 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.logging import LOG
-from trainingkit.trainer.checkpoint.extra_state import PLAIN, TENSORS, ExtraState
+from trainingkit.trainer.checkpoint.extra_state import PLAIN, TENSORS
 from trainingkit.trainer.membership.backlog import Backlog, Entry
 from trainingkit.trainer.membership.progress import Progress
 from trainingkit.trainer.membership.replica import Replica, state_digest
@@ -24,7 +24,7 @@ from trainingkit.trainer.membership.transfer import send_value, tensor_bytes
 LABEL = "Copying the training state"
 
 
-class _Standing(NamedTuple):
+class _MemberProgress(NamedTuple):
     is_current: bool
     step: int
     operations: int
@@ -65,7 +65,7 @@ def merge(
         PeerLost: If a member is lost.
     """
     state, rank = replica.state, group.rank()
-    own = _Standing(
+    own = _MemberProgress(
         progress.is_current,
         progress.step,
         len(progress.results),
@@ -74,7 +74,7 @@ def merge(
         replica.cursor(),
         is_new,
     )
-    standings = [_Standing(*each) for each in all_gather_json(own, group)]
+    standings = [_MemberProgress(*each) for each in all_gather_json(own, group)]
     leader, source = _choose(standings)
     lead = send_value(progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader)
     for receiver, standing in enumerate(standings):
@@ -90,10 +90,10 @@ def merge(
     progress.follow(state, lead)
     if own.cursor != replica.cursor():
         backlog.clear()
-    for receiver in (each for each, standing in enumerate(standings) if standing.is_new):
+    for receiver in (each for each, standing in enumerate(standings) if standing.is_new or not standing.is_current):
         kept = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=LABEL)
         if rank == receiver:
-            state.kept = ExtraState({PLAIN: lead["kept"], TENSORS: kept})
+            state.kept.load({PLAIN: lead["kept"], TENSORS: kept})
     progress.is_current, replica.landed = True, standings[source].landed
     behind = [index for index, each in enumerate(standings) if each.is_current and each.step < lead["step"]]
     skipped = behind if replica.takes_local_steps else []
@@ -111,7 +111,7 @@ def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
     return True
 
 
-def _choose(standings: Sequence[_Standing]) -> tuple[int, int]:
+def _choose(standings: Sequence[_MemberProgress]) -> tuple[int, int]:
     """Return the rank whose loop is furthest, and the rank with the newest shared state."""
     current = {rank: each for rank, each in enumerate(standings) if each.is_current}
     if not current:

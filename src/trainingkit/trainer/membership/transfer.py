@@ -15,7 +15,13 @@ from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
 
 
 def send_value(
-    value: Any, group: ProcessGroup, *, source: int, receivers: Collection[int] | None = None, label: str = "Sending"
+    value: Any,
+    group: ProcessGroup,
+    *,
+    source: int,
+    receivers: Collection[int] | None = None,
+    label: str = "Sending",
+    allow_tensors: bool = True,
 ) -> Any:
     """Return the source's `value` on the source and the receivers, and None elsewhere. All ranks must call this.
 
@@ -23,6 +29,7 @@ def send_value(
 
     Raises:
         PeerLost: If a rank fails or the link stalls.
+        ValueError: If the JSON part is too large, or the value has tensors despite `allow_tensors`.
     """
     sends, header = group.rank() == source, None
     tensors: dict[str, torch.Tensor] = {}
@@ -30,11 +37,13 @@ def send_value(
         tensors, plain = detach_tensors(value, "")
         specs = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
         header = zlib.compress(jsonstate.dumps([specs, plain], where="message").encode())
-    header = send_bytes(header, group, source=source, receivers=receivers, label=label)
+    header = send_bytes(header, group, source=source, receivers=receivers, label=label, max_bytes=MAX_RESULT_BYTES)
     if sends or not header:
         send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
         return value if sends else None
     specs, plain = jsonstate.loads(zlib.decompressobj().decompress(header, MAX_RESULT_BYTES), where="message")
+    if specs and not allow_tensors:
+        raise ValueError("a request must not contain tensors")
     tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
     send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
     return attach_tensors(plain, tensors)

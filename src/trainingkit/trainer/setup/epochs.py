@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from itertools import pairwise
@@ -48,7 +49,8 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     if history[-1][1] != batch:
         history.append([resume_step, batch])
     if session.disks.is_leader:
-        with session.run.written():
+        # A full disk must not end a run whose members are changing.
+        with session.run.written() if step is None else contextlib.suppress(OSError):
             write_atomic(path, json.dumps(history) + "\n")
 
     consumed = sum((end - start) * size for (start, size), (end, _) in pairwise(history))

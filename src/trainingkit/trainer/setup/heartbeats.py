@@ -26,6 +26,9 @@ from trainingkit.core.logging import LOG
 from trainingkit.trainer.config.compatibility import continues_in_process
 from trainingkit.trainer.config.recipe import KitConfig
 
+MAX_FIXED_RANKS = 32
+"""Larger runs of a fixed size have no heartbeats, whose cost grows with the square of the number of ranks."""
+
 
 def find_elastic(config: KitConfig) -> Elastic | None:
     """Return the limits of the run if its members may change: from TrainingKit's launcher, or from the settings.
@@ -57,6 +60,8 @@ def start_membership(
     config: KitConfig, elastic: Elastic | None, found: Rendezvous, device: torch.device
 ) -> Membership | None:
     """Exchange heartbeats if the run is elastic or spans several hosts. All ranks must call this."""
+    if elastic is None and found.place.world_size > MAX_FIXED_RANKS:
+        return None
     if elastic is None and len(set(found.collect("heartbeats/host", host_key()))) == 1:
         return None
     membership = _create(config, elastic, found.place, master_address(found.store), device)
