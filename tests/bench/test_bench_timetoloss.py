@@ -27,7 +27,7 @@ from trainingkit.bench.timetoloss.spec import TimeToLossSpec, period_of
 from trainingkit.bench.timetoloss.steps_to_loss import reach, step_ratios, steps_to
 from trainingkit.bench.timetoloss.times import EVERY30, GROUPS, Times, members_of
 from trainingkit.cli.bench.time_to_loss import bench_time_to_loss
-from trainingkit.cli.bench.time_to_loss_options import Job, StorageOptions, WorkOptions
+from trainingkit.cli.bench.time_to_loss_options import Job, Kept, Now
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import Every
 
@@ -287,7 +287,7 @@ def test_bad_options_are_refused_before_anything_runs(options, text, field, tmp_
     with pytest.raises(ConfigError, match=text) as caught:
         job = {key: value for key, value in options.items() if key in {f.name for f in dataclasses.fields(Job)}}
         now = {key: value for key, value in options.items() if key not in job}
-        bench_time_to_loss(job=Job(**job), now=WorkOptions(**now), kept=StorageOptions(cache=tmp_path))
+        bench_time_to_loss(job=Job(**job), now=Now(**now), kept=Kept(cache=tmp_path))
     assert caught.value.field == field
     assert not list(tmp_path.iterdir())
 

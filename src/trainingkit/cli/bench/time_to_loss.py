@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from trainingkit.cli.bench.finish import command_typed, conclude
-from trainingkit.cli.bench.time_to_loss_options import Job, StorageOptions, WorkOptions
+from trainingkit.cli.bench.time_to_loss_options import Job, Kept, Now
 
-JOB, NOW, KEPT = Job(), WorkOptions(), StorageOptions()
+JOB, NOW, KEPT = Job(), Now(), Kept()
 """The default options."""
 
 
-def bench_time_to_loss(*, job: Job = JOB, now: WorkOptions = NOW, kept: StorageOptions = KEPT) -> int:
+def bench_time_to_loss(*, job: Job = JOB, now: Now = NOW, kept: Kept = KEPT) -> int:
     """Compare the training time needed to reach a target loss on slow networks.
 
     Each method (contender) is trained once on unlimited links to get its loss curve. Step times are measured separately

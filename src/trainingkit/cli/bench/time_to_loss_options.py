@@ -52,7 +52,7 @@ class Job:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class WorkOptions:
+class Now:
     """Which parts to run, and their time limits."""
 
     part: str | None = None
@@ -89,7 +89,7 @@ class WorkOptions:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class StorageOptions:
+class Kept:
     """Where measurements and results are kept."""
 
     cache: Path | None = None
