@@ -82,3 +82,15 @@ def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm
     hosts.join(4, via=0)
     stop(hosts, 0, 4)
     check_each_sample_once([hosts.run(0), hosts.run(4)])
+
+
+@pytest.mark.slow
+def test_a_host_whose_launcher_is_killed_leaves_and_rejoins(hosts):
+    hosts.train("2:2", *ENDLESS, f"sync.codec={INT4}")
+    hosts.expect(0, "step 3/")
+    hosts.commands[1].signal(signal.SIGKILL)
+    hosts.expect(0, r"\(rank 1\) has exited")
+    hosts.join(1, via=0)
+    hosts.expect(1, r"received .* to catch up")
+    stop(hosts, 0, 1)
+    check_replicas([hosts.run(0), hosts.run(1)])

@@ -149,3 +149,11 @@ def test_a_sharded_run_says_that_it_restarts_and_continues_on_a_valid_mesh(hosts
     output = hosts.commands[0].stdout()
     assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
     assert ending(read_run(hosts.run(0))).status == "done"
+
+
+@pytest.mark.slow
+def test_the_launcher_ends_although_a_dropped_worker_stays_frozen(hosts):
+    overrides = settings("membership.grace_s=4", "run.grace_s=5")
+    hosts.start(0, "train", "job.toml", "--workers", "2:3", *overrides, strike="forward:3:SIGSTOP:2")
+    hosts.finish(0, 0)
+    assert check_each_sample_once([hosts.run(0)]) == [3] * 2 + [2] * 10

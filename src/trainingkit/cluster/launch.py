@@ -221,8 +221,8 @@ def _second_interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def die_with_parent() -> None:
-    """Ask the kernel to send SIGTERM when our launcher dies, so that a killed command line leaves no worker.
+def die_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
+    """Ask the kernel to send a signal when our launcher dies, so that a killed command line leaves no worker.
 
     Linux only (prctl PR_SET_PDEATHSIG); elsewhere it does nothing.
     """
@@ -231,6 +231,6 @@ def die_with_parent() -> None:
     import ctypes
 
     parent = os.environ.get(OWN_LAUNCH)
-    ctypes.CDLL(None, use_errno=True).prctl(1, signal.SIGTERM)
+    ctypes.CDLL(None, use_errno=True).prctl(1, number)
     if parent is not None and os.getppid() != int(parent):
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), number)

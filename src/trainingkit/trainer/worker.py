@@ -35,10 +35,12 @@ def run_worker(run_path: str, make_trainer: Callable[[RunFolder], Trainer]) -> N
     """Fit a trainer, always write an outcome file, and exit the process."""
     faulthandler.enable()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # during setup, Ctrl-C is a stop like SIGTERM and not a failure
-    die_with_parent()
+    elastic = Elastic.from_environment()
+    # SIGTERM would stop the other hosts too, which can continue without this one.
+    die_with_parent(signal.SIGKILL if elastic is not None and elastic.max_hosts > 1 else signal.SIGTERM)
     apply_host_slot()
     run = RunFolder(Path(run_path))
-    rank, code, elastic = find_place().rank, 0, Elastic.from_environment()
+    rank, code = find_place().rank, 0
     try:
         result = make_trainer(run).fit(capture=True, joins=True)
         status = "preempted" if result.exit_code else "done"
