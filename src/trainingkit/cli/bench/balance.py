@@ -28,7 +28,8 @@ def bench_balance(
 
     Local workers are limited to fractions of a core, which needs root and cgroups v1 or v2. Three configurations
     alternate in the same processes: an equal batch split, a split by measured speed, and the latter with local steps,
-    every(4). Worker speeds change during the run.
+    every(4). Both balanced ones are also timed without the slowest worker. Worker speeds change during the run. On two
+    cores, confidence intervals need about five minutes per scenario.
 
     Examples:
       trainingkit bench balance --json balance.json
@@ -58,6 +59,7 @@ def bench_balance(
     from trainingkit.bench.balance.run import run
     from trainingkit.bench.balance.spec import BalanceSpec
     from trainingkit.bench.balance.stages import with_stages
+    from trainingkit.bench.time_limit import STOPPED
     from trainingkit.cli.progress import progress
     from trainingkit.core.errors import ConfigError
     from trainingkit.core.section import check
@@ -76,6 +78,6 @@ def bench_balance(
     spec = check(BalanceSpec, {"speeds": rows, "cores": cores, "codec": codec, "scale": scale, "minutes": minutes})
     with progress() as show:
         result = run(spec, command=command_typed(), show=show)
-        if stages:
+        if stages and not result.facts.get(STOPPED):
             result = with_stages(result, cores=cores, show=show)
     return conclude(result, json_, page)
