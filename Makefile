@@ -152,9 +152,14 @@ bench-parallel: $(VENV)/.runtime ## measure model parallelism: parity, memory, p
 	@$(BIN)/trainingkit bench parallel --json benchmarks/results/parallel.json $(ARGS); code=$$?; [ $$code -le 1 ] && \
 		$(BIN)/trainingkit bench parallel --links --json benchmarks/results/parallel-links.json $(ARGS) && exit $$code
 
-bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits on unequal machines; seven minutes, needs root
+bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits on unequal machines; 17 minutes, needs root
 	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench balance --json benchmarks/results/balance.json $(ARGS)
+	@$(BIN)/trainingkit bench balance --minutes 17 --json benchmarks/results/balance.json $(ARGS)
+
+.PHONY: bench-chaos
+bench-chaos: $(VENV)/.runtime ## hosts that are killed, freeze, lose their link or join; under ten minutes
+	@mkdir -p benchmarks/results
+	@$(BIN)/trainingkit bench chaos --json benchmarks/results/chaos.json $(ARGS)
 
 bench-update: $(VENV)/.runtime ## measure large optimizer updates, kit.step overhead and 8-bit states; five minutes
 	@mkdir -p benchmarks/results

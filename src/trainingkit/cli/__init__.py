@@ -94,6 +94,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     from trainingkit.cli.bench.advise import bench_advise
     from trainingkit.cli.bench.balance import bench_balance
     from trainingkit.cli.bench.changes import bench_changes
+    from trainingkit.cli.bench.chaos import bench_chaos
     from trainingkit.cli.bench.exchange import bench_exchange
     from trainingkit.cli.bench.frontier import bench_frontier
     from trainingkit.cli.bench.gpu import bench_gpu
@@ -112,7 +113,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     benches |= {"frontier": bench_frontier, "changes": bench_changes, "advise": bench_advise, "page": bench_page}
     benches |= {"planner": bench_planner, "time-to-loss": bench_time_to_loss, "recovery": bench_recovery}
     benches |= {"parallel": bench_parallel, "balance": bench_balance, "update": bench_update}
-    benches |= {"headline": bench_headline}
+    benches |= {"headline": bench_headline, "chaos": bench_chaos}
     benches |= {"precision": bench_precision, "memory": bench_memory, "gpu": bench_gpu}
     return benches
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from trainingkit.cluster.limits import ROOT
@@ -34,6 +34,10 @@ class CpuCap:
     def __init__(self, folder: Path, home: Path) -> None:
         self._folder = folder
         self._home = home
+
+    def command(self, argv: Sequence[str]) -> list[str]:
+        """Return a command that runs `argv` under this limit, which it shares with the other processes."""
+        return ["sh", "-c", 'echo 0 > "$0" && exec "$@"', str(self._folder / "cgroup.procs"), *argv]
 
     def change(self, share: float) -> None:
         """Set the limit, in cores. Raise `ConfigError` if it is not positive."""

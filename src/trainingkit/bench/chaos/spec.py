@@ -1,0 +1,109 @@
+"""Settings and measurements of the chaos benchmark."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal, get_args
+
+from pydantic import Field, field_validator
+
+from trainingkit.bench.network.spec import SCALES
+from trainingkit.core.section import Section
+from trainingkit.netlab import parse_rate
+
+Part = Literal["kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft"]
+PARTS: tuple[Part, ...] = get_args(Part)
+CODEC, LOCAL_CODEC = "all|int4", "every(4)|all|int4"
+HOSTS = 3
+"""The number of hosts, except in the kill series."""
+BATCH_SIZE = 2
+ENDLESS = 100_000
+RUN_FOLDER = "runs/chaos"
+
+
+class ChaosSpec(Section):
+    """Settings of the chaos benchmark."""
+
+    parts: list[Part] = Field(default=list(PARTS), min_length=1, description="the parts to run")
+    kills: int = Field(default=20, ge=1, le=1000, description="kills with a gradient exchange in every step")
+    local_kills: int = Field(default=3, ge=1, le=1000, description="kills under local steps")
+    steps: int = Field(default=64, ge=20, le=ENDLESS, description="length of the run that measures goodput and loss")
+    seeds: int = Field(default=3, ge=2, le=100, description="undisturbed runs to compare the loss with")
+    seed: int = Field(default=0, description="seed of the victims and moments")
+    link: str = Field(default="100mbit", description="rate of each host's link")
+    scale: Literal["full", "tiny"] = Field(default="full", description="size of the model")
+    minutes: float = Field(default=10.0, gt=0, description="total time limit")
+
+    @field_validator("link")
+    @classmethod
+    def _is_a_rate(cls, link: str) -> str:
+        parse_rate(link, field="--link")
+        return link
+
+    def recipe(self, **sections: Any) -> dict[str, Any]:
+        """Return the recipe of all runs as a table, with `sections` merged into it."""
+        scale = SCALES[self.scale]
+        table: dict[str, Any] = {
+            "name": "chaos",
+            "workers": 1,
+            "run": {"folder": RUN_FOLDER, "steps": ENDLESS, "threads": 1, "tune": False, "log_every": 1},
+            "model": scale.model,
+            "data": {"kind": "stdlib", "seq_len": scale.seq_len},
+            "batch": {"size": BATCH_SIZE},
+            "optimizer": {"kind": "adamw", "lr": 1e-3, "weight_decay": 0.1},
+            "schedule": {"kind": "cosine", "warmup_steps": 10},
+            "sync": {"codec": CODEC},
+            "eval": {"every": 0, "samples": 2},
+            "snapshot": {"every": 50, "keep": 1},
+        }
+        return table | {name: table.get(name, {}) | values for name, values in sections.items()}
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The effect of one fault on the other hosts.
+
+    Args:
+        series: The part of the benchmark.
+        hosts: The number of hosts that trained afterwards.
+        pause_s: The longest gap between two steps, minus `step_s`.
+        step_s: The usual step time afterwards.
+        steps_lost: Steps that the remaining hosts had completed and then repeated.
+        named_s: The time until another host's screen named the silent host.
+        rejoin_s: The time until a new or returning host had completed a step.
+    """
+
+    series: str
+    fault: str
+    hosts: int
+    pause_s: float
+    step_s: float
+    steps_lost: int
+    named_s: float | None = None
+    rejoin_s: float | None = None
+
+
+@dataclass
+class Findings:
+    """Everything that was measured so far.
+
+    Args:
+        hangs: A description of each run that stopped making progress.
+        comparisons: Whether the replicas were bitwise equal, for each time that they were compared.
+        sample_counts: Whether the data position matched the completed steps, for each membership change.
+        split_steps: Steps that a host completed alone while it was cut off.
+        goodput: The goodput of each minute, relative to the hosts that trained in it.
+        of_all_hosts: The same, relative to an undisturbed run.
+        loss, seed_losses: The final validation loss of the goodput run, and of undisturbed runs by seed.
+    """
+
+    outcomes: list[Outcome] = field(default_factory=list)
+    hangs: list[str] = field(default_factory=list)
+    comparisons: list[bool] = field(default_factory=list)
+    sample_counts: list[bool] = field(default_factory=list)
+    split_steps: int | None = None
+    goodput: list[float] = field(default_factory=list)
+    of_all_hosts: list[float] = field(default_factory=list)
+    loss: float | None = None
+    seed_losses: list[float] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)

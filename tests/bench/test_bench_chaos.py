@@ -1,0 +1,107 @@
+"""The chaos benchmark: its analysis of records with known faults, and a small run from end to end."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from trainingkit import cli
+from trainingkit.bench.chaos.history import History, goodput, usual_step_s
+from trainingkit.bench.chaos.kills import ANY, EXCHANGE, FIRST, RECOVERY, plan_kills
+from trainingkit.bench.chaos.run import result_of
+from trainingkit.bench.chaos.spec import ChaosSpec, Findings, Outcome
+from trainingkit.bench.result import read
+from trainingkit.core.records import EventRecord, StartRecord, StepRecord
+
+
+def train(history: History, attempt: int, hosts: str, steps: range, first_s: float, step_s: float = 1.0) -> None:
+    """Record an attempt whose first step ends at `first_s`. Each letter of `hosts` is a host."""
+    for rank, host in enumerate(hosts):
+        start = StartRecord(attempt, first_s, rank, len(hosts), host, 0, 1, steps[0] - 1, None)
+        times = {step: first_s + count * step_s for count, step in enumerate(steps)}
+        history.add(
+            rank, [start, *(StepRecord(attempt, n, at_s, 1.0, 1, 1.0, {}, 0, 0.0) for n, at_s in times.items())]
+        )
+
+
+def changed(history: History, attempt: int, step: int, *details: tuple[str, int]) -> None:
+    for rank, (digest, samples) in enumerate(details):
+        history.add(rank, [EventRecord(attempt, step, 0.0, "leave", "", {"digest": digest, "samples": samples})])
+
+
+@pytest.mark.parametrize(("resumes_at", "lost"), [(11, 0), (6, 5)])
+def test_pause_and_lost_steps(resumes_at: int, lost: int) -> None:
+    history = History()
+    train(history, 1, "abc", range(1, 11), 1.0)
+    train(history, 2, "bc", range(resumes_at, 20), 12.5, step_s=0.5)
+    resumed = history.steps("bc")[10]
+    assert history.pause(10.4, resumed, "bc") == (2.0, 0.5)
+    assert history.steps_lost(10.4, resumed, "bc") == lost
+
+
+def test_a_step_that_only_the_dead_host_completed_neither_shortens_the_pause_nor_is_lost() -> None:
+    history = History()
+    train(history, 1, "abc", range(1, 11), 1.0)
+    history.add(0, [StepRecord(1, 11, 11.0, 1.0, 1, 1.0, {}, 0, 0.0)])
+    train(history, 2, "bc", range(11, 14), 13.0)
+    resumed = history.steps("bc")[10]
+    assert history.pause(11.1, resumed, "bc")[0] == 2.0 and history.steps_lost(11.1, resumed, "bc") == 0
+
+
+def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
+    history = History()
+    train(history, 1, "abc", range(1, 11), 1.0)
+    changed(history, 2, 10, ("x", 60), ("x", 60))
+    train(history, 2, "ab", range(11, 16), 12.0)
+    changed(history, 3, 15, ("y", 80), ("y", 80), ("z", 86))
+    assert history.digests_equal() == history.samples_counted(2) == [True, False]
+
+
+def test_goodput_counts_pauses_slowed_steps_and_repeated_steps_as_losses() -> None:
+    history = History()
+    train(history, 1, "abc", range(1, 11), 1.0)
+    train(history, 2, "ab", range(11, 21), 13.0)  # 2 s of pause
+    train(history, 2, "ab", range(21, 26), 24.0, step_s=2.0)  # 5 s lost to a transfer
+    train(history, 3, "abc", range(25, 62), 34.0)  # 1 s of pause, and one step repeated
+    usual_s = usual_step_s(history.steps(), [(22.0, 34.0)])
+    assert usual_s == {3: 1.0, 2: 1.0}
+    assert goodput(history.steps(), usual_s, 10.5, 70.5) == pytest.approx((51 / 60, (14 * 2 / 3 + 37) / 60))
+
+
+@pytest.mark.parametrize("count", [1, 2, 7, 20])
+def test_kills_cover_every_kind_and_a_recovery_follows_a_kill(count: int) -> None:
+    for seed in range(20):
+        runs = plan_kills(count, random.Random(seed))
+        assert sum(map(len, runs)) == count and all(run[0] != RECOVERY for run in runs)
+        assert all(set(run) == {ANY, FIRST, EXCHANGE, RECOVERY} for run in runs[: count // 4])
+
+
+def test_findings_become_checks_that_ignore_the_rivals() -> None:
+    kills = [Outcome("kills", ANY, 2, 0.1 * number, 1.0, 0) for number in range(5, 16)]
+    findings = Findings([*kills, Outcome("torchrun", ANY, 2, 40.0, 1.0, 3)], comparisons=[True], goodput=[0.95, 0.85])
+    findings.loss, findings.seed_losses = 2.05, [2.0, 2.1, 1.9]
+    checks = {check.name: check for check in result_of(ChaosSpec(), findings, command="c").checks}
+    assert checks["pause_median_s"].value == 1.0 and checks["loss_gap"].value == pytest.approx(0.25)
+    assert [name for name, check in checks.items() if not check.holds] == ["goodput"]
+    assert not result_of(ChaosSpec(), Findings(hangs=["kills: no step"]), command="c").holds
+
+
+@pytest.mark.parametrize("words", [["--parts", "kils"], ["--link", "fast"], ["--kills", "0"], ["--folder", "."]])
+def test_bad_options_are_refused_before_anything_starts(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["bench", "chaos", *words])
+    assert ended.value.code == 2 and words[0].strip("-") in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_small_run_loses_nothing(tmp_path: Path) -> None:
+    words = ["bench", "chaos", "--parts", "kills,faults", "--kills", "3", "--scale", "tiny", "--minutes", "14"]
+    with pytest.raises(SystemExit):
+        cli.main([*words, "--json", str(tmp_path / "chaos.json")])
+    result = read(tmp_path / "chaos.json")
+    counts = {check.name: check.value for check in result.checks if check.unit == "count"}
+    assert len(counts) == 5 and not any(counts.values()), result.notes
+    assert len(result.rows) == 11
