@@ -85,14 +85,21 @@ def _balance(result: Result) -> tuple[str, str]:
     return REPRODUCED if {"vs_equal_split@4:4:4:1", "mean_idle@4:4:4:1"} <= held else PARTLY, (
         f"{_figure(result, 'vs_equal_split@4:4:4:1', '.2f', 'x')}, with idle time from {row['idle_equal']:.0%} to "
         f"{row['idle_balanced']:.0%}. Four throttled CPU workers reached {row['balanced_per_s']:.1f} samples/s "
-        f"together, and {row['alone_per_s']} alone."
+        f"together, at measured speeds of {row['measured_speeds']}. That is "
+        f"{_figure(result, 'vs_dropping_slowest@4:4:4:1', '.2f', 'x')} the throughput without the slow worker."
     )
 
 
 def _recovery(result: Result) -> tuple[str, str]:
-    return NOT_MEASURED, (
-        f"Recovery time was not measured. On {result.facts['ranks']} ranks, the journal replayed steps "
-        f"{_figure(result, 'replay_rate', '.0f', 'x')} as fast as they were trained."
+    names = {"torchrun": "A torchrun restart", "torchft": "torchft"}
+    rivals = [
+        f" {names[row['series']]} paused for {row['pause_s']:.1f} s." for row in result.rows if row["series"] in names
+    ]
+    kills = sum(row["series"] == "kills" for row in result.rows)
+    return PARTLY, (
+        f"Over {kills} kills among two to five simulated hosts, the median pause was "
+        f"{_figure(result, 'pause_median_s', '.2f', ' s')}, and {_figure(result, 'steps_lost', '.0f')} steps were "
+        f"lost.{''.join(rivals)}"
     )
 
 
@@ -165,13 +172,13 @@ CLAIMS = (
         "The mean speed divided by the slowest machine's speed, so the choice of machines sets the gain.",
         "balance",
         _balance,
-        note=f"Dropping the slow worker was not tried, and may be as fast. {_LATER_RUN}",
     ),
     Claim(
         "Recovery from 47 to 8 minutes at 1,000 nodes",
         "The time to detect the failure, restart the workers, read the state and redo the lost steps.",
-        "recovery",
+        "chaos",
         _recovery,
+        note="For 1,000 hosts there is only a [model](planner.md#failures-on-paper).",
     ),
     Claim(
         "40% less memory at 99.7% of the quality",

@@ -6,13 +6,14 @@ from dataclasses import asdict
 from typing import Any
 
 from trainingkit.planner.ceiling import ceiling
+from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.interface import Answer
 from trainingkit.planner.planfile import plan_table
 
 HEADLINE_HOURS = 36.0
 
 
-def answer_table(answer: Answer, target_tokens: float | None) -> dict[str, Any]:
+def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:
     """Return the ranked plans, the alternatives to the best one, the explanations and the cluster's limits."""
     table: dict[str, Any] = {
         "plans": [plan_table(plan) for plan in answer.plans],
@@ -30,6 +31,9 @@ def answer_table(answer: Answer, target_tokens: float | None) -> dict[str, Any]:
             "days": [plan.days_to(target_tokens) for plan in answer.plans],
             "price": [plan.price_to(target_tokens) for plan in answer.plans],
         }
+    if mtbf_s is not None:
+        estimates = [asdict(each) for each in answer.failures(mtbf_s)]
+        table["failure_model"] = {"note": MODEL_NOTE, "mtbf_s": mtbf_s, "estimates": estimates}
     return table
 
 

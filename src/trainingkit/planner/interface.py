@@ -19,6 +19,7 @@ from trainingkit.planner.cluster import Cluster, cluster_of, load_cluster
 from trainingkit.planner.cluster.hosts import fastest_hosts, with_link
 from trainingkit.planner.cluster.shorthand import FORM, from_shorthand
 from trainingkit.planner.explain import Neighbour, neighbours, reasons
+from trainingkit.planner.failures import FailureEstimate, estimate_failures
 from trainingkit.planner.layout import Job
 from trainingkit.planner.models import Model, Transformer, find_model
 from trainingkit.planner.search import Found, Plan, Space, search
@@ -67,6 +68,10 @@ class Answer:
     def alternatives(self) -> list[Alternative]:
         """Return plans on fewer hosts and, on a slow link, with a codec, local steps and LoRA. They ignore `fix`."""
         return self._alternatives
+
+    def failures(self, mtbf_s: float) -> list[FailureEstimate]:
+        """Model the best plan's recovery time and goodput if each host fails every `mtbf_s` seconds on average."""
+        return estimate_failures(self.best, mtbf_s)
 
     @cached_property
     def _alternatives(self) -> list[Alternative]:

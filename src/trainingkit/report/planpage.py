@@ -16,14 +16,21 @@ from trainingkit.report.assets import asset, plotly, template
 from trainingkit.report.figures.plan import describe, memory_by_stage, parts_of_plans, timeline
 from trainingkit.report.headline import Card
 from trainingkit.report.page import drawing, script_json
-from trainingkit.report.plantables import alternatives_table, memory_table, neighbours_table, plans_table
+from trainingkit.report.plantables import (
+    alternatives_table,
+    failures_table,
+    memory_table,
+    neighbours_table,
+    plans_table,
+)
 
 
-def render_plan(answer: Answer, target_tokens: float | None) -> str:
+def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> str:
     """Return the plan's report as HTML that loads no external resources."""
     plan = answer.best
     plots = [timeline(plan), memory_by_stage(plan), parts_of_plans(answer.plans)]
-    alternatives = [alternatives_table(answer)] if answer.alternatives() else []
+    optional = [alternatives_table(answer)] if answer.alternatives() else []
+    optional += [] if mtbf_s is None else [failures_table(answer, mtbf_s)]
     cluster = answer.cluster
     devices = describe_hosts(cluster) if cluster.hosts else f"{cluster.devices:,} x {cluster.gpu.name}"
     return template("figures.html").render(
@@ -37,7 +44,7 @@ def render_plan(answer: Answer, target_tokens: float | None) -> str:
         cards=cards_of(answer, target_tokens),
         warnings=[*limits(answer, target_tokens), train_sentence(plan), *answer.reasons()[1:]],
         plots=plots,
-        tables=[plans_table(answer, target_tokens), *alternatives, neighbours_table(answer), memory_table(plan)],
+        tables=[plans_table(answer, target_tokens), *optional, neighbours_table(answer), memory_table(plan)],
         trainingkit_version=describe_versions()["trainingkit"],
         css=Markup(asset("page.css")),
         script=Markup(asset("page.js")),

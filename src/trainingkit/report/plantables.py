@@ -5,6 +5,7 @@ from __future__ import annotations
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster.hosts import describe_hosts
+from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.search import Plan
 from trainingkit.planner.stack import stack_table
 from trainingkit.report.tables import Table
@@ -38,6 +39,29 @@ NOTE = (
     "tp, pp, dp: tensor, pipeline, data parallelism; +sp: sequence parallel; shard: ZeRO stage. Ranges cover nine in "
     "ten published GPU runs of the same kind. Memory is tight if the estimate fits but its upper bound does not."
 )
+
+
+def failures_table(answer: Answer, mtbf_s: float) -> Table:
+    """List the modeled recovery time and goodput of the best plan, by host count."""
+    columns = ("hosts", "a failure every", "method", "failure", "recovery", "goodput", "rejoin", "snapshot every")
+    rows = tuple(
+        (
+            f"{each.hosts:,}",
+            format_seconds(each.between_failures_s),
+            each.method,
+            each.failure,
+            format_seconds(each.recovery_s),
+            f"{each.goodput:.1%}",
+            *(
+                "-" if seconds is None else format_seconds(seconds)
+                for seconds in (each.rejoin_s, each.snapshot_every_s)
+            ),
+        )
+        for each in answer.failures(mtbf_s)
+    )
+    return Table(
+        f"Failure model for plan 1, if each host fails every {format_seconds(mtbf_s)}", columns, rows, MODEL_NOTE
+    )
 
 
 def _stack_note(plan: Plan) -> str:

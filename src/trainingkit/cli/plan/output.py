@@ -9,13 +9,13 @@ from trainingkit.cli.tables import print_table
 from trainingkit.planner.alternatives import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
 from trainingkit.planner.answer_table import limits
 from trainingkit.planner.planfile import train_options
-from trainingkit.report.plantables import alternatives_table, neighbours_table, plans_table
+from trainingkit.report.plantables import alternatives_table, failures_table, neighbours_table, plans_table
 
 if TYPE_CHECKING:
     from trainingkit.planner import Answer
 
 
-def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool) -> None:
+def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool, mtbf_s: float | None = None) -> None:
     """Print the plans. `explain` adds similar layouts and the rules that excluded others."""
     print_table(plans_table(answer, target_tokens))
     _print_fewer_hosts(answer)
@@ -28,6 +28,9 @@ def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool) 
     if answer.alternatives():
         sys.stdout.write("\n")
         print_table(alternatives_table(answer))
+    if mtbf_s is not None:
+        sys.stdout.write("\n")
+        print_table(failures_table(answer, mtbf_s))
     _print_train_options(answer)
     if not explain:
         sys.stdout.write("Add --explain to compare similar layouts and see why others were excluded.\n")

@@ -39,6 +39,7 @@ def plan(
     output: Annotated[Path | None, Parameter(name=("--output", "-o"))] = None,
     calibrate: Path | None = None,
     link: str | None = None,
+    mtbf: str | None = None,
     lora: int | None = None,
     compress_embeddings: Annotated[bool, Parameter(negative="")] = False,
     set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
@@ -55,6 +56,7 @@ def plan(
       trainingkit plan --model path/to/config.json --cluster h100:1x8 --json
       trainingkit plan --model my.toml --cluster cluster.toml -o plan.toml
       trainingkit plan --model llama3-8b --cluster rtx4090:4x1 --link 100mbit --lora 8 --seq 1024 --global-batch 16
+      trainingkit plan --model gpt2 --cluster rtx4090:8x1 --link 1gbit --mtbf 7d
       trainingkit plan --calibrate runs/short -o plan.toml
       trainingkit plan score published_runs.csv
 
@@ -99,6 +101,9 @@ def plan(
         are fitted to it. --model and --cluster then default to the run's recipe and machines.
     link
         The network rate of each host, such as 100mbit. It overrides the cluster's rate and the calibrated one.
+    mtbf
+        The mean time between failures of one host, such as 30d. Adds a model of the recovery time and the goodput, for
+        this cluster and for up to 10,000 hosts.
     lora
         Train LoRA adapters of this rank. 0 trains all weights. Default: the recipe's rank, or 0.
     compress_embeddings
@@ -110,9 +115,11 @@ def plan(
     from trainingkit.cli.plan.output import print_answer
     from trainingkit.cli.progress import shown
     from trainingkit.core.status import Status
+    from trainingkit.core.units import parse_seconds
     from trainingkit.planner.answer_table import answer_table
 
     tokens = _parse_target_tokens(target_tokens)
+    mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
     with shown() as show:
         show(Status("reading the run" if calibrate else "reading the model"))
         make_plans = bind_inputs(
@@ -137,13 +144,15 @@ def plan(
         )
         show(Status("comparing alternatives"))
         answer.alternatives()
+        if mtbf_s is not None:
+            answer.failures(mtbf_s)  # refuses bad input before anything is printed
     try:
         if json:
-            sys.stdout.write(json_module.dumps(answer_table(answer, tokens), indent=1) + "\n")
+            sys.stdout.write(json_module.dumps(answer_table(answer, tokens, mtbf_s), indent=1) + "\n")
         else:
-            print_answer(answer, tokens, explain=explain)
+            print_answer(answer, tokens, explain=explain, mtbf_s=mtbf_s)
     finally:  # Write the files even if the output was piped into `head`
-        _write_outputs(answer, tokens, page, output, quiet=json)
+        _write_outputs(answer, tokens, mtbf_s, page, output, quiet=json)
     return 0
 
 
@@ -182,7 +191,7 @@ def _parse_target_tokens(text: str | None) -> float | None:
 
 
 def _write_outputs(
-    answer: Answer, tokens: float | None, page: Path | None, output: Path | None, *, quiet: bool
+    answer: Answer, tokens: float | None, mtbf_s: float | None, page: Path | None, output: Path | None, *, quiet: bool
 ) -> None:
     from trainingkit.core import toml
     from trainingkit.planner.planfile import plan_table, train_sentence
@@ -194,7 +203,7 @@ def _write_outputs(
     if page is not None:
         from trainingkit.report.planpage import render_plan
 
-        put_text(page, render_plan(answer, tokens), "--page")
+        put_text(page, render_plan(answer, tokens, mtbf_s), "--page")
         lines.append(f"Page: {page}")
     if lines:
         (sys.stderr if quiet else sys.stdout).write("\n".join(lines) + "\n")
