@@ -2,11 +2,13 @@
 
 import shutil
 import signal
+from types import SimpleNamespace
 
 import pytest
 from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, check_replicas, final_weights, records_of
 
 from trainingkit.core.records import StepRecord
+from trainingkit.trainer.membership.notices import resized_hosts
 
 
 def stop(hosts, *running):
@@ -56,6 +58,30 @@ def test_a_restarted_host_loads_its_journal_instead_of_downloading_the_state(hos
     check_replicas([hosts.run(host) for host in range(3)])
     model_bytes = sum(each.nbytes for each in final_weights(hosts.run(1))[1].values())
     assert own_join(hosts, 1)["received_bytes"] < model_bytes
+
+
+@pytest.mark.slow
+def test_a_returning_host_replays_the_messages_that_it_missed(hosts):
+    overrides = (*ENDLESS, "sync.codec=all|int2", "journal.steps=squeezed", "journal.fsync_s=0")
+    strikes = {1: "forward:9:SIGKILL", 2: "forward:12:SIGKILL"}
+    hosts.train("2:3", *overrides, "optimizer.momentum=0.9", strikes=strikes)
+    hosts.expect(0, "Only 1 of at least 2 hosts remain")
+    hosts.finish(1, 1)
+    hosts.finish(1, 2)
+    hosts.join(1, via=0)
+    stop(hosts, 0, 1)
+    check_replicas([hosts.run(0), hosts.run(1)])
+    joined = own_join(hosts, 1)
+    assert joined["replayed_steps"] >= 2
+    weights_and_momentum = 2 * sum(each.nbytes for each in final_weights(hosts.run(1))[1].values())
+    assert joined["received_bytes"] < weights_and_momentum
+
+
+def test_only_hosts_that_stay_with_another_number_of_workers_are_reported():
+    def members(*hosts):
+        return [SimpleNamespace(host=host, host_id=host) for host in hosts]
+
+    assert resized_hosts(members("a", "a", "b", "c"), members("a", "b", "d")) == ["a"]
 
 
 @pytest.mark.slow

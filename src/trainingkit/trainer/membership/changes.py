@@ -312,8 +312,9 @@ class MembershipChanges:
                     membership.abandon()
                     phase = Phase.REGROUPING
         self._install(runtime)
+        seconds, per_host = time.monotonic() - began_s, runtime.session.data_per_host
         report_change(
-            self._events, membership, self._roster, replica, merged, self._progress, time.monotonic() - began_s
+            self._events, membership, self._roster, replica, merged, self._progress, seconds, data_per_host=per_host
         )
         self._events.flush_if_started()
         self._roster = roster

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 from trainingkit.cluster.membership.membership import Membership, describe, host_names
-from trainingkit.cluster.membership.roster import Roster
+from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.membership.merge import Merged
@@ -21,6 +23,8 @@ def report_change(
     merged: Merged,
     progress: Progress,
     seconds: float,
+    *,
+    data_per_host: bool,
 ) -> None:
     """Report the events "leave", "join" or "regroup". `before` is None on a worker that has just joined.
 
@@ -33,6 +37,8 @@ def report_change(
     ending = f"{count} worker{'s continue' if count > 1 else ' continues'} after step {step}."
     if merged.skipped:
         ending += f" Rank {', '.join(map(str, merged.skipped))} was one local step behind and skips that batch."
+    if data_per_host and (resized := resized_hosts(old, now.members)):
+        ending += f" With data.per_host, {', '.join(resized)} now repeats or skips some samples."
     detail: dict[str, Any] = {
         "world_size": count,
         "members": [member.host for member in now.members],
@@ -56,6 +62,12 @@ def report_change(
         received = format_bytes(replica.received_bytes)
         text = f"Rank {now.members.index(membership.member)} received {received} to catch up{replayed}."
         events.defer("catch_up", f"{text} The last part took {format_seconds(seconds)}.")
+
+
+def resized_hosts(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
+    """Return the hosts that are members before and after a change, but with another number of workers."""
+    before, after = Counter(each.host_id for each in old), Counter(each.host_id for each in new)
+    return sorted({each.host for each in new if before[each.host_id] not in (0, after[each.host_id])})
 
 
 def _samples(progress: Progress) -> int | None:
