@@ -50,8 +50,8 @@ def test_a_recipe_is_measured_by_two_processes_for_a_job_of_four(tmp_path: Path)
     assert plain["sent_bytes"] == pytest.approx(2 * 3 / 4 * 4 * found["notes"]["parameters"])
     assert all(row["code_s"] > 0 and row["sent_bytes"] < plain["sent_bytes"] for row in others)
     assert plain["step_s"] > plain["sent_bytes"] / found["link"]["bytes_per_s"] > found["none_s"]
-    assert (others[-1]["own"], others[-1]["every"]) == ("every(4)|all|int4(block=64)", 4)
-    assert re.search(r"recipe's own\s+every\(4\)\|all\|int4\(block=64\) ", done.stdout)
+    assert (others[-1]["own"], others[-1]["every"]) == ("every(4)|all|int4(block=64), embeddings in bf16", 4)
+    assert re.search(r"recipe's own\s+every\(4\)\|all\|int4\(block=64\),", done.stdout)
     assert "computing: " in done.stderr
     assert list(tmp_path.iterdir()) == [tmp_path / "a.json"]
 

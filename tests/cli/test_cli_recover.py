@@ -75,7 +75,7 @@ def test_a_kill_while_it_is_set_back_loses_no_list(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("trainingkit.recovery.journal.rollback._put_aside", killed)
+        patch.setattr("trainingkit.recovery.journal.rollback._discard_segment", killed)
         with pytest.raises(KeyboardInterrupt):
             recover(run.root, to_step=15, skip_batches=["16..17"])
     assert read_skips(run) == [(16, 17), (30, 31)]

@@ -97,9 +97,9 @@ def test_signals_reach_the_program_or_its_whole_group(plain_lab: Lab):
 
 def test_waiting_too_long_says_who(plain_lab: Lab):
     process = plain_lab.run(1, ["sleep", "60"])
-    with pytest.raises(ClusterError, match="on h1 still runs") as caught:
+    with pytest.raises(ClusterError, match="on h1 did not exit in time") as caught:
         plain_lab.wait([process], 0.05)
-    assert "not ended after" in str(caught.value)
+    assert "still running after" in str(caught.value)
     process.kill()
     assert plain_lab.wait([process], END_S) == [-signal.SIGKILL]
 

@@ -33,6 +33,7 @@ data = {{ kind = "text", path = "{folder / "text.txt"}", seq_len = 16 }}
 eval = {{ every = 0, samples = 9 }}
 snapshot = {{ every = 2, keep = 9 }}
 sync = {{ codec = "none" }}
+precision = {{ compute = "fp32" }}  # the default is bf16 on CPUs that have it
 """
     )
     return path

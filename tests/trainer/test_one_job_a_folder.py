@@ -26,7 +26,7 @@ import sys
 import torch
 import trainingkit as tk
 from trainingkit.trainer.setup import session
-session.LET_GO_S = 0.0
+session.RELEASE_WAIT_S = 0.0
 model = torch.nn.Linear(2, 2)
 try:
     tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), {"run": {"folder": sys.argv[1], "threads": 1}})
@@ -38,7 +38,7 @@ except tk.core.errors.RunFolderError as error:
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     before = torch.get_num_threads()
-    monkeypatch.setattr(session, "LET_GO_S", 0.0)
+    monkeypatch.setattr(session, "RELEASE_WAIT_S", 0.0)
     yield
     torch.set_num_threads(before)
 

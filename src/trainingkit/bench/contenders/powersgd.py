@@ -6,6 +6,8 @@ between ranks. So there is one bucket here, which leaves nothing to overlap with
 
 from __future__ import annotations
 
+from typing import Any
+
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
@@ -35,7 +37,7 @@ def from_first_step(model: nn.Module, setting: Setting, *, rank: int) -> Contend
     The hook asks for them because DDP reorders its bucket after the first step. Its state is cleared there instead.
     """
     ddp = data_parallel(model, setting.group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=False)
-    state = PowerSGDState(setting.group, matrix_approximation_rank=rank, batch_tensors_with_same_shape=True)
+    state: Any = PowerSGDState(setting.group, matrix_approximation_rank=rank, batch_tensors_with_same_shape=True)
     state.start_powerSGD_iter = 0
     state.orthogonalization_epsilon = 1e-8  # Half of LoRA's first gradients are zero, which would give NaN.
     ddp.register_comm_hook(state, powerSGD_hook)

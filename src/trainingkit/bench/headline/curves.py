@@ -12,8 +12,9 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-import torch.multiprocessing
+from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException, start_processes
 
 from trainingkit.bench.cache import read_kept
 from trainingkit.bench.headline.measurements import Run
@@ -42,12 +43,11 @@ def train_curve(job: Job, watch: Callable[[Run], None]) -> Run:
     with job_folder(job.model_dump_json()) as folder:
         launched_s = time.time()
         arguments = (job, folder, ranks, _free_port(), launched_s)
-        workers = torch.multiprocessing.start_processes(_work, arguments, ranks, False, start_method="forkserver")
-        assert workers is not None
+        workers: Any = start_processes(_work, arguments, ranks, False, start_method="forkserver")
         try:
             while not workers.join(POLL_S):
                 watch(read_run(job, folder, launched_s))
-        except (torch.multiprocessing.ProcessExitedException, torch.multiprocessing.ProcessRaisedException) as error:
+        except (ProcessExitedException, ProcessRaisedException) as error:
             raise ClusterError(
                 "A benchmark worker failed.", field=job.trial.method, found=str(error), next_step="See its error above."
             ) from error

@@ -8,6 +8,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.rendezvous import rendezvous
 
 from trainingkit.bench.contender import CONTENDERS, Builder, Contender, Setting, data_parallel
 from trainingkit.bench.contenders.powersgd import from_first_step
@@ -38,7 +39,7 @@ class StockRank(Rank):
     def __init__(self, job: Job) -> None:
         torch.set_num_threads(1)
         keep_freed_memory()
-        store, rank, ranks = next(dist.rendezvous("env://"))
+        store, rank, ranks = next(rendezvous("env://"))
         dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
         assert dist.group.WORLD is not None
         recipe = job.recipe()

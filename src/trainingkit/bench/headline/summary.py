@@ -96,7 +96,8 @@ def _ratio_row(plan: Plan, link: str, name: str, ratio: Interval, top: Timing, b
 def _time_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
     for link in (*LINKS, FREE):
         ours = [measured_timing(cache, job, link) for job in (plan.ours, plan.auto)]
-        for timing in filter(None, [*ours, *(rival_timings(cache, plan, link) if link != FREE else [])]):
+        rivals: list[Timing] = rival_timings(cache, plan, link) if link != FREE else []
+        for timing in [*(each for each in ours if each is not None), *rivals]:
             estimate = estimate_timing(cache, timing.job, link) if timing.source == "clock" else None
             yield {
                 "kind": "time",

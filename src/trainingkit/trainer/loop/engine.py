@@ -89,6 +89,7 @@ class StepEngine:
         self._reduces_loss = not self._channel.single_process or state.spikes is not None
         self._infers_weights = self._reduces_loss or self._accumulate > 1
         self._on_gpu = is_gpu(session.device)
+        self._has_peers = session.world_size > 1
         self._denominators = DenominatorPredictor(notify)
         self._gradient_clock = GradientClock(state.model, state.clock) if sync.ranks > 1 else None
         self._memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
@@ -142,7 +143,7 @@ class StepEngine:
             self._scales.begin(self._weights)
         last = done == self._accumulate - 1
         with detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
-            is_idle = state.balance.is_idle
+            is_idle = self._has_peers and state.balance.is_idle
             loss = None if is_idle else self._memory.run(self._forward, loss_fn, batch)
             if loss is None:
                 loss = self._nan_loss()
@@ -348,7 +349,8 @@ class StepEngine:
         apply_update(state.updates, state.rate)
         state.clipper.commit()
         self.unreported = attempt
-        self._buffers.discard_backup()
+        if self._has_peers:  # losing one from here on must not undo the buffers of this step
+            self._buffers.discard_backup()
         if self.is_local_step and state.config.frees_gradients_early:
             clear_gradients(state.optimizer)
         return self._sync.commit()

@@ -190,7 +190,8 @@ class Replica:
         if not self.takes_local_steps:
             return gradients
         update = _folded(self._update, ranks)
-        local = {name: self._local.get(name, flat) for name, flat in shared[AGREED]["parameters"].items()}
+        agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
+        local = {name: self._local.get(name, flat) for name, flat in agreed.items()}
         if ranks == 1:  # nothing will be sent, so the residuals go straight into the weights
             local |= {name: local[name] - residual for name, residual in update["own"].items()}
         if not as_local_steps:
