@@ -32,7 +32,8 @@ def test_an_interrupt_ends_the_lab_at_once() -> None:
         run(SPEC, command="", show=interrupt)
     assert len(interrupted_s) == 1
     assert uncontended_s() - interrupted_s[0] < END_S
-    assert not [child for child in psutil.Process().children(recursive=True) if WORKER in " ".join(child.cmdline())]
+    children = psutil.Process().children(recursive=True)  # an earlier test may have left a zombie, which has no command
+    assert not [child for child in children if WORKER in " ".join(child.as_dict(["cmdline"], ad_value=[])["cmdline"])]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
