@@ -24,13 +24,14 @@ def test_the_first_failure_gives_the_exit_code(capfd: pytest.CaptureFixture[str]
     assert "it was ended by signal 9" in capfd.readouterr().err
 
 
-def test_without_a_command_it_prints_what_the_links_carry(capfd: pytest.CaptureFixture[str]):
+@pytest.mark.parametrize("min_mbit", [0, pytest.param(25, marks=[pytest.mark.slow, pytest.mark.alone])])
+def test_without_a_command_it_prints_what_the_links_carry(capfd: pytest.CaptureFixture[str], min_mbit: int):
     assert netlab(links="50mbit,unshaped", delay="5ms") == 0
     out = capfd.readouterr().out
     assert "Mbit/s of TCP payload" in out
     assert "Round trip, ms" in out
     rates = [float(word) for line in out.splitlines() if "h0" in line for word in line.split() if word[0].isdigit()]
-    assert 0 < rates[0] <= 51  # a busy machine measures less; test_netlab_truth.py checks the accuracy
+    assert rates[0] > 0 and min_mbit <= rates[0] <= 51  # the lower bound holds only on an idle machine
     assert rates[1] >= 10
 
 
