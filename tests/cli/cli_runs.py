@@ -67,10 +67,13 @@ def nobody_left(marker: str) -> bool:
     return until(lambda: not orphans(marker), deadline_s=END_S, what="the end of all processes")
 
 
-def saved_step(folder: Path) -> int:
-    """Step of the newest whole snapshot; 0 without one. No snapshot is damaged."""
-    good, damaged = newest_good(RunFolder(folder).snapshots)
-    assert not damaged
+def saved_step(folder: Path, *, killed: bool = False) -> int:
+    """Return the step of the newest intact snapshot, or 0, and check that no newer one is damaged.
+
+    Snapshots are written in the background, so a run in which a rank was `killed` may leave an unfinished one.
+    """
+    good, newer = newest_good(RunFolder(folder).snapshots)
+    assert [found for found in newer if not (killed and found.unfinished)] == []
     return good.step if good else 0
 
 

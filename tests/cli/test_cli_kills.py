@@ -36,7 +36,7 @@ def resume(folder: Path) -> str:
 def test_killed_between_saves(tmp_path: Path, undisturbed: dict[int, dict[int, float | None]]) -> None:
     with running(["train", str(recipe(tmp_path, pause_s=0.05, steps=STEPS))], tmp_path) as run:
         wait_for_step(run, 6)
-    saved = saved_step(tmp_path / "run")
+    saved = saved_step(tmp_path / "run", killed=True)
     assert saved == 4
     assert f"Continuing after step {saved}." in resume(tmp_path)
     assert {rank: losses(tmp_path / "run", rank) for rank in range(2)} == undisturbed

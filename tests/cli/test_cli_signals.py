@@ -88,7 +88,7 @@ def test_a_rank_that_fails_ends_the_run_with_its_reason(tmp_path: Path, kind: st
     assert "Rank 0" not in finished.stderr
     assert "next step: trainingkit resume run" in finished.stderr
     assert "logs:      run/logs/" in finished.stderr
-    assert saved_step(tmp_path / "run") in (2, 4)
+    assert saved_step(tmp_path / "run", killed=True) in (2, 4)
     assert (tmp_path / "run" / "report.html").exists()
 
 
