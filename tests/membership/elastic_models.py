@@ -7,6 +7,7 @@ The environment variable STRIKE holds `WHERE:COUNT:SIGNAL[:LOCAL_RANK]`: the sig
 this process reaches `forward`, `backward` (after the last layers' buckets were sent), `update` or `merge` (during a
 recovery).
 At `spike`, which is reached with each `forward`, the loss is multiplied by 100 instead.
+At `late`, backward starts only after a peer was lost, and the process is killed if it still reaches the first layer.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
 """
 
@@ -17,6 +18,8 @@ import os
 import signal
 import threading
 import zlib
+from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -51,10 +54,14 @@ class Counting(nn.Module):
         loss = nn.functional.cross_entropy(self.head(self.layers(hidden)).transpose(1, 2), labels[:, 1:])
         if hidden.requires_grad and is_due("spike") is not None:
             loss = 100 * loss
+        if hidden.requires_grad and (number := is_due("late")) is not None:
+            _ENGINES[-1]._session.membership.wait_for_interruption(60)
+            hidden.register_hook(lambda _: os.kill(os.getpid(), number))
         return {"loss": loss + self.seen[[slot_of(row) for row in input_ids.numpy()]].mean()}
 
 
-_COUNTS = {where: itertools.count(1) for where in ("forward", "backward", "update", "merge", "last_bucket", "spike")}
+_COUNTS: defaultdict[str, Iterator[int]] = defaultdict(lambda: itertools.count(1))
+_ENGINES: list[Any] = []
 
 
 def is_due(where: str) -> signal.Signals | None:
@@ -91,6 +98,7 @@ def _install_faults() -> None:
         return copy_differences(*arguments)
 
     def struck_reduce(engine: StepEngine) -> Any:
+        _ENGINES[:] = [engine]
         if is_due("last_bucket") is not None:
             engine.wait_for_control()
             engine._session.membership.wait_for_interruption(60)  # pyright: ignore[reportOptionalMemberAccess]

@@ -52,6 +52,17 @@ def test_a_kill_in_mid_exchange_and_another_during_the_recovery(hosts, codec):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("accumulate", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_survivor_does_not_finish_a_backward_pass_that_cannot_be_exchanged(hosts, accumulate):
+    strikes = {0: "late:7:SIGKILL", 1: "forward:7:SIGKILL"}
+    hosts.train("1:2", f"sync.codec={INT4}", f"step.accumulate={accumulate}", strikes=strikes)
+    hosts.finish(0, 0)
+    assert [(each.event, each.step) for each in changes(hosts.run(0))] == [("leave", 6 // accumulate)]
+    if accumulate == 1:
+        assert check_each_sample_once([hosts.run(0)]) == [2] * 6 + [1] * 6
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("codec", [INT4, pytest.param("none", marks=pytest.mark.slow)])
 def test_a_survivor_that_is_one_step_behind_takes_the_newer_state(hosts, codec):
     strikes = {0: "last_bucket:7:SIGKILL", 2: "forward:8:SIGKILL"}

@@ -91,7 +91,9 @@ class StepEngine:
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
         self._denominators = DenominatorPredictor(notify)
-        self._gradient_clock = GradientClock(state.model, state.clock) if sync.ranks > 1 else None
+        self._in_backward = False
+        on_gradient = self._abort_if_peer_lost if session.is_elastic else None
+        self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
         self._memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
         self._scales = StepWeights(sync, state.model, self._accumulate)
         self._is_retry = False
@@ -332,10 +334,19 @@ class StepEngine:
             return  # in a local step, a missing gradient counts as zero
         with script_default_device():
             begin = self._clock.mark()
-            backward(self._sync.module, loss)
+            self._in_backward = True
+            try:
+                backward(self._sync.module, loss)
+            finally:
+                self._in_backward = False
             end = self._clock.mark()
         ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
         self._clock.add(("backward", "stall"), begin, ready, end)
+
+    def _abort_if_peer_lost(self) -> None:
+        """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes are kept."""
+        if self._in_backward and not self.is_local_step:
+            self._session.raise_if_interrupted()
 
     def _keep(self, micro_batch: MicroBatch) -> None:
         if self._input_bytes > MAX_RETRY_BYTES:

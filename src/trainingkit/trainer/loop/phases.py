@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -154,10 +154,14 @@ class GradientClock:
     """Records when this rank's last gradient was ready, to separate computation from waiting for peers.
 
     All ranks leave an all-reduce together, so only the time at which they enter it reveals a straggler.
+
+    Args:
+        on_gradient: Called after each gradient. An exception that it raises ends the backward pass.
     """
 
-    def __init__(self, model: nn.Module, clock: PhaseClock) -> None:
+    def __init__(self, model: nn.Module, clock: PhaseClock, on_gradient: Callable[[], None] | None = None) -> None:
         self._clock = clock
+        self._on_gradient = on_gradient
         self._ready: Any = None
         self._handles: dict[int, tuple[nn.Parameter, RemovableHandle]] = {}
         self._walk = Walk(model)
@@ -178,6 +182,8 @@ class GradientClock:
 
     def _note(self, _parameter: torch.Tensor) -> None:
         self._ready = self._clock.mark(self._ready)
+        if self._on_gradient is not None:
+            self._on_gradient()
 
     def close(self) -> None:
         """Remove the hooks."""

@@ -145,7 +145,12 @@ class Session:
         """
         if self.peers is not None:
             self.peers.check()
-        if exchanged and self.membership is not None and self.membership.interrupted and is_gpu(self.device):
+        if exchanged and is_gpu(self.device):
+            self.raise_if_interrupted()
+
+    def raise_if_interrupted(self) -> None:
+        """Raise `PeerLost` if the collectives of an elastic run have been aborted."""
+        if self.membership is not None and self.membership.interrupted:
             raise PeerLost(
                 "The collectives were aborted, because another rank was lost.",
                 next_step="If the run does not continue by itself, use `trainingkit resume`.",
