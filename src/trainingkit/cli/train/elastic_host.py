@@ -1,4 +1,4 @@
-"""One host of `train --hosts MIN:MAX`: its workers, and the door through which further hosts join."""
+"""One host of `train --hosts MIN:MAX`: its workers, and the server that lets further hosts join."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from trainingkit.cli.train.restart import judge_elastic
 from trainingkit.cli.train.run import print_line
 from trainingkit.cluster.hosts.address import Address
 from trainingkit.cluster.hosts.channel import printable
-from trainingkit.cluster.hosts.door import Door
+from trainingkit.cluster.hosts.join_server import JoinServer
 from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import HostSlot
 from trainingkit.core import exitcodes
@@ -40,7 +40,7 @@ def run_elastic_host(
     """Train until this host's workers have ended. They join the offer's `members`, if it has any.
 
     Args:
-        port: The preferred port of the door.
+        port: The preferred port of the join server.
         should_kill: See `ElasticJob.run`.
     """
     job = ElasticJob(recipe, Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)), print_line)
@@ -57,8 +57,8 @@ def run_elastic_host(
                 replace(record, position=hosts.index(job.host_id)).write(run)
 
     kills = MemoryKills(recipe, run)
-    with contextlib.closing(Door(Address(slot.local_addr, port), current_offer)) as door:
-        print_line(f"Hosts can join with: trainingkit join {door.address}")
+    with contextlib.closing(JoinServer(Address(slot.local_addr, port), current_offer)) as server:
+        print_line(f"Hosts can join with: trainingkit join {server.address}")
         with tempfile.TemporaryDirectory() as folder:
             recipe_file = Path(folder, "recipe.toml")  # on a shared disk, the stored recipe has another host's paths
             recipe_file.write_text(resolved_text(recipe), encoding="utf-8")

@@ -14,6 +14,7 @@ import gc
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from trainingkit.cluster import groups
@@ -21,22 +22,16 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
 from trainingkit.cluster.hosts.address import Address
 from trainingkit.cluster.membership.elastic import JOIN
-from trainingkit.cluster.membership.membership import POLL_S, REMINDER_S, Dropped, Membership
+from trainingkit.cluster.membership.membership import Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Roster
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
-from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.core.units import format_bytes
 from trainingkit.device import is_gpu
-from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
-from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
-from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.rank_changes import seed_new_rank
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
-from trainingkit.trainer.loop.rng import random_state
 from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.loop.step import StepRunner
 from trainingkit.trainer.loop.stop_request import StopRequest
@@ -48,17 +43,17 @@ from trainingkit.trainer.membership.merge import Merged, merge
 from trainingkit.trainer.membership.notices import report_change
 from trainingkit.trainer.membership.progress import Progress
 from trainingkit.trainer.membership.replica import Replica, SharedState
+from trainingkit.trainer.membership.resize import resize_state
 from trainingkit.trainer.membership.session import CONNECT_S, reopen_session
+from trainingkit.trainer.membership.shortage import wait_for_workers
 from trainingkit.trainer.membership.stored import load_stored
-from trainingkit.trainer.setup.epochs import with_total_steps
-from trainingkit.trainer.setup.runtime import Handover, Runtime
+from trainingkit.trainer.setup.runtime import Runtime
 from trainingkit.trainer.setup.session import Session
 
 BLAME_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
-TOO_FEW = "a lack of workers"
 
 T = TypeVar("T")
 _END = object()
@@ -225,7 +220,8 @@ class MembershipChanges:
             return
         self._donor.between_steps(self._views)
         if not state.admitting and (shortage := self._elastic.shortage(self._membership.roster.members)):
-            self._wait_for_workers(runtime, shortage)
+            serve = partial(self._donor.between_steps, self._views)
+            wait_for_workers(state, runtime, self._events, self._stop, shortage=shortage, serve_downloads=serve)
         if state.admitting:
             began_s = time.monotonic()
             runtime.saving.save_due()
@@ -235,29 +231,6 @@ class MembershipChanges:
             runtime.collectives.barrier()
             self._change(self._salvage(), Phase.PAUSING, began_s)
             self._return_to_position()
-
-    def _wait_for_workers(self, runtime: Runtime, shortage: str) -> None:
-        """Save, then wait until a worker is ready or the run should stop."""
-        state, began_s, reminded_s = self._state, time.monotonic(), -math.inf
-        with state.clock.excluded():
-            saved = f"Step {state.step} is saved."
-            try:
-                runtime.saving.save(state.step, wait=True)
-            except NotWritten as error:
-                saved = error.problem
-            while not (state.admitting or state.stopped):
-                waited_s = time.monotonic() - began_s
-                if waited_s > reminded_s + REMINDER_S:
-                    reminded_s, left = waited_s, format_seconds(max(0.0, self._section.wait_s - waited_s))
-                    text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
-                    self._events.notify("waiting", text)
-                time.sleep(POLL_S)
-                self._donor.between_steps(self._views)
-                flags = self._stop.asked(), waited_s > self._section.wait_s, self._loop.session.has_joiner()
-                stop, expired, ready = runtime.collectives.sum(*flags)
-                state.admitting = bool(ready and not stop)
-                if stop or (expired and not ready):
-                    state.stopped = self._stop.requested or ("a request to another rank" if stop else TOO_FEW)
 
     def _views(self) -> tuple[SharedState, dict[str, Any]]:
         shared = SharedState.of(self._state, self._loop.parts()[0].sync.state_views(), self._pretrained)
@@ -362,28 +335,8 @@ class MembershipChanges:
                 self.is_in_step_with_others = False
                 state.position.move_to(self._progress.position)
                 seed_new_rank(state.config.run.seed, session.rank, state.step)
-            if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
-                state.config = with_total_steps(
-                    state.config, state.data, session, step=state.step if was_current else -1
-                )
-            may_idle = ranks_that_may_idle(
-                state.model, session.world_size, is_script=state.data is None, policy=state.compute.policy
-            )
-            balance = make_balance(session, state.config, self._events.defer, may_idle=may_idle)
-            sync_state = replica.sync_state(
-                session.world_size, steps_ahead=merged.steps_ahead, as_local_steps=self._loads_local_steps(session)
-            )
-            has_grown = session.world_size > self._extras["world_size"]
-            probes = state.config.sync.islands != NO_ISLANDS and (self._extras["has_islands"] or has_grown)
-            handover = Handover(
-                sync_state, 0.0, random_state(), self._extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS
-            )
-            balance.beginning_s, state.balance = state.balance.beginning_s, balance
+            handover = resize_state(replica, merged, session, self._events, was_current=was_current)
             return Runtime(state, session, self._events, self._stop, handover, self.backlog), merged
-
-    def _loads_local_steps(self, session: Session) -> bool:
-        codec = self._state.config.sync.codec
-        return session.world_size > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
 
     def _install(self, runtime: Runtime) -> None:
         state, session, config = self._state, runtime.session, self._state.config

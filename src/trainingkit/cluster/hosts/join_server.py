@@ -16,7 +16,7 @@ POLL_S = 0.2
 ANSWER_S = 10.0
 
 
-class Door:
+class JoinServer:
     """Sends the current offer to each host that connects, from a background thread.
 
     Args:
@@ -34,7 +34,7 @@ class Door:
         self.address = Address(*self._listener.getsockname()[:2])
         self._offer = offer
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._accept, name="trainingkit-door", daemon=True)
+        self._thread = threading.Thread(target=self._accept, name="trainingkit-join-server", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
