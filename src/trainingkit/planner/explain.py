@@ -127,10 +127,10 @@ def reasons(found: Found) -> list[str]:
     text = [f"Step time breakdown: {spent}."]
     text += [*plan.cluster.calibration.notes, *_cautions(found)]
     text += [alone] if (alone := one_device(plan)) else []
+    too_big = f", and at least {found.too_big:,} do not fit in memory" if found.too_big else ""
     text.append(
-        f"{found.considered:,} layouts are legal; {found.timed:,} were simulated, and at least {found.too_big:,} "
-        "do not fit in memory. Any others were pruned because even their lower bound is slower than the last "
-        "plan shown."
+        f"{found.considered:,} layouts are legal; {found.timed:,} were simulated{too_big}. Any others were pruned "
+        "because even their lower bound is slower than the last plan shown."
     )
     cut = sorted(found.cut.items(), key=lambda item: -item[1])
     text += [f"Excluded {count} times: {RULES[name]}." for name, count in cut]

@@ -47,7 +47,7 @@ def failures_table(answer: Answer, mtbf_s: float) -> Table:
     rows = tuple(
         (
             f"{each.hosts:,}",
-            format_seconds(each.between_failures_s),
+            _format_interval(each.between_failures_s),
             each.method,
             each.failure,
             format_seconds(each.recovery_s),
@@ -60,8 +60,14 @@ def failures_table(answer: Answer, mtbf_s: float) -> Table:
         for each in answer.failures(mtbf_s)
     )
     return Table(
-        f"Failure model for plan 1, if each host fails every {format_seconds(mtbf_s)}", columns, rows, MODEL_NOTE
+        f"Failure model for plan 1, if each host fails every {_format_interval(mtbf_s)}", columns, rows, MODEL_NOTE
     )
+
+
+def _format_interval(seconds: float) -> str:
+    """Format a time between failures, in days if it is long."""
+    days = seconds / 86400
+    return f"{round(days, 1):,g} days" if days >= 2 else format_seconds(seconds)
 
 
 def _stack_note(plan: Plan) -> str:
