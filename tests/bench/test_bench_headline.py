@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from xml.etree import ElementTree
 
 import pytest
@@ -59,6 +58,10 @@ def result_of(cache):
 
 def checks_of(cache):
     return {check.name: check for check in result_of(cache).checks}
+
+
+def test_a_codec_flag_does_not_hide_the_sync_interval():
+    assert OURS.with_settings(codec="every(8)|all|int4+embeddings").period == 8
 
 
 def test_a_composed_time_counts_start_up_evaluations_and_whole_rounds(cache):
@@ -157,9 +160,10 @@ def test_the_launched_recipe_trains_what_the_rivals_and_the_curve_do(plan):
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))
-def test_all_methods_have_equally_many_valid_trials(plan):
-    trials = Counter(job.trial.method for job in plan.jobs if job.trial.method not in ("plain", "compressed"))
-    assert len(set(trials.values())) == 1
+def test_the_timed_distributed_methods_share_optimizer_and_batch_and_all_trials_are_valid(plan):
+    ours = plan.ours.trial
+    for trial in (each for each in plan.chosen if each.method not in ("plain", "one-host")):
+        assert (trial.optimizer, trial.batch) == (ours.optimizer, ours.batch)
     for job in plan.jobs:
         assert job.trial.steps % job.trial.period == 0
         assert job.recipe().optimizer_section().lr == job.trial.optimizer["lr"]

@@ -15,6 +15,8 @@ DECODER = {
     "tie_embeddings": True,
 }
 DISTILGPT2 = {"kind": "hf", "path": "distilbert/distilgpt2"}
+FINETUNING_TARGET = 2.35
+"""About 95% of the best improvement that one host reaches in 12,288 tokens: from 3.00 to 2.32 in both cases."""
 
 SCRATCH = Case(
     name="scratch",
@@ -33,6 +35,7 @@ FULL = Case(
     hosts=2,
     recipe="finetune",
     workload={"model": DISTILGPT2, "data": DATA, "lora": {"rank": 0}},
+    target=FINETUNING_TARGET,
     eval_samples=32,
     evaluations=4,
 )
@@ -42,6 +45,7 @@ LORA = Case(
     hosts=2,
     recipe="finetune",
     workload={"model": DISTILGPT2, "data": DATA, "lora": {"rank": 8}},
+    target=FINETUNING_TARGET,
     eval_samples=32,
     evaluations=4,
 )

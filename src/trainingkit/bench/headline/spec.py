@@ -9,6 +9,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.codec.flags import split_flags
 from trainingkit.core import toml
 from trainingkit.core.section import Section, check
 from trainingkit.sync.every import parse_every, takes_local_steps
@@ -60,7 +61,8 @@ class Trial(Section):
     @property
     def period(self) -> int:
         """The number of steps between two exchanges."""
-        return parse_every(self.codec).every.steps if takes_local_steps(self.codec) else self.every
+        codec, _ = split_flags(self.codec)
+        return parse_every(codec).every.steps if takes_local_steps(codec) else self.every
 
     def with_settings(self, **changes: Any) -> Trial:
         """Return a copy with other settings."""
@@ -93,7 +95,12 @@ class Job(Section):
         return period * max(1, round(self.trial.steps / self.case.evaluations / period))
 
     def for_curve(self) -> Job:
-        """Return the job that gives this one's loss curve. DDP computes what one host does with the global batch."""
+        """Return the job that gives this one's loss curve.
+
+        DDP computes what one host does with the global batch, and `compress` what `trainingkit train` does.
+        """
+        if self.trial.method == "compressed":
+            return Job(case=self.case, trial=self.trial.with_settings(method="ours"))
         if self.trial.method not in ("plain", "ddp"):
             return self
         return Job(

@@ -1,9 +1,8 @@
-"""The trials of each case: three for each method, of which the first is timed.
+"""The trials of each case. One trial of each method is timed, and `--part tune` trains the loss curves of all.
 
-The first ones are starting points and not yet the winners of a comparison. After `--part tune`, move each method's best
-trial to the front, adjust lengths that miss or far exceed the target, and set `tuned`.
-
-DDP shares the curves of one host with the same global batch, and a larger batch stands for gradient accumulation.
+The optimizer is chosen on one host, between AdamW and Muon. The timed trials of all distributed methods then share it
+and their batch size, so that they differ only in how they communicate and in their length. DDP uses the curve of one
+host with the same global batch, and a larger batch stands for gradient accumulation.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from trainingkit.bench.headline.cases import FULL, LORA, SCRATCH
-from trainingkit.bench.headline.spec import Case, Method, Plan, Trial
+from trainingkit.bench.headline.spec import Method, Plan, Trial
 
 
 def _adamw(lr: float) -> dict[str, Any]:
@@ -26,67 +25,69 @@ def _trial(method: Method, steps: int, batch: int, optimizer: dict[str, Any], **
     return Trial(method=method, steps=steps, batch=batch, optimizer=optimizer, **more)
 
 
-def _plan(case: Case, methods: list[list[Trial]], codec: str) -> Plan:
-    """Add plain DDP with AdamW, and DDP's timed trial with `codec`, which shows the effect of compression alone."""
-    ddp = next(trials for trials in methods if trials[0].method == "ddp")
-    plain = next(trial for trial in ddp if trial.optimizer["kind"] == "adamw").with_settings(method="plain")
-    compressed = ddp[0].with_settings(method="compressed", codec=codec, steps=ddp[0].steps * 5 // 4)
-    chosen = [*(trials[0] for trials in methods), plain, compressed]
-    return Plan(case, chosen, [trial for trials in methods for trial in trials[1:]], tuned=False)
-
-
-def _as_ddp(case: Case, trials: list[Trial]) -> list[Trial]:
-    return [trial.with_settings(method="ddp", batch=trial.batch // case.hosts) for trial in trials]
-
-
 def _scratch() -> Plan:
-    muon, adamw = _muon(0.03, 0.006), _adamw(0.004)
-    alone = [_trial("one-host", 256, 32, _muon(0.02, 0.006)), _trial("one-host", 160, 64, muon)]
-    alone.append(_trial("one-host", 512, 32, adamw))
-    local = _trial("local-sgd", 288, 8, muon, every=16, outer_momentum=0.5)
-    power = _trial("powersgd", 192, 16, muon, rank=16)
-    ours = _trial("ours", 288, 8, _muon(0.03, 0.006, ns_steps=4, block_rows=64))
-    rounds = ("", "outer_momentum=0.5, nesterov=true, ", "tau=2, ")
-    methods = [
-        [ours.with_settings(codec=f"every(8, {options}embeddings=true)|all|int2") for options in rounds],
-        alone,
-        _as_ddp(SCRATCH, [alone[1], alone[0], alone[2]]),
-        [local, local.with_settings(every=32), local.with_settings(optimizer=adamw, steps=576)],
-        [power, power.with_settings(rank=4, steps=256), power.with_settings(optimizer=adamw, steps=384)],
+    muon, small_batch, adamw = _muon(0.03, 0.006), _muon(0.02, 0.006), _adamw(0.004)
+    in_blocks, outer = _muon(0.03, 0.006, ns_steps=4, block_rows=64), "outer_momentum=0.5, nesterov=true"
+    chosen = [
+        _trial("ours", 168, 16, muon, codec=f"every(8, {outer}, embeddings=true)|all|int4"),
+        _trial("one-host", 256, 32, small_batch),
+        _trial("local-sgd", 192, 16, muon, every=8, outer_momentum=0.5),
+        _trial("powersgd", 192, 16, muon, rank=16),
+        _trial("ddp", 160, 16, muon),
+        _trial("compressed", 160, 16, muon, codec="all|int4+embeddings"),
+        _trial("plain", 192, 16, adamw),
     ]
-    return _plan(SCRATCH, methods, "all|int4+embeddings")
+    others = [
+        _trial("one-host", 160, 64, muon),
+        _trial("one-host", 192, 64, adamw),
+        _trial("ours", 288, 8, in_blocks, codec="every(8, embeddings=true)|all|int2"),
+        _trial("ours", 224, 8, in_blocks, codec=f"every(8, {outer}, embeddings=true)|all|int2"),
+        _trial("ours", 224, 8, in_blocks, codec="every(4, tau=2, outer_lr=1.5, embeddings=true)|all|int2"),
+        _trial("ours", 208, 8, small_batch, codec="all|int2+normalise+embeddings"),
+        _trial("ours", 208, 8, small_batch, codec="all|int4+embeddings"),
+        _trial("ours", 128, 16, muon, codec="all|int4+embeddings"),
+    ]
+    return Plan(SCRATCH, chosen, others)
 
 
 def _full() -> Plan:
-    """Local SGD has no trials: at 10 Mbit/s one round sends 164 MB, which takes longer than one host's whole run."""
-    adamw, muon = _adamw(2e-4), _muon(2e-3, 2e-4, weight_decay=0.0)
-    alone = [_trial("one-host", 48, 4, adamw), _trial("one-host", 48, 4, _adamw(4e-4)), _trial("one-host", 24, 8, muon)]
-    power = _trial("powersgd", 32, 4, adamw, rank=4)
-    ours = _trial("ours", 64, 2, adamw)
-    rounds = ("16", "16, outer_momentum=0.5, nesterov=true", "16, tau=4")
-    methods = [
-        [ours.with_settings(codec=f"every({options}, embeddings=true)|topk(0.03)|int4") for options in rounds],
-        alone,
-        _as_ddp(FULL, alone),
-        [power, power.with_settings(rank=8), power.with_settings(optimizer=muon)],
+    """Local SGD has no trial: at 10 Mbit/s one round sends 164 MB, which takes longer than one host's whole run."""
+    adamw, low_rank = _adamw(3e-4), "lowrank(16)|int4+embeddings"
+    chosen = [
+        _trial("ours", 28, 4, adamw, codec=low_rank),
+        _trial("one-host", 48, 4, _adamw(2e-4)),
+        _trial("powersgd", 32, 4, adamw, rank=4),
+        _trial("ddp", 28, 4, adamw),
+        _trial("compressed", 28, 4, adamw, codec=low_rank),
+        _trial("plain", 28, 4, adamw),
     ]
-    return _plan(FULL, methods, "lowrank(48)|int4+embeddings")
+    others = [
+        _trial("one-host", 48, 4, _adamw(4e-4)),
+        _trial("one-host", 24, 8, adamw),
+        _trial("one-host", 24, 8, _muon(2e-3, 2e-4, weight_decay=0.0)),
+        _trial("ours", 28, 4, _adamw(2e-4), codec=low_rank),
+        _trial("ours", 32, 4, adamw, codec="every(8, embeddings=true)|topk(0.05)|int4"),
+    ]
+    return Plan(FULL, chosen, others)
 
 
 def _lora() -> Plan:
-    adamw, muon = _adamw(2e-3), _muon(0.005, 2e-3, weight_decay=0.0)
-    alone = [_trial("one-host", 48, 4, adamw), _trial("one-host", 48, 4, muon), _trial("one-host", 24, 8, _adamw(4e-3))]
-    local = _trial("local-sgd", 64, 2, adamw, every=8)
-    power = _trial("powersgd", 64, 2, adamw, rank=1)
-    ours = _trial("ours", 64, 2, adamw, codec="every(4)|all|int4")
-    methods = [
-        [ours, ours.with_settings(codec="all|int4"), ours.with_settings(optimizer=muon)],
-        alone,
-        _as_ddp(LORA, alone),
-        [local, local.with_settings(outer_momentum=0.5), local.with_settings(optimizer=muon)],
-        [power, power.with_settings(rank=2), power.with_settings(optimizer=muon)],
+    adamw = _adamw(4e-3)
+    chosen = [
+        _trial("ours", 28, 4, adamw, codec="all|int4"),
+        _trial("one-host", 24, 8, adamw),
+        _trial("local-sgd", 28, 4, adamw, every=4),
+        _trial("powersgd", 28, 4, adamw, rank=2),
+        _trial("ddp", 24, 4, adamw),
+        _trial("compressed", 28, 4, adamw, codec="all|int4"),
+        _trial("plain", 24, 4, adamw),
     ]
-    return _plan(LORA, methods, "all|int4")
+    others = [
+        _trial("one-host", 48, 4, _adamw(2e-3)),
+        _trial("one-host", 48, 4, _muon(0.005, 2e-3, weight_decay=0.0)),
+        _trial("ours", 24, 4, adamw, codec="all|int4"),
+    ]
+    return Plan(LORA, chosen, others)
 
 
 PLANS = {plan.case.name: plan for plan in (_scratch(), _full(), _lora())}
