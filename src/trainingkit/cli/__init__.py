@@ -126,10 +126,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """
     from trainingkit.cli.closed_pipe import exit_on_closed_pipe
     from trainingkit.cli.rank_output import full_message, one_line, prints_full_message, show_reading
+    from trainingkit.cluster.garbage_collection import defer_full_collections
     from trainingkit.core.errors import TrainingKitError
     from trainingkit.core.exitcodes import BAD_INPUT, FAILED, INTERRUPTED
     from trainingkit.core.readings import listen_for_readings
 
+    if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"]):
+        defer_full_collections()  # the trainer resumes them once it has built the model
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on an ASCII terminal.

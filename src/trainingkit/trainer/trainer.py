@@ -14,6 +14,7 @@ from pathlib import Path
 from torch import nn
 
 from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
@@ -193,6 +194,7 @@ class Trainer:
         assert recipe.run.steps is not None
         rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps)
         seed_all(recipe.run.seed + 1 + session.data_rank)
+        resume_full_collections()
         kit = Kit(
             session,
             model,

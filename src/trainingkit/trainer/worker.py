@@ -16,6 +16,11 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
+from trainingkit.cluster.garbage_collection import defer_full_collections
+
+if __name__ == "__main__":  # before the slow imports
+    defer_full_collections()
+
 from trainingkit.cluster.launch import die_with_parent
 from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import apply_host_slot, find_place

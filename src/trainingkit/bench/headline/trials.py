@@ -74,7 +74,7 @@ def _full() -> Plan:
 def _lora() -> Plan:
     adamw = _adamw(4e-3)
     chosen = [
-        _trial("ours", 28, 4, adamw, codec="all|int4"),
+        _trial("ours", 28, 4, adamw, codec="every(4)|all|int4"),
         _trial("one-host", 24, 8, adamw),
         _trial("local-sgd", 28, 4, adamw, every=4),
         _trial("powersgd", 28, 4, adamw, rank=2),
