@@ -179,8 +179,7 @@ bench-headline: $(VENV)/.runtime ## time to a target loss against stock PyTorch 
 	@$(BIN)/trainingkit bench headline --json benchmarks/results/headline.json $(ARGS)
 
 bench-time-to-loss: $(VENV)/.runtime ## measure the time to reach plain DDP's loss on slow links; hours, or in parts: ARGS="--part curves --budget 60"
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench time-to-loss --json benchmarks/results/time-to-loss.json --page benchmarks/results/time-to-loss.html $(ARGS)
+	@$(BIN)/trainingkit bench time-to-loss $(ARGS)
 
 bench-planner: $(VENV)/.runtime ## compare the planner with published runs; seconds: make bench-planner ARGS="--file RUNS.csv"
 	@mkdir -p benchmarks/results
