@@ -54,7 +54,7 @@ def _full() -> Plan:
     """Local SGD has no trial: at 10 Mbit/s one round sends 164 MB, which takes longer than one host's whole run."""
     adamw, low_rank = _adamw(3e-4), "lowrank(16)|int4+embeddings"
     chosen = [
-        _trial("ours", 32, 4, adamw, codec="every(16, embeddings=true)|topk(0.05)|int4"),
+        _trial("ours", 32, 4, adamw, codec="every(8, embeddings=true)|topk(0.05)|int4"),
         _trial("one-host", 48, 4, _adamw(2e-4)),
         _trial("powersgd", 32, 4, adamw, rank=4),
         _trial("ddp", 28, 4, adamw),
@@ -65,7 +65,7 @@ def _full() -> Plan:
         _trial("one-host", 48, 4, _adamw(4e-4)),
         _trial("one-host", 24, 8, adamw),
         _trial("one-host", 24, 8, _muon(2e-3, 2e-4, weight_decay=0.0)),
-        _trial("ours", 32, 4, adamw, codec="every(8, embeddings=true)|topk(0.05)|int4"),
+        _trial("ours", 32, 4, adamw, codec="every(16, embeddings=true)|topk(0.05)|int4"),
         _trial("ours", 28, 4, adamw, codec=low_rank),
         _trial("ours", 28, 4, _adamw(2e-4), codec=low_rank),
     ]
