@@ -157,7 +157,7 @@ bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits
 	@$(BIN)/trainingkit bench balance --minutes 17 --json benchmarks/results/balance.json $(ARGS)
 
 .PHONY: bench-chaos
-bench-chaos: $(VENV)/.runtime ## hosts that are killed, freeze, lose their link or join; under ten minutes
+bench-chaos: $(VENV)/.runtime ## hosts that are killed, freeze, lose their link or join; 15 minutes
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench chaos --json benchmarks/results/chaos.json $(ARGS)
 

@@ -8,6 +8,7 @@ this process reaches `forward`, `backward` (after the last layers' buckets were 
 recovery).
 At `spike`, which is reached with each `forward`, the loss is multiplied by 100 instead.
 At `late`, backward starts only after a peer was lost, and the process is killed if it still reaches the first layer.
+At `slow_link`, a joining process finds its link too slow to catch up while the others train.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
 """
 
@@ -89,8 +90,10 @@ def counting(pause_s: float = 0.0) -> nn.Module:
 def _install_faults() -> None:
     from trainingkit.core.errors import PeerLost
     from trainingkit.trainer.loop.engine import StepEngine
-    from trainingkit.trainer.membership import merge
+    from trainingkit.trainer.membership import download, merge
 
+    if is_due("slow_link") is not None:
+        download.MIN_PROBED_STATE_BYTES = download.MAX_MESSAGE_SHARE = 0
     copy_differences, reduce = merge._copy_differences, StepEngine.reduce
 
     def struck_merge(*arguments: Any) -> str:

@@ -36,6 +36,19 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
 
 
 @pytest.mark.long
+def test_a_host_that_could_never_catch_up_receives_the_state_only_once(hosts):
+    hosts.train("1:2", *ENDLESS, f"sync.codec={INT4}", strikes={1: "forward:3:SIGKILL"})
+    hosts.finish(1, 1)
+    shutil.rmtree(hosts.run(1).root)
+    hosts.join(1, via=0, strike="slow_link:1:SIGKILL")
+    stop(hosts, 0, 1)
+    assert check_each_sample_once([hosts.run(0), hosts.run(1)])[-1] == 2
+    assert "too slow to catch up while the run continues" in hosts.commands[1].stdout()
+    model_bytes = sum(each.nbytes for each in final_weights(hosts.run(1))[1].values())
+    assert 0 < own_join(hosts, 1)["received_bytes"] <= model_bytes
+
+
+@pytest.mark.long
 def test_a_frozen_host_is_named_and_dropped_and_rejoins_when_it_thaws(hosts):
     overrides = (*ENDLESS, f"sync.codec={INT4}", "membership.grace_s=5")
     hosts.train("1:2", *overrides, strikes={1: "forward:3:SIGSTOP"})

@@ -42,14 +42,22 @@ def measure_goodput(spec: ChaosSpec, findings: Findings, folder: Path, show: Sho
         kills_s, joins = _kill_every_minute(spec, job, findings, wraps, show)
         steps = job.history.steps()
         usual_s = usual_step_s(steps, joins)
-        whole = [begin_s for begin_s in kills_s if begin_s + PERIOD_S <= steps[-1].time_s] or kills_s[:1]
-        for begin_s in whole:
-            of_alive, of_all = goodput(steps, usual_s, begin_s, begin_s + PERIOD_S)
+        for begin_s, end_s in periods(kills_s, [end_s for _, end_s in joins], steps[-1].time_s):
+            of_alive, of_all = goodput(steps, usual_s, begin_s, end_s)
             findings.goodput.append(of_alive)
             findings.of_all_hosts.append(of_all)
         job.compare_replicas(findings, job.alive)
         last = job.history.last_eval
         findings.loss = last.metrics["loss"] if last is not None and last.step == spec.steps else None
+
+
+def periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float) -> list[tuple[float, float]]:
+    """Return the minute after each kill, extended to the end of its rejoin so that no pause is left out.
+
+    Periods that end after the run's last step, at `last_s`, are dropped unless there is no other.
+    """
+    found = [(begin_s, max(begin_s + PERIOD_S, end_s)) for begin_s, end_s in zip(kills_s, rejoined_s, strict=True)]
+    return [period for period in found if period[1] <= last_s] or found[:1]
 
 
 def _kill_every_minute(

@@ -32,7 +32,7 @@ class ChaosSpec(Section):
     seed: int = Field(default=0, description="seed of the victims and moments")
     link: str = Field(default="100mbit", description="rate of each host's link")
     scale: Literal["full", "tiny"] = Field(default="full", description="size of the model")
-    minutes: float = Field(default=10.0, gt=0, description="total time limit")
+    minutes: float = Field(default=20.0, gt=0, description="total time limit")
 
     @field_validator("link")
     @classmethod

@@ -21,7 +21,7 @@ def bench_chaos(
     seed: int = 0,
     link: str = "100mbit",
     scale: str = "full",
-    minutes: float = 10.0,
+    minutes: float = 20.0,
     folder: Path | None = None,
     json_: Annotated[Path | None, Parameter(name="--json")] = None,
     page: Path | None = None,

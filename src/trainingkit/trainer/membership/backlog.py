@@ -7,6 +7,7 @@ An entry is one step of gradient exchange, in the journal's format, or one sync 
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 import zlib
 from collections import deque
@@ -25,6 +26,7 @@ from trainingkit.trainer.loop.step_result import StepResult
 from trainingkit.trainer.membership.transfer import tensor_bytes
 
 SAMPLE_ELEMENTS = 16
+RECENT_ENTRIES = 8
 ROUNDS = -1
 """Replaces the step in the cursor of a global model, which rounds change and steps do not."""
 
@@ -34,7 +36,7 @@ Entry = dict[str, Any]
 
 
 class Backlog:
-    """The latest entries, up to `limit_bytes`. Only `since` may be called from another thread.
+    """The latest entries, up to `limit_bytes`. Only `since` and `bytes_per_s` may be called from another thread.
 
     Attributes:
         downloads: While this is not empty, the limit is its largest value if that is higher.
@@ -45,6 +47,7 @@ class Backlog:
         self._limit_bytes = limit_bytes
         self._lock = threading.Lock()
         self._entries: deque[tuple[Cursor, int, Entry]] = deque()
+        self._recent: deque[tuple[float, int]] = deque(maxlen=RECENT_ENTRIES)
         self._bytes = 0
         self._latest: Cursor | None = None
         self._gradients: GradientCollector | None = None
@@ -54,6 +57,8 @@ class Backlog:
     def listen(self, sync: Sync, state: TrainState, ranks: int) -> bool:
         """Collect the messages of a new synchronizer. Return whether steps must be probed for `add`."""
         self._gradients, self._rounds, self._ranks = None, None, ranks
+        with self._lock:
+            self._recent.clear()
         if not self._limit_bytes:
             return False
         if (rounds := sync.round_messages) is not None:
@@ -103,6 +108,13 @@ class Backlog:
         fits = sum(size for _, size, _ in entries[first:]) <= max_bytes
         return [entry for _, _, entry in entries[first:]] if fits else None
 
+    def bytes_per_s(self) -> float:
+        """Return the rate at which the current members have recently added entries, or 0 if it is unknown."""
+        with self._lock:
+            recent = list(self._recent)
+        seconds = time.monotonic() - recent[0][0] if recent else 0.0
+        return sum(size for _, size in recent[1:]) / seconds if seconds else 0.0
+
     def _add_round(self, landed: FragmentMessages) -> None:
         assert self._rounds is not None
         rows = [each.to("cpu", copy=True) for each in landed.rows]
@@ -124,6 +136,7 @@ class Backlog:
                 self._entries.clear()
                 self._bytes = 0
             self._entries.append((before, size, entry))
+            self._recent.append((time.monotonic(), size))
             self._bytes, self._latest = self._bytes + size, latest
             limit_bytes = max([self._limit_bytes, *self.downloads.copy().values()])
             while self._bytes > limit_bytes:

@@ -311,8 +311,14 @@ class MembershipChanges:
             introduction.check_and_prepare(hello, donor, self._state, self._loop.session)
             self._pretrained = replica.omitted = hello[PRETRAINED]
             size = format_bytes(hello["state_bytes"])
-            self._tell(f"Catching up with {donor.host} while the run continues. The full training state is {size}.")
-            download.update(replica, self._progress)
+            if download.can_catch_up(hello["state_bytes"]):
+                self._tell(f"Catching up with {donor.host} while the run continues. The full training state is {size}.")
+                download.update(replica, self._progress)
+            else:
+                self._tell(
+                    f"The link to {donor.host} is too slow to catch up while the run continues. "
+                    f"The run pauses to send at most {size}."
+                )
         finally:
             with contextlib.suppress(PeerLost):
                 download.close()

@@ -4,9 +4,11 @@ The joiner and one member, its donor, form a Gloo group of their own, which the 
 
     hello      the donor's settings and inputs, which the joiner compares with its own
     messages   the backlog since the joiner's state, if it exists and is smaller than the state
+    probe      filler bytes that measure the link, and the rate at which the backlog grows
     state      the tensors that differ, from a copy that the donor's training thread takes between two steps
 
-The joiner asks for messages until it is a few steps behind. `merge` closes that gap when it is admitted.
+The joiner asks for messages until it is a few steps behind. `merge` closes that gap when it is admitted. If the
+run produces messages faster than the link can deliver them, a copy would be outdated on arrival, so none is requested.
 """
 
 from __future__ import annotations
@@ -15,10 +17,12 @@ import datetime
 import math
 import queue
 import threading
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.limits import available_memory
@@ -40,6 +44,9 @@ NEAR_STEPS = 2
 """A joiner asks to be admitted once a reply has at most this many entries, or no fewer than the one before."""
 MEMORY_SHARE = 0.5
 """The donor copies its state only if that takes at most this share of its host's available memory."""
+MIN_PROBED_STATE_BYTES, MAX_PROBE_BYTES = 16 << 20, 256 << 20
+MAX_MESSAGE_SHARE = 2 / 3
+"""The share of the link above which replay cannot catch up, because the donor also sends its own gradients."""
 
 _Copy = tuple[SharedState, dict[str, Any]]
 
@@ -89,6 +96,9 @@ class Donor:
             return self.hello
         if request["kind"] == "messages":
             return self._backlog.since(request["cursor"], max_bytes=self.hello["state_bytes"])
+        if request["kind"] == "probe":
+            filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // 32), dtype=torch.uint8)
+            return {"filler": filler, "bytes_per_s": self._backlog.bytes_per_s()}
         copied: Future[_Copy | None] = Future()
         self._wanted.put(copied)
         if (copy := copied.result(self._timeout_s)) is None:
@@ -115,6 +125,15 @@ class Download:
     def hello(self) -> dict[str, Any]:
         """Return the donor's `hello`."""
         return self._ask({"kind": "hello"})
+
+    def can_catch_up(self, state_bytes: int) -> bool:
+        """Return whether the link is fast enough to replay the steps that the run takes during a download."""
+        if state_bytes < MIN_PROBED_STATE_BYTES:
+            return True
+        began_s = time.monotonic()
+        probe = self._ask({"kind": "probe"})
+        link_bytes_per_s = probe["filler"].nbytes / (time.monotonic() - began_s)
+        return probe["bytes_per_s"] < MAX_MESSAGE_SHARE * link_bytes_per_s
 
     def update(self, replica: Replica, progress: Progress) -> None:
         """Download messages or tensors until `replica` is as close to the members' state as it can get."""
