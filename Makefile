@@ -159,7 +159,8 @@ bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits
 .PHONY: bench-chaos
 bench-chaos: $(VENV)/.runtime ## hosts that are killed, freeze, lose their link or join; 15 minutes
 	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench chaos --json benchmarks/results/chaos.json $(ARGS)
+	@$(BIN)/trainingkit bench chaos --parts kills,local-kills,torchrun --json benchmarks/results/chaos.json $(ARGS); kills=$$?; \
+		$(BIN)/trainingkit bench chaos --parts goodput,loss,faults,torchft --json benchmarks/results/chaos-joins.json $(ARGS) && exit $$kills
 
 bench-update: $(VENV)/.runtime ## measure large optimizer updates, kit.step overhead and 8-bit states; five minutes
 	@mkdir -p benchmarks/results

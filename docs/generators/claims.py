@@ -92,9 +92,8 @@ def _balance(result: Result) -> tuple[str, str]:
 
 def _recovery(result: Result) -> tuple[str, str]:
     names = {"torchrun": "A torchrun restart", "torchft": "torchft"}
-    rivals = [
-        f" {names[row['series']]} paused for {row['pause_s']:.1f} s." for row in result.rows if row["series"] in names
-    ]
+    rows = [*result.rows, *load("chaos-joins").rows]
+    rivals = [f" {names[row['series']]} paused for {row['pause_s']:.1f} s." for row in rows if row["series"] in names]
     kills = sum(row["series"] == "kills" for row in result.rows)
     return PARTLY, (
         f"Over {kills} kills among two to five simulated hosts, the median pause was "
@@ -125,10 +124,11 @@ def _update(result: Result) -> tuple[str, str]:
 
 
 def _steps(result: Result) -> tuple[str, str]:
-    ours, plain = find_row(result, judged=True), find_row(result, name="plain")
+    case = result.facts["cases"]["scratch"]
+    muon, adamw = (find_row(result, kind="trial", case="scratch", method=method) for method in ("ddp", "plain"))
     return NOT_MEASURED, (
-        f"No benchmark minimizes steps. The slow-link recipe, with its smaller batch, took {ours['steps_to_loss']:.0f} "
-        f"steps to the loss that plain DDP reached in {plain['steps_to_loss']:.0f}, for {_network_scale(result)}."
+        f"No benchmark minimizes steps. On a small decoder, Muon took {muon['steps_to_target']} steps to a loss of "
+        f"{case['target']}. AdamW, with one untuned trial, was at {adamw['final_loss']:.2f} after {adamw['steps']}."
     )
 
 
@@ -206,7 +206,7 @@ CLAIMS = (
         f"The dense bf16 peak is {A100_FLOPS / 1e12:.0f} TFLOP/s. The claim is {2400e12 / A100_FLOPS:.1f} times that.",
         verdict=IMPOSSIBLE,
     ),
-    Claim("83% fewer steps", _NO_BOUND, "time-to-loss", _steps),
+    Claim("83% fewer steps", _NO_BOUND, "headline", _steps),
     Claim(
         "19.7x per dollar",
         f"At the same price and work, an A100 at 120 TFLOP/s can gain at most {A100_FLOPS / 120e12:.1f}x.",

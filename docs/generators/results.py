@@ -42,14 +42,11 @@ def full(*names: str) -> str:
 
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
-    chart = {"headline.svg": headline_svg(load("headline"))} if (RESULTS / "headline.json").is_file() else {}
-    return pictures([load("frontier"), load("frontier-3-seeds")]) | chart
+    return pictures([load("frontier"), load("frontier-3-seeds")]) | {"headline.svg": headline_svg(load("headline"))}
 
 
 def headline() -> str:
-    """Render the headline result with its chart, or say that none is stored."""
-    if not (RESULTS / "headline.json").is_file():
-        return "**No result is stored yet**, so this page makes no claim about speed."
+    """Render the headline result with its chart."""
     return f"![Seconds from launch to the target loss](headline.svg)\n\n{full('headline')}"
 
 

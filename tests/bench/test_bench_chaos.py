@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from trainingkit import cli
-from trainingkit.bench.chaos.goodput import periods
+from trainingkit.bench.chaos.goodput import find_periods
 from trainingkit.bench.chaos.history import History, goodput, usual_step_s
 from trainingkit.bench.chaos.kills import ANY, EXCHANGE, FIRST, RECOVERY, plan_kills
 from trainingkit.bench.chaos.run import result_of
@@ -61,8 +61,8 @@ def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
 
 
 def test_a_period_of_goodput_includes_a_rejoin_that_takes_longer_than_the_minute() -> None:
-    assert periods([0.0, 60.0, 135.0], [30.0, 135.0, 170.0], last_s=180.0) == [(0.0, 60.0), (60.0, 135.0)]
-    assert periods([0.0], [30.0], last_s=40.0) == [(0.0, 60.0)]
+    assert find_periods([0.0, 60.0, 135.0], [30.0, 135.0, 170.0], last_s=180.0) == [(0.0, 60.0), (60.0, 135.0)]
+    assert find_periods([0.0], [30.0], last_s=40.0) == [(0.0, 60.0)]
 
 
 def test_goodput_counts_pauses_slowed_steps_and_repeated_steps_as_losses() -> None:

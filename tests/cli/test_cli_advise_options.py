@@ -24,7 +24,9 @@ def pasted(line: str) -> list[str]:
     return words[1::2]
 
 
-@pytest.mark.parametrize("before", [[], OTHERWISE], ids=["default", "otherwise"])
+@pytest.mark.parametrize(
+    "before", [[], OTHERWISE, ["sync.codec=all|int2+normalise+embeddings"]], ids=["default", "otherwise", "flags"]
+)
 @pytest.mark.parametrize("level", ALL_LEVELS, ids=str)
 def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str]) -> None:
     overrides = pasted(paste_line(level, load_recipe("default", before).sync))

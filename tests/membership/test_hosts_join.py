@@ -5,9 +5,11 @@ import signal
 from types import SimpleNamespace
 
 import pytest
+import torch
 from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, check_replicas, final_weights, records_of
 
 from trainingkit.core.records import StepRecord
+from trainingkit.trainer.membership import backlog
 from trainingkit.trainer.membership.notices import resized_hosts
 
 
@@ -133,3 +135,17 @@ def test_a_host_whose_launcher_is_killed_leaves_and_rejoins(hosts):
     hosts.expect(1, r"received .* to catch up")
     stop(hosts, 0, 1)
     check_replicas([hosts.run(0), hosts.run(1)])
+
+
+def test_the_backlog_reports_the_recent_rate_of_its_entries(monkeypatch):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(backlog, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    entries = backlog.Backlog(10**6)
+    assert entries.bytes_per_s() == 0
+    for step in range(1, 21):
+        clock.now_s = 2.0 * step
+        entry = {"blobs": {"bucket": torch.zeros(1000 if step < 10 else 300, dtype=torch.uint8)}}
+        entries._append((step - 1, None), entry, latest=(step, None))
+    assert entries.bytes_per_s() == pytest.approx(150)
+    clock.now_s += 1000
+    assert entries.bytes_per_s() < 3, "a run that has stopped adds nothing"

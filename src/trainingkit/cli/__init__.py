@@ -132,7 +132,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from trainingkit.core.readings import listen_for_readings
 
     if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"]):
-        defer_full_collections()  # the trainer resumes them once it has built the model
+        defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on an ASCII terminal.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 
 DEFAULT_THRESHOLD, DEFERRED_THRESHOLD = 10, 1000
-"""Collections of the middle generation that precede a full collection."""
+"""Values of the generation-2 threshold of `gc.set_threshold`."""
 
 
 def defer_full_collections() -> None:

@@ -27,12 +27,12 @@ MODEL_NOTE = (
 )
 
 MEASURED_HOSTS = 3
-REGROUP_S = 1.0
-"""From a host's exit until the survivors have new process groups. Measured with `bench chaos --scale tiny`."""
-RESTART_S = 43.0
-"""From a host's exit until torchrun's new workers train. Measured once, on a busy machine."""
-START_S = 10.0
-"""From the start of `trainingkit join` until the host can receive the state. Assumed."""
+REGROUP_S = 0.8
+"""From a host's exit until the survivors train again. In `bench chaos`, the median of the pause minus half a step."""
+RESTART_S = 26.0
+"""From a host's exit until torchrun's new workers train. Measured once by `bench chaos`."""
+START_S = 16.0
+"""From the start of `trainingkit join` until the host can receive the state: `bench chaos`'s join minus its pause."""
 LINK_SHARE = 0.9
 """Assumed: the fraction of the link rate that a transfer of the state reaches."""
 PEER_S = 0.005

@@ -42,7 +42,7 @@ def measure_goodput(spec: ChaosSpec, findings: Findings, folder: Path, show: Sho
         kills_s, joins = _kill_every_minute(spec, job, findings, wraps, show)
         steps = job.history.steps()
         usual_s = usual_step_s(steps, joins)
-        for begin_s, end_s in periods(kills_s, [end_s for _, end_s in joins], steps[-1].time_s):
+        for begin_s, end_s in find_periods(kills_s, [end_s for _, end_s in joins], steps[-1].time_s):
             of_alive, of_all = goodput(steps, usual_s, begin_s, end_s)
             findings.goodput.append(of_alive)
             findings.of_all_hosts.append(of_all)
@@ -51,7 +51,7 @@ def measure_goodput(spec: ChaosSpec, findings: Findings, folder: Path, show: Sho
         findings.loss = last.metrics["loss"] if last is not None and last.step == spec.steps else None
 
 
-def periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float) -> list[tuple[float, float]]:
+def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float) -> list[tuple[float, float]]:
     """Return the minute after each kill, extended to the end of its rejoin so that no pause is left out.
 
     Periods that end after the run's last step, at `last_s`, are dropped unless there is no other.
@@ -63,7 +63,10 @@ def periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float
 def _kill_every_minute(
     spec: ChaosSpec, job: Job, findings: Findings, wraps: Sequence[Wrap], show: Show
 ) -> tuple[list[float], list[tuple[float, float]]]:
-    """Disturb the run until it ends. Return the times of the kills, and the periods in which a host was joining."""
+    """Disturb the run until it ends. Return the times of the kills, and the periods in which a host was joining.
+
+    Such a period includes the step in which the hosts wait for the snapshot that follows the join.
+    """
     draw = random.Random(f"{spec.seed}/{SERIES}")
     kills_s: list[float] = []
     joins: list[tuple[float, float]] = []
@@ -84,7 +87,7 @@ def _kill_every_minute(
         job.alive.add(victim)
         job.until(lambda since_s=began_s: len(job.steps_together(since_s)) > 2 or not steps_left(), "rejoin")
         together = job.steps_together(began_s)
-        joins.append((began_s, together[0].time_s if together else math.inf))
+        joins.append((began_s, together[:3][-1].time_s if together else math.inf))
         if len(together) > 2:
             rejoin_s = together[0].time_s - began_s
             findings.outcomes.append(job.outcome("rejoin", began_s, together[0], others, rejoin_s=rejoin_s))

@@ -39,7 +39,7 @@ NOTES = [
     "A pause is the longest gap between two steps of the remaining hosts, minus their usual step time. It "
     "includes the interrupted step. For a freeze or a partition it includes the grace period.",
     "goodput is the fraction of a minute with one kill and one rejoin that was spent on steps, each counted at its "
-    "undisturbed duration on the hosts that trained it.",
+    "undisturbed duration on the hosts that trained it. The minute is extended if the rejoin takes longer.",
     "loss_gap is the distance from the undisturbed run of the same seed, divided by the range of all seeds.",
 ]
 

@@ -1,8 +1,8 @@
 """The trials of each case. One trial of each method is timed, and `--part tune` trains the loss curves of all.
 
-The optimizer is chosen on one host, between AdamW and Muon. The timed trials of all distributed methods then share it
-and their batch size, so that they differ only in how they communicate and in their length. DDP uses the curve of one
-host with the same global batch, and a larger batch stands for gradient accumulation.
+The optimizer is chosen on one host, between AdamW and Muon. The timed trials of all distributed methods but plain DDP
+then share it and their batch size, so that they differ only in how they communicate and in their length. DDP uses the
+curve of one host with the same global batch, and a larger batch stands for gradient accumulation.
 """
 
 from __future__ import annotations

@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 def overrides_of(level: Level, sync: SyncSection) -> list[str]:
     """Return the `--set` overrides that change the recipe's `sync` section to this level."""
     changes: dict[str, object] = {"codec": level.setting}
-    if level.normalise != sync.normalise:
+    # Settings that are already on are repeated, because they may come from flags of the codec that is replaced.
+    if level.normalise or sync.normalise:
         changes["normalise"] = level.normalise
-    if _adds_embeddings(level, sync) and sync.embeddings is None:
+    if _adds_embeddings(level, sync):
         changes["embeddings"] = True
     if sync.adaptive and not level.normalise:
         changes["adaptive"] = False

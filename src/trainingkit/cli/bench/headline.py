@@ -24,7 +24,7 @@ def bench_headline(
 ) -> int:
     """Time `trainingkit train` against stock PyTorch, from launch to a target loss on slow links.
 
-    The rivals are one host alone, DDP, PowerSGD and local SGD. It is sized for about 30 minutes on two cores and
+    The rivals are one host alone, DDP, PowerSGD and local SGD. It takes about an hour on two cores and
     downloads distilgpt2. All measurements are cached, so parts can be run separately and interrupted. The parts that
     measure time need an idle machine and the right to create network namespaces.
 

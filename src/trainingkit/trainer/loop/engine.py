@@ -344,7 +344,7 @@ class StepEngine:
         self._clock.add(("backward", "stall"), begin, ready, end)
 
     def _abort_if_peer_lost(self) -> None:
-        """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes are kept."""
+        """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes continue."""
         if self._in_backward and not self.is_local_step:
             self._session.raise_if_interrupted()
 

@@ -317,7 +317,7 @@ class MembershipChanges:
             else:
                 self._tell(
                     f"The link to {donor.host} is too slow to catch up while the run continues. "
-                    f"The run pauses to send at most {size}."
+                    f"The run pauses to send up to about {size}."
                 )
         finally:
             with contextlib.suppress(PeerLost):

@@ -44,7 +44,10 @@ NEAR_STEPS = 2
 """A joiner asks to be admitted once a reply has at most this many entries, or no fewer than the one before."""
 MEMORY_SHARE = 0.5
 """The donor copies its state only if that takes at most this share of its host's available memory."""
-MIN_PROBED_STATE_BYTES, MAX_PROBE_BYTES = 16 << 20, 256 << 20
+MIN_PROBED_STATE_BYTES = 16 << 20
+"""A smaller state is downloaded without a probe, which would measure little but latency."""
+PROBE_DIVISOR, MAX_PROBE_BYTES = 32, 256 << 20
+"""A probe is this fraction of the state, up to a limit."""
 MAX_MESSAGE_SHARE = 2 / 3
 """The share of the link above which replay cannot catch up, because the donor also sends its own gradients."""
 
@@ -97,7 +100,7 @@ class Donor:
         if request["kind"] == "messages":
             return self._backlog.since(request["cursor"], max_bytes=self.hello["state_bytes"])
         if request["kind"] == "probe":
-            filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // 32), dtype=torch.uint8)
+            filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // PROBE_DIVISOR), dtype=torch.uint8)
             return {"filler": filler, "bytes_per_s": self._backlog.bytes_per_s()}
         copied: Future[_Copy | None] = Future()
         self._wanted.put(copied)
