@@ -34,6 +34,7 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
     sizes = check_each_sample_once([hosts.run(host) for host in range(3)])
     assert sizes[0] == sizes[-1] == 3 and sizes.count(2) > 1
     assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
+    assert "Run it on one host only" in hosts.commands[0].stdout()
     assert {each.step for each in records_of(hosts.run(0), StepRecord)} == set(range(1, len(sizes) + 1))
 
 

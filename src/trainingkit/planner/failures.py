@@ -23,7 +23,8 @@ SCALES = (10, 100, 1000, MAX_HOSTS)
 """The host counts that are shown besides the cluster's own."""
 MODEL_NOTE = (
     "This is a model, not a measurement: its times come from at most five CPU hosts. Other host counts keep the "
-    "plan's step time. Only plain replicas recover in process; restarts assume a spare host."
+    "plan's step time. Only plain replicas (--fix tp=1,pp=1,shard=0) recover in process, with --hosts MIN:MAX. "
+    "Restarts assume a spare host."
 )
 
 MEASURED_HOSTS = 3

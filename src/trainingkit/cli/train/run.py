@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_command
+from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.restart import train_on_workers
 from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.rank import Place, find_place
@@ -98,6 +99,8 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
         return verdict.exit_code
     if verdict.exit_code == exitcodes.PREEMPTED:
         print_line(f"{verdict.message}\n  next step: {next_step(run, 'train again')}")
+        if HostRecord.read(run).hosts > 1:
+            print_line("             Run it on one host only. It prints the join command for the others.")
     else:
         lines = [
             f"error: {verdict.message}",
