@@ -17,6 +17,7 @@ import torch, torch.distributed as dist
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.rendezvous import join, leave
 from trainingkit.cluster.rank import find_place
+from trainingkit.cluster.worker_exit import run_and_exit
 
 torch.set_num_threads(1)
 assert socket.gethostbyname(socket.gethostname()) == "127.0.1.1"
@@ -25,7 +26,7 @@ for each in (group, new_group([0, 1], 20)):  # the trainer's, and one as `compre
     x = torch.ones(3)
     dist.all_reduce(x, group=each)
     print(x.tolist(), os.environ.get("GLOO_SOCKET_IFNAME"))
-leave()
+run_and_exit(leave)  # Gloo's threads can abort the interpreter's shutdown while a group is still referenced
 """
 
 

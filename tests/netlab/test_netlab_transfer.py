@@ -10,13 +10,14 @@ SCRIPT = """
 import datetime, random
 import torch.distributed as dist
 from trainingkit.cluster.transfer import send_bytes
+from trainingkit.cluster.worker_exit import run_and_exit
 
 dist.init_process_group("gloo")
 group = dist.new_group(timeout=datetime.timedelta(seconds=10))
 data = random.Random(0).randbytes(4_000_000)  # 16 s at 2 Mbit/s
 received = send_bytes(data if group.rank() == 0 else None, group, receivers=[1])
 print(received == data)
-dist.destroy_process_group()
+run_and_exit(dist.destroy_process_group)
 """
 
 
