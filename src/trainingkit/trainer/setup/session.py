@@ -145,7 +145,7 @@ class Session:
         """
         if self.peers is not None:
             self.peers.check()
-        if exchanged and is_gpu(self.device):
+        if exchanged and self.membership is not None and is_gpu(self.device):
             self.raise_if_interrupted()
 
     def raise_if_interrupted(self) -> None:
