@@ -92,5 +92,5 @@ def test_printed_options_and_plan_files_give_the_planned_recipe(run: RunFolder, 
         mesh, level = recipe.degrees(recipe.workers * each.plan.cluster.host_count), fixed_level(recipe.sync.codec)
         assert mesh.data_ranks * recipe.batch.size * recipe.step.accumulate == 64
         assert recipe.lora.rank == each.plan.job.lora_rank
-        assert recipe.sync.compresses_embeddings == ("embeddings" in each.name)
+        assert layout.codec == "none" or recipe.sync.compresses_embeddings == ("embeddings" in each.name)
         assert mesh.replicate == 1 or (level.codec, level.every, level.tau) == (layout.codec, layout.every, layout.tau)

@@ -68,8 +68,8 @@ def _recipe_tables(plan: Plan) -> dict[str, Any]:
             sync["codec"] = f"every({layout.every}{f', tau={layout.tau}' if layout.tau else ''})|{layout.codec}"
         elif layout.codec != "none" or job.trainer:
             sync["codec"] = layout.codec
-    if job.compress_embeddings and layout.codec != "none":
-        sync["embeddings"] = True
+    if layout.codec != "none" and (job.compress_embeddings or "codec" in sync):
+        sync["embeddings"] = job.compress_embeddings  # also if false, because the recipe may have it on
     tables: dict[str, Any] = {"sync": sync}
     if job.lora_rank or (job.trainer and job.trainer.pretrained):
         tables["lora"] = {"rank": job.lora_rank}
