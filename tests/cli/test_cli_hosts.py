@@ -108,7 +108,9 @@ def test_a_signal_stops_both_hosts_and_either_resumes(machines, host, number):
     runs.append(machines.join(1, "--set", "snapshot.keep=8"))
     wait_for_step(runs[0], 2)
     runs[host].signal(number)
-    assert all("trainingkit resume runs/job --hosts 2" in end.stdout for end in finish(75, *runs))
+    first, second = finish(75, *runs)
+    assert "trainingkit resume runs/job --hosts 2 --listen 127.0.0.1:0\n" in first.stdout
+    assert "trainingkit resume runs/job --hosts 2\n" in second.stdout
     step = saved_step(machines.runs[0])
     assert saved_step(machines.runs[1]) == step >= 2
     resumed = machines.coordinate(host, "resume", "runs/job", "--set", f"run.steps={step + 2}")

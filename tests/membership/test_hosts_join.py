@@ -35,6 +35,8 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
     assert sizes[0] == sizes[-1] == 3 and sizes.count(2) > 1
     assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
     assert "Run it on one host only" in hosts.commands[0].stdout()
+    assert hosts.commands[2].stdout().count("is preparing to join") == 1
+    assert "trainingkit resume" not in "".join(log.read_text() for log in hosts.run(1).root.glob("logs/*.log"))
     assert {each.step for each in records_of(hosts.run(0), StepRecord)} == set(range(1, len(sizes) + 1))
 
 

@@ -45,6 +45,13 @@ def test_a_failing_tracker_is_reported_and_training_finishes(tmp_path, monkeypat
     assert "The tensorboard tracker failed" in capsys.readouterr().out
 
 
+def test_the_printed_tensorboard_command_names_the_folder_with_the_events(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    tracked_script.train("tensorboard", 1)
+    folder = capsys.readouterr().out.partition("tensorboard --logdir ")[2].splitlines()[0]
+    assert list(Path(folder).glob("events.out.tfevents.*"))
+
+
 def test_a_missing_package_is_reported(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "wandb", None)

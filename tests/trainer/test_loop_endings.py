@@ -12,6 +12,7 @@ import signal
 from collections import namedtuple
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -268,6 +269,18 @@ def test_progress_lines(capsys: pytest.CaptureFixture[str]) -> None:
     assert [line.split()[1] for line in shown[:-1]] == ["2/6", "3/6", "6/6"]
     assert all("loss 1.2500" in line and "2 k tokens/s" in line and "network wait 50%" in line for line in shown[:-1])
     assert shown[-1] == "step 6  validation loss 1.5000  bits per byte 2.0000  (8 samples, 250 ms)"
+
+
+def test_the_time_estimate_omits_the_initial_evaluation_and_the_first_step(capsys, monkeypatch) -> None:
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("trainingkit.trainer.callbacks.progress.time", clock)
+    lines = LineProgress(13, every=3, start_step=0)
+    for step, now_s in enumerate([40.0, 42.0, 44.0], start=1):
+        clock.now_s = now_s
+        lines.step(StepSummary(step, 1.0, 100, 2.0, 0.0, 0))
+    first, third = capsys.readouterr().out.splitlines()
+    assert first.endswith("40 s so far")
+    assert third.endswith("about 20 s left")
 
 
 def test_a_progress_line_is_of_all_steps_since_the_one_before(capsys: pytest.CaptureFixture[str]) -> None:

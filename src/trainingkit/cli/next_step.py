@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def resume_command(run: RunFolder) -> str:
-    """Return the shell command that resumes the run on as many hosts as before."""
-    record = HostRecord.read(run)
-    return f"trainingkit resume {shlex.quote(short_path(run.root))}" + (
-        f" --hosts {record.option}" if record.hosts > 1 else ""
-    )
+    """Return the shell command that resumes the run on as many hosts as before, listening on the same address."""
+    record, words = HostRecord.read(run), ["trainingkit", "resume", short_path(run.root)]
+    if record.hosts > 1:
+        words += ["--hosts", record.option, *(["--listen", record.listen] if record.listen else [])]
+    return shlex.join(words)
 
 
 def command_after_training(run: RunFolder) -> str:

@@ -60,5 +60,9 @@ class TrackerSection(Section):
     def open(self, run: TrackedRun) -> Tracker:
         """Create the tracker's run, or continue the one with the same `run.id`."""
 
+    def viewer_command(self, run: TrackedRun) -> str | None:
+        """Return a shell command that displays the metrics, if there is one. It is printed when training starts."""
+        return None
+
 
 TRACKERS: Registry[type[TrackerSection]] = Registry("tracker", "trainingkit.trackers.kinds")

@@ -70,6 +70,13 @@ def has_snapshots(run: RunFolder) -> bool:
     return _has_disk_snapshots(run) or (run.snapshots.is_dir() and left_in_memory(run.snapshots))
 
 
+def announce_checks() -> None:
+    """Say once per host what precedes training, because reading the data and downloading the model can take long."""
+    if find_place().local_rank == 0:
+        sys.stdout.write("Checking the data and the model, and downloading what is missing.\n")
+        sys.stdout.flush()
+
+
 def show_warnings(info: DataInfo) -> None:
     """Print the overview of the data and the warnings, once per host."""
     if find_place().local_rank == 0:

@@ -45,11 +45,18 @@ def run_elastic_host(
     """
     job = ElasticJob(recipe, Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)), print_line)
     own_offer = replace(offer, recipe=shared_table(recipe), resuming=True)
+    announced: set[str] = set()
 
     def current_offer() -> dict[str, Any] | None:
         return asdict(replace(own_offer, members=job.addresses)) if job.members else None
 
-    def record_position() -> None:
+    def announce_joiner(ip: str) -> None:
+        if ip not in announced:  # a joiner asks twice
+            announced.add(ip)
+            print_line(f"A host at {ip} is preparing to join. Training continues meanwhile.")
+
+    def on_members_change() -> None:
+        announced.clear()
         hosts = list(dict.fromkeys(member.host_id for member in job.members))
         if owns_folder and job.host_id in hosts:
             record = replace(HostRecord.read(run), min_hosts=offer.min_hosts, hosts=offer.max_hosts)
@@ -57,13 +64,13 @@ def run_elastic_host(
                 replace(record, position=hosts.index(job.host_id)).write(run)
 
     kills = MemoryKills(recipe, run)
-    with contextlib.closing(JoinServer(Address(slot.local_addr, port), current_offer)) as server:
+    with contextlib.closing(JoinServer(Address(slot.local_addr, port), current_offer, announce_joiner)) as server:
         print_line(f"Hosts can join with: trainingkit join {server.address}")
         with tempfile.TemporaryDirectory() as folder:
             recipe_file = Path(folder, "recipe.toml")  # on a shared disk, the stored recipe has another host's paths
             recipe_file.write_text(resolved_text(recipe), encoding="utf-8")
             paths = (run.root, recipe_file)
-            result = job.run(paths, recipe.workers, slot, should_kill=should_kill, on_change=record_position)
+            result = job.run(paths, recipe.workers, slot, should_kill=should_kill, on_change=on_members_change)
     if not (result.outcomes or result.crashed):
         return Verdict(exitcodes.FAILED, "failed", "Another host failed before training began. See its output.")
     verdict = kills.explain_verdict(judge_elastic(result).verdict, result.crashed)

@@ -20,12 +20,14 @@ class HostRecord:
         min_hosts: MIN of a range, or 0.
         position: This host's place in rank order. It is kept on resume, because per-rank state is on this disk.
         launch_id: Identifies the launch. A joining host that finds the current one shares the folder with another host.
+        listen: The address that `--listen` chose on this host, or "" for the default.
     """
 
     hosts: int = 1
     position: int | None = None
     launch_id: str = ""
     min_hosts: int = 0
+    listen: str = ""
 
     @property
     def option(self) -> str:

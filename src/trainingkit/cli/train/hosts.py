@@ -9,7 +9,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from trainingkit.cli.train.checks import check_host, show_warnings
+from trainingkit.cli.train.checks import announce_checks, check_host, show_warnings
 from trainingkit.cli.train.cuda_workers import with_host_workers
 from trainingkit.cli.train.elastic_host import run_elastic_host
 from trainingkit.cli.train.host_job import HostJob
@@ -43,10 +43,13 @@ def coordinate_run(
     """
     hosts, listen, fewest = options.count, options.listen, options.fewest
     with contextlib.closing(Lobby(listen, print_line)) as lobby:
+        announce_checks()
         info = check_host(recipe, run, resuming=resuming)
         show_warnings(info)
         offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, fewest, hosts if fewest else 0)
         with _lock_folder(run, offer.launch_id):
+            is_default = listen == Address("", DEFAULT_PORT)
+            replace(HostRecord.read(run), listen="" if is_default else str(listen)).write(run)
             where = "the other machine" if hosts == 2 else f"each of the other {hosts - 1} machines"
             print_line(f"Run this on {where}:\n  trainingkit join {lobby.address}")
             if not listen.host and (others := host_addresses()[1:]):
@@ -63,9 +66,8 @@ def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None,
             run = local_run_folder(offer, folder)
             recipe = local_recipe(offer, run, overrides, allow_code=allow_code)
             recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-            lora = {"lora": recipe.lora.model_dump(mode="json")} if recipe.lora.rank else {}
-            settings = toml.dump(recipe.model_dump(mode="json", exclude_defaults=True) | lora)
-            print_line(printable(f"Recipe from {address}, with this host's paths:\n\n{settings}"))
+            print_line(printable(f"Recipe from {address}, with this host's paths:\n\n{_main_settings(recipe)}"))
+            announce_checks()
             info = check_host(recipe, run, resuming=offer.resuming)
             owns_folder = stack.enter_context(_lock_folder(run, offer.launch_id))
         except TrainingKitError as error:
@@ -77,6 +79,16 @@ def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None,
             return run_interruptibly(run, late, otherwise="join again")
         job = HostJob(lobby.wait_for_start(), recipe, run, offer, owns_folder=owns_folder)
         return run_interruptibly(run, lambda: job.run(info), otherwise="train again")
+
+
+def _main_settings(recipe: Recipe) -> str:
+    """Return the recipe as TOML, without most defaults and without settings that others override."""
+    table = recipe.model_dump(mode="json", exclude_defaults=True)
+    if recipe.lora.rank:
+        table["lora"] = recipe.lora.model_dump(mode="json")
+    if table.get("schedule", {}).get("warmup_share") is not None:
+        table["schedule"].pop("warmup_steps", None)
+    return toml.dump(table)
 
 
 def _join_late(address: Address, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from trainingkit.cli.train.checks import check_resume, check_start, has_snapshots, show_warnings
+from trainingkit.cli.train.checks import announce_checks, check_resume, check_start, has_snapshots, show_warnings
 from trainingkit.cli.train.cuda_workers import (
     file_sets_workers,
     fit_workers_to_devices,
@@ -45,6 +45,7 @@ def start_run(recipe: Recipe, hosts: HostOptions | None) -> int:
     """Start a new run and return its exit code."""
     run = RunFolder((recipe.run.folder or new_run_path(RUNS, recipe.name)).absolute())
     if hosts is None:
+        announce_checks()
         show_warnings(check_start(recipe, run))
         recipe.model_section().download()
     return _run(recipe, run, hosts, resuming=False)
@@ -74,6 +75,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
         return resume_run(run, [*changes, *workers_given(overrides)], hosts)
     recipe = load_for_host(name, overrides, hosts)
     if hosts is None:
+        announce_checks()
         show_warnings(check_start(recipe, run, resuming=True))
         recipe.model_section().download()
     return _run(recipe, run, hosts, resuming=True)  # another host may have a snapshot

@@ -22,9 +22,10 @@ class JoinServer:
     Args:
         address: Where to listen. If the port is in use, a free one is taken.
         offer: Returns the offer, or None while there are no members to join yet.
+        on_offer: Called with the IP address of each host that has been sent the offer.
     """
 
-    def __init__(self, address: Address, offer: Callable[[], Any]) -> None:
+    def __init__(self, address: Address, offer: Callable[[], Any], on_offer: Callable[[str], None]) -> None:
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         try:
             self._listener = socket.create_server(address, family=family)
@@ -33,6 +34,7 @@ class JoinServer:
         self._listener.settimeout(POLL_S)
         self.address = Address(*self._listener.getsockname()[:2])
         self._offer = offer
+        self._on_offer = on_offer
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._accept, name="trainingkit-join-server", daemon=True)
         self._thread.start()
@@ -46,14 +48,15 @@ class JoinServer:
     def _accept(self) -> None:
         while not self._closing.is_set():
             with contextlib.suppress(OSError):
-                connection, _ = self._listener.accept()
-                threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+                connection, peer = self._listener.accept()
+                threading.Thread(target=self._answer, args=(connection, peer[0]), daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _answer(self, connection: socket.socket, peer: str) -> None:
         with connection, contextlib.suppress(OSError):
             while (offer := self._offer()) is None:
                 if self._closing.wait(POLL_S):
                     return
             connection.settimeout(ANSWER_S)
             connection.sendall(encode("offer", [socket.gethostname(), __version__, offer]))
-            connection.recv(4096)  # closing with the unread hello would reset the connection
+            if connection.recv(4096):  # closing with the unread hello would reset the connection
+                self._on_offer(peer)

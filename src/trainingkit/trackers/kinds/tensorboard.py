@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
 from pydantic import Field
 
+from trainingkit.core.paths import short_path
 from trainingkit.trackers.base import TRACKERS, Point, TrackedRun, Tracker, TrackerSection
 
 
@@ -23,8 +25,14 @@ class TensorBoardSection(TrackerSection):
 
     def open(self, run: TrackedRun) -> Tracker:
         """Start a new event file in the run's log folder."""
-        folder = Path(self.log_dir).expanduser() / run.folder.name if self.log_dir else run.folder / "tensorboard"
-        return TensorBoardTracker(folder, run.start_step)
+        return TensorBoardTracker(self._log_folder(run), run.start_step)
+
+    def viewer_command(self, run: TrackedRun) -> str:
+        """Return the command that serves the run's event files."""
+        return f"tensorboard --logdir {shlex.quote(short_path(self._log_folder(run)))}"
+
+    def _log_folder(self, run: TrackedRun) -> Path:
+        return Path(self.log_dir).expanduser() / run.folder.name if self.log_dir else run.folder / "tensorboard"
 
 
 class TensorBoardTracker:

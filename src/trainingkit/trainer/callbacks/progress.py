@@ -131,12 +131,15 @@ class LineProgress:
         self._every = every
         self._started_s = time.monotonic()
         self._start_step = start_step
+        self._first_step_done_s = self._started_s
         self._pending: StepSummary | None = None
 
     def step(self, summary: StepSummary) -> None:
         """Add a step. Print a line for the first one, every `every`-th one and the last one."""
         merged = merge_summaries([self._pending, summary]) if self._pending else summary
         first = summary.step == self._start_step + 1
+        if first:
+            self._first_step_done_s = time.monotonic()
         if not (first or summary.step % self._every == 0 or summary.step == self._total):
             self._pending = merged
             return
@@ -154,13 +157,14 @@ class LineProgress:
                 raise
 
     def _time_estimate(self, step: int) -> str:
-        done = step - self._start_step
-        spent = time.monotonic() - self._started_s
-        if not self._total or done < 1:
-            return f"{format_seconds(spent)} so far"
-        if step >= self._total:
-            return f"took {format_seconds(spent)}"
-        return f"about {format_seconds(spent / done * (self._total - step))} left"
+        """Extrapolate from the steps after the first, which includes warm-up and follows the initial evaluation."""
+        now_s, timed_steps = time.monotonic(), step - self._start_step - 1
+        if self._total and step >= self._total:
+            return f"took {format_seconds(now_s - self._started_s)}"
+        if not self._total or timed_steps < 1:
+            return f"{format_seconds(now_s - self._started_s)} so far"
+        step_s = (now_s - self._first_step_done_s) / timed_steps
+        return f"about {format_seconds(step_s * (self._total - step))} left"
 
 
 class BarProgress:

@@ -47,6 +47,8 @@ class Tracking(Callback):
                 continue
             tracker = BackgroundTracker(functools.partial(section.open, run), key=f"{run.id}-{index}")
             self._trackers.append((table["kind"], tracker))
+            if command := section.viewer_command(run):
+                kit.event("tracker", f"To see the metrics, run: {command}")
 
     def on_world_change(self, kit: RunContext) -> None:
         """Take over the trackers if this worker has become rank 0, or release them if it no longer is."""

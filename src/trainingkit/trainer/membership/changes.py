@@ -210,7 +210,9 @@ class MembershipChanges:
         self._failures += 1
         if not is_lost or self._failures > MAX_FAILURES:
             raise error
-        LOG.info("interrupted after step %d: %s", self._state.step, error)
+        # The error's next step is omitted, because it advises resuming a run that is about to continue.
+        cause = f"{error.problem} {error.found or ''}".rstrip() if isinstance(error, PeerLost) else error
+        LOG.info("interrupted after step %d: %s", self._state.step, cause)
 
     @cpu_default_device()
     def _between_steps(self) -> None:
