@@ -13,6 +13,7 @@ from trainingkit.sync.auto.level_changes import LevelSchedule
 from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement, fit
+from trainingkit.sync.auto.trusted_rate import TRUSTED_STEPS
 
 FULL, LORA = 82_000_000, 600_000
 BUCKETS = 16
@@ -20,7 +21,10 @@ BUCKETS = 16
 
 @dataclass
 class Job:
-    """Two hosts whose steps take as long as the forecast says, except for a first step of `cold_s`."""
+    """Two hosts whose steps take as long as the forecast says, except for a first step of `cold_s`.
+
+    An exchange of up to `burst_bytes` reports the rate of a memory copy.
+    """
 
     mbit: float
     compute_s: float = 1.5
@@ -31,6 +35,7 @@ class Job:
     on_gpu: bool = False
     final: bool = False
     loss: float = 3.0
+    burst_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.levels = all_levels(self.max_every)
@@ -60,7 +65,8 @@ class Job:
     def step(self, level: Level, compute_s: float) -> Measurement:
         found = forecast(ComputeWindow(compute_s, compute_s / 2, 1.0), self.link, self.load(level))
         window_s, code_s = found.step_s - found.exposed_s, self.load(level).code_s
-        return Measurement(window_s, window_s / 2, found.exposed_s, code_s, self.link.bytes_per_s, 0.02, self.loss)
+        rate = 1e9 if self.load(level).sent_bytes <= self.burst_bytes else self.link.bytes_per_s
+        return Measurement(window_s, window_s / 2, found.exposed_s, code_s, rate, 0.02, self.loss)
 
     def run(self, steps: int) -> Job:
         for _ in range(steps):
@@ -102,6 +108,19 @@ def test_no_exchange_takes_minutes_and_local_steps_start_at_once(cold_s: float, 
 
 def test_a_tiny_model_is_not_compressed_strongly_to_save_milliseconds() -> None:
     assert all(level.is_mild for level in Job(100, 0.001, 0.001, parameters=100_000).run(60).used[1:])
+
+
+def test_messages_that_fit_into_a_burst_do_not_end_compression() -> None:
+    job = Job(10, 0.05, 0.1, parameters=450_000, max_every=1, burst_bytes=150_000).run(400)
+    assert any(job.load(level).sent_bytes <= job.burst_bytes for level in job.used)
+    assert all(level.codec != PLAIN for level in job.used)
+
+
+def test_a_link_that_became_fast_is_noticed_although_all_messages_are_small() -> None:
+    job = Job(10, 0.05, 0.1, parameters=450_000, max_every=1).run(50)
+    assert job.used[-1].ratio > 10
+    job.mbit = 100_000
+    assert job.run(TRUSTED_STEPS + 100).used[-1].codec == PLAIN
 
 
 def test_queueing_is_not_mistaken_for_latency() -> None:

@@ -36,6 +36,7 @@ from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, initia
 from trainingkit.sync.auto.link_probe import SLOW_S, Network
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 from trainingkit.sync.auto.observations import RECENT, SAMPLES, Estimates, Observations, mbit, median
+from trainingkit.sync.auto.trusted_rate import TRUSTED_BYTES, TrustedRate
 
 HOLD = 0.05
 """Outside a search, a lossier level must be faster than the current one by this fraction."""
@@ -102,6 +103,7 @@ class Controller:
         self._first_steps = self._begin_first_steps()
         self._estimates = Estimates(levels, shared=shared, host_rate=HOST_RATE if on_gpu else math.inf)
         self._observations = Observations()
+        self._trusted_rate = TrustedRate(self.network.slow_link)
         self._guards = StabilityGuards()
         self._skip = SETTLE_STEPS
         self._steady = 0
@@ -159,11 +161,16 @@ class Controller:
         self._expire_bans(step)
         self._steady = self._steady + 1 if seen.committed else 0
         if self._first_steps is not None:
-            return self._leave_initial_level(step, seen, self._first_steps)
+            return self._leave_initial_level(step, self._limit_rate(seen), self._first_steps)
         if self._skip > 0:
             self._skip -= 1
             return None
-        return self._check_guards(step, seen) or self._take_timings(step, seen)
+        return self._check_guards(step, seen) or self._take_timings(step, self._limit_rate(seen))
+
+    def _limit_rate(self, seen: Measurement) -> Measurement:
+        loads = self.loads()
+        is_large = loads is not None and loads[self.index].sent_bytes >= TRUSTED_BYTES
+        return self._trusted_rate.limit(seen, trusted=is_large or self.level.codec == PLAIN)
 
     def _take_timings(self, step: int, seen: Measurement) -> LevelChange | None:
         if seen.rate <= 0 or seen.window_s <= 0:
@@ -326,11 +333,11 @@ class Controller:
         alone_s = median(self._observations.samples, lambda seen: seen.window_s) * network.ranks / network.host_ranks
         extra = self.levels[index].extra_steps
         if alone_s * (1.0 + HOLD) < step_s * (1.0 + extra):
-            more = f", and an estimated {extra:.0%} more steps for the same loss" if extra else ""
+            more = f", counting {extra:.0%} more steps to make up for compression" if extra else ""
             self._one_host = (
-                f"One host alone would be faster. It would take about {alone_s:.2g} s for the same global batch, and "
-                f"all hosts take {step_s:.2g} s{more}. Train on one host, or compute more per byte sent, with larger "
-                "batches, gradient accumulation or LoRA."
+                f"One host alone would be faster. The estimated time per global batch is {alone_s:.2g} s on one host, "
+                f"and {step_s * (1.0 + extra):.2g} s on all hosts{more}. Train on one host, or compute more per byte "
+                "sent, with larger batches, gradient accumulation or LoRA."
             )
 
     def _search(self, step: int) -> LevelChange | None:
