@@ -51,7 +51,7 @@ def test_without_evaluations_the_training_loss_speaks_and_that_is_said(tmp_path)
     falling: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
     text = said(runs.make_run(tmp_path, {0: [runs.start(), *falling]}))
     assert text.startswith("Training loss fell from 3.92 to 2.02 in 40 steps (24 s).")
-    assert text.endswith("Nothing was evaluated on held-out data.")
+    assert text.endswith("No evaluation on held-out data is recorded.")
 
 
 def test_one_aborted_step_near_the_end_does_not_spoil_the_training_loss(tmp_path):

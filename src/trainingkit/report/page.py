@@ -126,7 +126,9 @@ def warnings_of(run: RunData, table: StepTable) -> list[str]:
     """Return the warnings shown at the top of the report."""
     found = list(run.warnings)
     aborted = int((~table.committed).sum())
-    if not run.evals:
+    if not run.evals and run.ranks and run.ranks[0].rank != 0:
+        found.append("Evaluations are missing: rank 0 records them, and its records are not in this folder yet.")
+    elif not run.evals:
         found.append(
             "Nothing was evaluated on held-out data: the training loss alone does not show that the model generalizes."
         )

@@ -93,7 +93,7 @@ def _evaluation_sentence(change: LossChange) -> str:
     if change.source == "validation":
         return ""
     if change.evaluations == 0:
-        return " Nothing was evaluated on held-out data."
+        return " No evaluation on held-out data is recorded."
     return " Held-out data was evaluated only once, so it shows no change."
 
 

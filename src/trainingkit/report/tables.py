@@ -156,7 +156,7 @@ def evaluations_table(run: RunData) -> Table:
         for e in run.evals
     )
     columns = ("step", *(name.replace("_", " ") for name in metrics), "samples", "seconds")
-    return _truncated_table("Evaluations", columns, rows, "Nothing was evaluated on held-out data.")
+    return _truncated_table("Evaluations", columns, rows, "No evaluation on held-out data is recorded.")
 
 
 def _metric(value: Any) -> str:

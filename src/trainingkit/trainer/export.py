@@ -111,7 +111,8 @@ def _cast(trained: TrainedModel, parameters: list[nn.Parameter], dtype: str, not
             after, count = trained.evaluate(batches, fp32=True)
             total = min(trained.info.validation_samples, trained.recipe.eval.samples or trained.info.validation_samples)
             samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
-            notify(f"Validation loss on {samples}: {before['loss']:.4f} exact, {after['loss']:.4f} rounded.")
+            losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
+            notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
     for parameter in parameters:
         parameter.data = parameter.data.to(target)
 
