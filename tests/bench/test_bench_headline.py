@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from xml.etree import ElementTree
 
 import pytest
@@ -157,6 +158,15 @@ def test_the_launched_recipe_trains_what_the_rivals_and_the_curve_do(plan):
     assert launched.optimizer_section() == own.optimizer_section()
     assert launched.schedule_section() == own.schedule_section()
     assert launched.sync.codec == own.sync.codec
+
+
+@pytest.mark.parametrize(
+    ("case", "rivals"),
+    [("scratch", ["local-sgd"]), ("full", ["one-host", "powersgd"]), ("lora", ["one-host", "local-sgd", "powersgd"])],
+)
+def test_the_closest_rivals_have_as_many_trials_as_ours(case, rivals):
+    trials = Counter(job.trial.method for job in PLANS[case].jobs)
+    assert all(trials[rival] >= trials["ours"] for rival in rivals)
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))

@@ -21,7 +21,7 @@ from trainingkit.core.status import Show, Status, ignore
 
 PARTS = ("curves", "times", "clock", "free", "auto")
 ALL_PARTS = ("tune", *PARTS)
-AUTO_LIMIT = 1.5
+AUTO_LIMIT = 2.0
 """A run of "auto" is ended when it has taken this many times as long as the recipe's own codec."""
 
 

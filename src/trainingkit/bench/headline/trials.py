@@ -3,6 +3,8 @@
 The optimizer is chosen on one host, between AdamW and Muon. The timed trials of all distributed methods but plain DDP
 then share it and their batch size, so that they differ only in how they communicate and in their length. DDP uses the
 curve of one host with the same global batch, and a larger batch stands for gradient accumulation.
+
+The fastest rival of each case, and the fastest distributed one, have at least as many trials as TrainingKit.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ def _scratch() -> Plan:
     chosen = [
         _trial("ours", 168, 16, muon, codec=f"every(8, {outer}, embeddings=true)|all|int4"),
         _trial("one-host", 256, 32, small_batch),
-        _trial("local-sgd", 192, 16, muon, every=8, outer_momentum=0.5),
+        _trial("local-sgd", 176, 16, muon, every=16, outer_momentum=0.5),
         _trial("powersgd", 192, 16, muon, rank=16),
         _trial("ddp", 160, 16, muon),
         _trial("compressed", 160, 16, muon, codec="all|int4+embeddings"),
@@ -46,6 +48,12 @@ def _scratch() -> Plan:
         _trial("ours", 208, 8, small_batch, codec="all|int2+normalise+embeddings"),
         _trial("ours", 208, 8, small_batch, codec="all|int4+embeddings"),
         _trial("ours", 128, 16, muon, codec="all|int4+embeddings"),
+        _trial("local-sgd", 160, 16, muon, every=8, outer_momentum=0.5),
+        _trial("local-sgd", 144, 16, muon, every=8, outer_momentum=0.5),
+        _trial("local-sgd", 144, 16, muon, every=8, outer_momentum=0.7),
+        _trial("local-sgd", 160, 16, muon, every=8),
+        _trial("local-sgd", 192, 16, muon, every=8, outer_momentum=0.5),
+        _trial("local-sgd", 128, 16, muon, every=4, outer_momentum=0.5),
     ]
     return Plan(SCRATCH, chosen, others)
 
@@ -68,6 +76,9 @@ def _full() -> Plan:
         _trial("ours", 32, 4, adamw, codec="every(16, embeddings=true)|topk(0.05)|int4"),
         _trial("ours", 28, 4, adamw, codec=low_rank),
         _trial("ours", 28, 4, _adamw(2e-4), codec=low_rank),
+        _trial("powersgd", 28, 4, adamw, rank=8),
+        _trial("powersgd", 36, 4, adamw, rank=2),
+        _trial("powersgd", 28, 4, _adamw(4e-4), rank=4),
     ]
     return Plan(FULL, chosen, others)
 
@@ -78,7 +89,7 @@ def _lora() -> Plan:
         _trial("ours", 28, 4, adamw, codec="every(4)|all|int4"),
         _trial("one-host", 24, 8, adamw),
         _trial("local-sgd", 28, 4, adamw, every=4),
-        _trial("powersgd", 28, 4, adamw, rank=2),
+        _trial("powersgd", 32, 4, adamw, rank=1),
         _trial("ddp", 24, 4, adamw),
         _trial("compressed", 28, 4, adamw, codec="all|int4"),
         _trial("plain", 24, 4, adamw),
@@ -87,6 +98,8 @@ def _lora() -> Plan:
         _trial("one-host", 48, 4, _adamw(2e-3)),
         _trial("one-host", 48, 4, _muon(0.005, 2e-3, weight_decay=0.0)),
         _trial("ours", 24, 4, adamw, codec="all|int4"),
+        _trial("local-sgd", 24, 4, adamw, every=4),
+        _trial("powersgd", 28, 4, adamw, rank=2),
     ]
     return Plan(LORA, chosen, others)
 

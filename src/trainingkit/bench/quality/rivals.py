@@ -18,7 +18,7 @@ from trainingkit.core.status import Show, ignore
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.section import NO_CODEC, SyncSection
 
-LOW_RANK, LOCAL_STEPS = "lowrank(48)|int4+embeddings", "every(8)|all|int2+embeddings"
+LOW_RANK, LOCAL_STEPS = "lowrank(48)|int4+embeddings", "every(16)|all|int4+embeddings"
 DEFAULT_CONTENDERS: dict[Task, tuple[str, ...]] = {
     "full": (LOW_RANK, LOCAL_STEPS, "powersgd-8", "powersgd-32"),
     "lora": (LOW_RANK, "all|int2+normalise", LOCAL_STEPS),
