@@ -132,7 +132,6 @@ def _steps(result: Result) -> tuple[str, str]:
     )
 
 
-_LATER_RUN = "The benchmark page shows a later run, whose result file was not stored."
 _NO_BOUND = "None is known. The gain depends on how well the baseline is tuned."
 CLAIMS = (
     Claim(
@@ -185,21 +184,20 @@ CLAIMS = (
         "Weights, gradients and AdamW states take 16 bytes per parameter in fp32, and 6 in bf16 with 8-bit states.",
         "precision",
         _memory,
-        note=_LATER_RUN,
     ),
     Claim(
         "3x stability and 28% more useful steps",
         f"The baseline must waste at least {1 - 1 / 1.28:.0%} of its steps. Stability has no agreed measure.",
         "precision",
         _useful_steps,
-        note=f"The injected faults determine this figure. {_LATER_RUN}",
+        note="The injected faults determine this figure.",
     ),
     Claim(
         "4.2x faster updates (ViT-Large)",
         "Memory bandwidth: fp32 AdamW reads and writes 28 bytes per parameter, which a fused kernel does in one pass.",
         "update",
         _update,
-        note="Recipes use PyTorch's fused kernel. The [update page](benchmarks/update.md) shows a run on a CPU.",
+        note="Recipes use PyTorch's fused kernel.",
     ),
     Claim(
         "From 120 to 2,400 TFLOP/s per A100",
