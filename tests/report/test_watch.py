@@ -13,6 +13,7 @@ from trainingkit.cli.runs.watch import watch
 from trainingkit.core.errors import ConfigError
 from trainingkit.report import read_run, steptable
 from trainingkit.report.optional_cards import cost_card, state_card
+from trainingkit.report.page import warnings_of
 
 
 def get(port, path, **headers):
@@ -52,6 +53,12 @@ def test_the_cost_does_not_depend_on_how_far_another_disk_lags(tmp_path, remote_
     table = steptable.build(run.ranks)
     assert cost_card(run, table, 36.0, "tokens").figure == "3.00"  # 12 million tokens per hour
     assert ("share this disk" in state_card(run, table).sentences[-1]) == (remote_steps < 10)
+
+
+def test_a_disk_without_rank_zero_does_not_claim_that_nothing_was_evaluated(tmp_path):
+    run = read_run(runs.make_run(tmp_path / "run", {1: [runs.start(1, 2), runs.step(1)]}))
+    warnings = " ".join(warnings_of(run, steptable.build(run.ranks)))
+    assert "rank 0 records them" in warnings and "Nothing was evaluated" not in warnings
 
 
 def test_the_state_names_hosts_that_changed_and_the_latest_level(tmp_path):

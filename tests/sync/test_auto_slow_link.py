@@ -13,7 +13,7 @@ from trainingkit.sync.auto.level_changes import LevelSchedule
 from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement, fit
-from trainingkit.sync.auto.trusted_rate import TRUSTED_STEPS
+from trainingkit.sync.auto.trusted_rate import MAX_UNTRUSTED_STEPS
 
 FULL, LORA = 82_000_000, 600_000
 BUCKETS = 16
@@ -120,7 +120,7 @@ def test_a_link_that_became_fast_is_noticed_although_all_messages_are_small() ->
     job = Job(10, 0.05, 0.1, parameters=450_000, max_every=1).run(50)
     assert job.used[-1].ratio > 10
     job.mbit = 100_000
-    assert job.run(TRUSTED_STEPS + 100).used[-1].codec == PLAIN
+    assert job.run(MAX_UNTRUSTED_STEPS + 100).used[-1].codec == PLAIN
 
 
 def test_queueing_is_not_mistaken_for_latency() -> None:

@@ -69,7 +69,7 @@ def _recipe_tables(plan: Plan) -> dict[str, Any]:
         elif layout.codec != "none" or job.trainer:
             sync["codec"] = layout.codec
     if layout.codec != "none" and (job.compress_embeddings or "codec" in sync):
-        sync["embeddings"] = job.compress_embeddings  # also if false, because the recipe may have it on
+        sync["embeddings"] = job.compress_embeddings  # False overrides a recipe that enables it.
     tables: dict[str, Any] = {"sync": sync}
     if job.lora_rank or (job.trainer and job.trainer.pretrained):
         tables["lora"] = {"rank": job.lora_rank}

@@ -71,7 +71,7 @@ def has_snapshots(run: RunFolder) -> bool:
 
 
 def announce_checks() -> None:
-    """Say once per host what precedes training, because reading the data and downloading the model can take long."""
+    """Print a notice once per host, because checking the data and downloading the model can be slow."""
     if find_place().local_rank == 0:
         sys.stdout.write("Checking the data and the model, and downloading what is missing.\n")
         sys.stdout.flush()

@@ -123,7 +123,7 @@ class HostJob:
         report_changes(run, hosts[0].changes, record=has_rank_zero)
         layout = ", ".join(f"{hosts[index].workers} on {self._group.names[index]}" for index in order)
         print_line(f"Starting {world_size} workers: {layout}.")
-        print_line("They load the model and compile any kernels that are not cached yet, which can take a minute.")
+        print_line("The workers load the model and compile uncached kernels, which can take a minute.")
         if recipe.trackers and not has_rank_zero:
             print_line(
                 f"Note: This host's trackers are not used. Set them on {self._group.names[order[0]]}, which has rank 0."

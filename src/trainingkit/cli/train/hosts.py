@@ -66,7 +66,7 @@ def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None,
             run = local_run_folder(offer, folder)
             recipe = local_recipe(offer, run, overrides, allow_code=allow_code)
             recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-            print_line(printable(f"Recipe from {address}, with this host's paths:\n\n{_main_settings(recipe)}"))
+            print_line(printable(f"Recipe from {address}, with this host's paths:\n\n{_format_recipe(recipe)}"))
             announce_checks()
             info = check_host(recipe, run, resuming=offer.resuming)
             owns_folder = stack.enter_context(_lock_folder(run, offer.launch_id))
@@ -81,7 +81,7 @@ def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None,
         return run_interruptibly(run, lambda: job.run(info), otherwise="train again")
 
 
-def _main_settings(recipe: Recipe) -> str:
+def _format_recipe(recipe: Recipe) -> str:
     """Return the recipe as TOML, without most defaults and without settings that others override."""
     table = recipe.model_dump(mode="json", exclude_defaults=True)
     if recipe.lora.rank:
@@ -124,7 +124,7 @@ def _lock_folder(run: RunFolder, launch_id: str) -> Iterator[bool]:
                 raise
             stack.enter_context(run.locked(joins=True))
         if owns_folder:
-            replace(HostRecord.read(run), launch_id=launch_id).write(run)
+            replace(HostRecord.read(run), launch_id=launch_id, listen="").write(run)
         try:
             yield owns_folder
         except TrainingKitError:

@@ -1,7 +1,7 @@
 """Keep small messages from overstating the speed of the link.
 
-A message that fits into the socket buffers, or into a traffic shaper's burst, seems to arrive at once. A run that
-believed this would return to plain DDP on a slow link whenever it had compressed enough.
+A message that fits into the socket buffers, or into a traffic shaper's burst, appears to arrive instantly. Without a
+limit, the controller would return to plain DDP on a slow link once its messages became small.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.measurement import Measurement
 
 TRUSTED_BYTES = 1 << 20
-"""A compressed exchange of this size measures the link. An all-reduce always does, because it waits for a reply."""
+"""The minimum size of a compressed exchange whose rate is trusted. An all-reduce waits for a reply, and always is."""
 TRUSTED_SAMPLES = 3
-TRUSTED_STEPS = 500
+"""The number of trusted measurements that are kept, so that one outlier cannot set the limit."""
+MAX_UNTRUSTED_STEPS = 500
 """After this many steps without a trusted measurement the limit is dropped, so that a faster link is noticed."""
 
 
@@ -38,6 +39,6 @@ class TrustedRate:
             self._rates.append(seen.rate)
             self._steps = 0
             return seen
-        if self._steps > TRUSTED_STEPS:
+        if self._steps > MAX_UNTRUSTED_STEPS:
             self._rates.clear()
         return replace(seen, rate=min(seen.rate, statistics.median(self._rates))) if self._rates else seen

@@ -157,7 +157,7 @@ class LineProgress:
                 raise
 
     def _time_estimate(self, step: int) -> str:
-        """Extrapolate from the steps after the first, which includes warm-up and follows the initial evaluation."""
+        """Format the remaining or elapsed time. The estimate excludes the initial evaluation and the first step."""
         now_s, timed_steps = time.monotonic(), step - self._start_step - 1
         if self._total and step >= self._total:
             return f"took {format_seconds(now_s - self._started_s)}"
