@@ -29,6 +29,7 @@ class DataInfo:
         label_names: Class names, indexed by label.
         pad_token_id: The token that batches are padded with.
         end_of_turn_id: The token that ends an answer, at which generation should stop.
+        added_token_ids: The tokens that the recipe added to the tokenizer, whose embeddings must be trained.
         tokenizer_sha256: Hex digest of the tokenizer and its chat template, or of the image processor.
         variable_length: Whether the sequence length can differ between batches.
         overview: Printable lines that show the format, the row counts and one decoded sample.
@@ -52,6 +53,7 @@ class DataInfo:
     label_names: tuple[str, ...] = ()
     pad_token_id: int | None = None
     end_of_turn_id: int | None = None
+    added_token_ids: tuple[int, ...] = ()
     tokenizer_sha256: str | None = None
     variable_length: bool = False
     overview: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ plain table in the recipe and resolved by the package (`choose`), so that a new 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
@@ -21,6 +21,12 @@ class Section(BaseModel):
     """Base class of recipe sections. It is immutable, rejects unknown keys and converts values with `coerce`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
+
+    OLDER_DEFAULTS: ClassVar[Mapping[str, Any]] = {}
+    """The value that a stored run implies for each key that its release did not have, so that it resumes unchanged.
+
+    The default of such a key must not be None, because TOML cannot store that.
+    """
 
     @model_validator(mode="before")
     @classmethod

@@ -60,6 +60,8 @@ REPORTED = {
     "run.tune": "sums may be rounded differently",
     "run.deterministic": "sums may be rounded differently",
     "run.compile": "sums may be rounded differently",
+    "run.fused_kernels": "sums may be rounded differently",
+    "batch.packing": "sums may be rounded differently",
     "model.attn_implementation": "sums may be rounded differently",
     "run.device": "sums may be rounded differently",
     "precision": "later steps use a different precision",

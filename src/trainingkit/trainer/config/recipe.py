@@ -54,7 +54,7 @@ BUNDLED = (Path(__file__).parents[2] / "recipes", Path(__file__).parents[4] / "r
 
 OWN_LOOP: toml.Table = {
     "balance": NO_BALANCE,
-    "run": {"threads": None, "tune": False},
+    "run": {"threads": None, "tune": False, "fused_kernels": "off"},
     "step": {"clip_norm": 0.0},
     "precision": {"compute": "fp32"},
     "memory": {"chunked_loss": "off"},
@@ -339,10 +339,23 @@ def _older_defaults(data: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in defaults.items() if key not in data}
 
 
-def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
-    """Return `recipe` with unset loss chunking, preprocessing and learning rate taken from the run that it resumes.
+def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return, by table, the value that a stored recipe has or implies for each key in a section's `OLDER_DEFAULTS`."""
+    settings: dict[str, dict[str, Any]] = {}
+    for name, field in Recipe.model_fields.items():
+        table, section = stored.get(name, {}), field.annotation
+        if name in REGISTRIES:
+            kind = REGISTRIES[name].find(str(table.get("kind")))
+            section = None if kind is None else REGISTRIES[name].get(kind, field=f"{name}.kind")
+        if older := getattr(section, "OLDER_DEFAULTS", None):
+            settings[name] = {key: table.get(key, value) for key, value in older.items()}
+    return settings
 
-    Their defaults differ between releases, and a resumed run must keep the values that it started with.
+
+def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
+    """Return `recipe` with the unset keys whose defaults differ between releases taken from the run that it resumes.
+
+    A resumed run must keep the values that it started with.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
@@ -351,9 +364,13 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
         stored = toml.load(run.recipe)
     except ConfigError:  # Resuming reports a damaged recipe.
         return recipe
-    if "chunked_loss" not in recipe.memory.model_fields_set:
-        kept = {"chunked_loss": stored.get("memory", {}).get("chunked_loss", "off")}
-        recipe = recipe.model_copy(update={"memory": recipe.memory.model_copy(update=kept)})
+    for name, values in _versioned_settings(stored).items():
+        given = getattr(recipe, name)
+        if isinstance(given, Section):
+            unset = {key: value for key, value in values.items() if key not in given.model_fields_set}
+            recipe = recipe.model_copy(update={name: given.model_copy(update=unset)})
+        elif given.get("kind") == stored[name]["kind"]:
+            recipe = recipe.model_copy(update={name: {**values, **given}})
     stored["data"] = {**stored.get("data", {}), **_older_defaults(stored.get("data", {}))}
     if stored["data"]["preprocessing"] != "plain":
         return recipe
@@ -369,8 +386,8 @@ def as_saved(run: RunFolder) -> list[str]:
     """Return overrides that keep a stored recipe's meaning: older defaults, and inputs that have moved."""
     table = toml.load(run.recipe)
     overrides = as_overrides({f"data.{key}": value for key, value in _older_defaults(table.get("data", {})).items()})
-    if "chunked_loss" not in table.get("memory", {}):
-        overrides += as_overrides({"memory.chunked_loss": "off"})
+    for name, values in _versioned_settings(table).items():
+        overrides += as_overrides({f"{name}.{key}": values[key] for key in values if key not in table.get(name, {})})
     optimizer = table.get("optimizer", {})
     if optimizer.get("kind") == "muon" and "ns_form" not in optimizer:
         overrides += as_overrides({"optimizer.ns_form": "iterated"})

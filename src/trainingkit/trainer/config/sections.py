@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field, field_validator
 
@@ -14,6 +14,8 @@ from trainingkit.core.units import parse_bytes, parse_seconds
 
 class RunSection(Section):
     """The `[run]` table: run folder, length, seed, device and restarts."""
+
+    OLDER_DEFAULTS: ClassVar = {"fused_kernels": "off"}
 
     folder: Path | None = Field(default=None, strict=False, description="run folder; default: a new one below runs/")
     steps: int | None = Field(default=None, ge=1, description="optimizer steps; default in `attach`: one epoch")
@@ -33,6 +35,11 @@ class RunSection(Section):
     compile: Literal["auto", "on", "off"] = Field(
         default="auto",
         description="apply torch.compile to the model's blocks; 'auto' does so if `tune` measures that it pays",
+    )
+    fused_kernels: Literal["auto", "on", "off"] = Field(
+        default="auto",
+        description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses those that are faster on "
+        "this device in a pretrained model; default in `attach`: 'off'",
     )
     device: Literal["auto", "cpu", "cuda"] = Field(default="auto", description="'auto' uses CUDA if available")
     deterministic: bool = Field(
@@ -72,6 +79,8 @@ class StepSection(Section):
 class MemorySection(Section):
     """The `[memory]` table: the memory limit of each rank."""
 
+    OLDER_DEFAULTS: ClassVar = {"chunked_loss": "off"}
+
     budget: str | None = Field(
         default=None,
         description="memory limit per process or GPU, such as '6GiB'; activation checkpointing is applied to as many "
@@ -92,9 +101,16 @@ class MemorySection(Section):
 
 
 class BatchSection(Section):
-    """The `[batch]` table: batch size and prefetching."""
+    """The `[batch]` table: batch size, packing and prefetching."""
+
+    OLDER_DEFAULTS: ClassVar = {"packing": "off"}
 
     size: int = Field(default=8, ge=1, description="samples per worker and micro-batch")
+    packing: Literal["auto", "sort", "off"] = Field(
+        default="auto",
+        description="how to avoid computing padding: 'auto' packs a micro-batch into one row if that is exact for the "
+        "model, and otherwise acts like 'sort', which runs samples of similar length together",
+    )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")
     depth: int = Field(default=4, ge=1, description="batches read ahead")
 
