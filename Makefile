@@ -17,6 +17,11 @@ UNMARKED := not (slow or gpu or cover or long)
 
 # A larger young generation saves pyright much of its garbage collection.
 export NODE_OPTIONS ?= --max-semi-space-size=64
+# pyright would ask the package index for a newer version on each run.
+export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
+# Runs a command in its own process group, and keeps the tests marked `alone` waiting until it ends.
+BESIDE_TESTS := $(BIN)/python -c 'import fcntl, os, sys; os.setsid(); lock = os.open("tests/scheduling.py", os.O_RDONLY); \
+  fcntl.flock(lock, fcntl.LOCK_SH); os.set_inheritable(lock, True); os.execv(sys.argv[1], sys.argv[1:])'
 export PIP_ROOT_USER_ACTION := ignore
 # The tests start hundreds of processes, which would each recompile the package without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
@@ -51,8 +56,8 @@ gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; un
 
 test: style ## lint, then run the tests and the type checker in parallel
 	@echo "== pytest"
-	@types=$$(mktemp); trap 'kill -- -$$pyright 2>/dev/null; rm -f $$types' EXIT; trap 'exit 130' INT TERM; \
-	  setsid flock --no-fork --shared tests/scheduling.py $(BIN)/pyright >$$types 2>&1 & pyright=$$!; \
+	@types=$$(mktemp); trap 'kill -s TERM -- -$$pyright 2>/dev/null; rm -f $$types' EXIT; trap 'exit 130' INT TERM; \
+	  $(BESIDE_TESTS) $(BIN)/pyright >$$types 2>&1 & pyright=$$!; \
 	  $(PYTEST) -m "$(UNMARKED)" $(ARGS); code=$$?; \
 	  wait $$pyright || code=1; echo "== pyright"; cat $$types; exit $$code
 
@@ -119,6 +124,11 @@ format: $(VENV)/.dev ## format the code and apply ruff's fixes
 bench-network: $(VENV)/.runtime ## compare compression with its baselines on a slow link: make bench-network ARGS="--link 25mbit --minutes 8"
 	@mkdir -p benchmarks/results
 	@$(BIN)/trainingkit bench network --json benchmarks/results/network.json --page benchmarks/results/network.html $(ARGS)
+
+.PHONY: bench-finetune
+bench-finetune: $(VENV)/.dev ## compare fine-tuning speed, start-up and memory with TRL on one machine
+	@mkdir -p benchmarks/results
+	@$(BIN)/trainingkit bench finetune --json benchmarks/results/finetune.json $(ARGS)
 
 bench-codec: $(VENV)/.runtime ## compare codec throughput with a memory copy, on one thread
 	@$(BIN)/trainingkit bench codec --json benchmarks/results/codec.json $(ARGS)
