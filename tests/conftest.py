@@ -11,10 +11,12 @@ import pytest
 
 from ranks import Pool
 from ranks.collector import leave_out_imports
+from support.system import require_lab
 
 pytest_plugins = ["determinism", "processor_time", "scheduling"]
 
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
+os.environ["SE_OFFLINE"] = "true"  # Selenium would otherwise download a missing browser or driver.
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -37,6 +39,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_collection_finish() -> None:
     """Everything is imported now."""
     leave_out_imports()
+
+
+@pytest.fixture(scope="session")
+def can_lab() -> None:
+    """Skip the test unless this machine and user can create a netlab."""
+    require_lab()
 
 
 @pytest.fixture(scope="session")

@@ -163,6 +163,7 @@ def test_a_level_that_failed_is_named():
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 def test_the_bench_predicts_and_measures_in_a_lab(tmp_path):
     argv = ["bench", "advise", "--hosts", "2", "--scale", "tiny", "--link", "20mbit", "--rounds", "2"]
     done = run_cli([*argv, "--json", "advise.json"], cwd=tmp_path, deadline_s=110)

@@ -36,6 +36,7 @@ SMALL = ["--hosts", "2", "--scale", "tiny", "--rounds", "5", "--minutes", "0.6",
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_a_contender_that_kills_its_process_is_a_row_and_the_bytes_are_true(tmp_path, monkeypatch):

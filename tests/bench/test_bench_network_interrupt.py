@@ -21,6 +21,7 @@ SPEC = NetworkSpec(hosts=2, scale="tiny", contenders=["plain"], rounds=1000, min
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 def test_an_interrupt_ends_the_lab_at_once() -> None:
     interrupted_s: list[float] = []
 
@@ -37,6 +38,7 @@ def test_an_interrupt_ends_the_lab_at_once() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 def test_what_was_measured_before_an_interrupt_is_a_result() -> None:
     def interrupt(glance: Status) -> None:
         if "rounds" in glance.text:

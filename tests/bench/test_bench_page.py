@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
-from selenium import webdriver
-from selenium.webdriver.chrome.options import Options
-from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
+from support.browser import open_browser
 from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.render.markdown import render_markdown
@@ -19,7 +16,6 @@ from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval
 from trainingkit.core.errors import ConfigError
 
-FLAGS = ("--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-background-networking")
 PLOTS = ["bytes", "kept", "loss-steps", "loss-time", "step"]
 NASTY = "</script><img src=x onerror=\"document.title='taken'\">"
 
@@ -79,15 +75,9 @@ def test_a_page_that_cannot_be_written_says_so(tmp_path):
 
 @pytest.mark.long
 def test_it_draws_in_a_browser_and_text_stays_text(tmp_path: Path):
-    options = Options()
-    options.binary_location = shutil.which("chromium") or shutil.which("google-chrome") or ""
-    for flag in (*FLAGS, f"--user-data-dir={tmp_path / 'profile'}"):
-        options.add_argument(flag)
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     path = tmp_path / "page.html"
     write_bench_page(network(label=NASTY), path)
-    browser = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver") or ""))
-    try:
+    with open_browser(tmp_path / "profile") as browser:
         size = {"width": 390, "height": 900, "deviceScaleFactor": 1, "mobile": True}
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         browser.get(path.as_uri())
@@ -100,5 +90,3 @@ def test_it_draws_in_a_browser_and_text_stays_text(tmp_path: Path):
         assert browser.get_log("browser") == []
         wider = "const d = document.documentElement; return d.scrollWidth - d.clientWidth;"
         assert browser.execute_script(wider) == 0
-    finally:
-        browser.quit()

@@ -120,6 +120,7 @@ def test_a_turn_of_who_trains_apart_is_one_whole_round_and_leaves_nothing_on_the
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 def test_a_missing_curve_is_run_once_and_has_the_same_bits_on_a_shaped_link(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     spec = TINY.model_copy(update={"winner": BASELINE})

@@ -4,7 +4,6 @@ earlier snapshots are whole.
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from cli_runs import losses, nobody_left, recipe, running, saved_step
 from ranks import Fault, until
 from ranks.cli import run_cli
 from support.process_state import wait_until_stopped
+from support.system import small_file_system
 
 SIZE = "4m"
 """One snapshot of the test's model takes about 0.8 MB: the first fits, and what the ballast leaves is too little."""
@@ -22,15 +22,8 @@ SIZE = "4m"
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of a few MB."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={SIZE}", "tmpfs", folder], check=False, capture_output=True
-    )
-    if mounted.returncode:
-        pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode().strip()}")
-    yield folder
-    subprocess.run(["umount", "-l", folder], check=True)
+    with small_file_system(tmp_path / "disk", SIZE) as folder:
+        yield folder
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow)])

@@ -16,6 +16,7 @@ from cli_runs import TINY
 from cyclopts import App
 
 import trainingkit
+from support.system import require_program
 from trainingkit.cli import make_app
 from trainingkit.trainer.config.recipe import load_recipe
 
@@ -132,7 +133,7 @@ def test_completion_for_bash(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     scripts = [path for path in tmp_path.rglob("*") if path.is_file() and "trainingkit" in path.read_text()]
     script = next(path for path in scripts if "complete " in path.read_text())
-    checked = subprocess.run(["bash", "-n", script], check=False, capture_output=True, text=True)
+    checked = subprocess.run([require_program("bash"), "-n", script], check=False, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stderr
     for word in ("train", "resume", "--workers", "--dry-run"):
         assert word in script.read_text()

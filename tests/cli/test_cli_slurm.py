@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ import pytest
 from cli_runs import losses, recipe, running, saved_step, wait_for_step
 
 from ranks import until
+from support.system import require_lab, require_program
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.netlab import Lab, LabSpec
@@ -55,10 +55,6 @@ srun --kill-on-bad-exit {python} -m trainingkit train recipe.toml --resume --set
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(
-        not all(shutil.which(name, path=PATH) for name in PROGRAMS),
-        reason="SLURM is not installed (on Debian: munge, slurmctld, slurmd and slurm-client)",
-    ),
     pytest.mark.skipif(os.geteuid() != 0, reason="slurmd needs root"),
 ]
 
@@ -98,8 +94,9 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    if not shutil.which("ip") or subprocess.run(["unshare", "-nmp", "--fork", "true"], check=False).returncode:
-        pytest.skip("the nodes need network namespaces and iproute2")
+    require_lab()
+    for name in PROGRAMS:
+        require_program(name, path=PATH)
     with Lab(LabSpec(hosts=2)) as lab:
         yield Cluster(lab, tmp_path_factory.mktemp("s"))  # a short name, because it holds Unix sockets
 

@@ -130,6 +130,7 @@ def test_a_file_that_cannot_be_written_is_an_error(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
+@pytest.mark.usefixtures("can_lab")
 @pytest.mark.alone
 @pytest.mark.slow
 def test_in_a_lab_the_rates_are_true_and_the_slow_link_is_named(tmp_path):

@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from trainingkit.netlab import Lab, LabSpec
+
+pytestmark = pytest.mark.usefixtures("can_lab")
 
 
 def outputs(lab, script):

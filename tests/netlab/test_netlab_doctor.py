@@ -3,17 +3,21 @@
 import json
 import os
 import re
-import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
+from support.system import require_program
 from trainingkit.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("can_lab")]
-needs_nft = pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed")
 FIREWALL = "table ip t { chain c { type filter hook input priority 0; tcp flags == syn drop; }; }"
+
+
+@pytest.fixture
+def nft():
+    require_program("nft")
 
 
 @pytest.fixture
@@ -58,14 +62,14 @@ def test_a_wrong_interface(lab):
     assert "connect to h1" in problems["interface"] and "the interface lo" in problems["interface"]
 
 
-@needs_nft
+@pytest.mark.usefixtures("nft")
 def test_a_blocked_port(lab):
     configure(lab, "nft", FIREWALL.replace("drop", "reject"))
     _, problems = diagnose(lab, 1, "--quick")
     assert re.search(rf"connect to h1 .* at {lab.address(1)}:\d+", problems["blocked"])
 
 
-@needs_nft
+@pytest.mark.usefixtures("nft")
 def test_nat(lab):
     private = "192.168.77.2"
     configure(lab, "ip", "address", "add", f"{private}/32", "dev", "eth0")
@@ -76,7 +80,7 @@ def test_nat(lab):
     assert f"at {private}:" in problems["nat"] and f"arrive from {lab.address(1)}" in problems["nat"]
 
 
-@needs_nft
+@pytest.mark.usefixtures("nft")
 def test_a_launch_behind_a_firewall_ends_with_one_message_on_each_host(lab):
     configure(lab, "nft", FIREWALL)
     recipe = Path(__file__).parents[1] / "trainer" / "tiny.toml"

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from support.system import require_program
 from trainingkit.netlab.holder import namespace_error
 
 pytestmark = pytest.mark.usefixtures("can_lab")
@@ -39,6 +40,7 @@ def test_a_user_who_is_not_root_gets_a_lab_through_a_user_namespace():
 
 
 def test_without_root_and_without_user_namespaces_it_is_refused():
+    require_program("setpriv")
     said = said_by("unshare", "-Ur", "sh", "-c", NO_MORE)
     assert "A network lab needs namespaces of its own, and the kernel refused them." in said
     assert "No space left on device" in said

@@ -13,6 +13,7 @@ from torch import nn
 from parallel import combinations as runs
 from parallel import tiny_models
 from parallel.mesh_runs import model_of, overrides
+from support.system import require_compiler
 from trainingkit.recovery import load_new, newest_good
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.kinds import compiled_blocks
@@ -187,6 +188,7 @@ def test_a_sharded_block_can_compute_a_loss_from_its_output(tmp_path: Path, mode
 def test_compiled_blocks_follow_plain_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: str, settings: Any, workers: int
 ) -> None:
+    require_compiler()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     train(tmp_path, model, settings, workers)
     blocks, steps = 2, 2

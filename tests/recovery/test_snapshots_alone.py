@@ -1,12 +1,12 @@
 """One process: what is saved comes back bit for bit, and failures are told at the next call."""
 
 import resource
-import subprocess
 import threading
 
 import pytest
 import torch
 
+from support.system import small_file_system
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.recovery import Snapshots, diskspace, find, load, load_new, newest_good, read_shared
 
@@ -196,17 +196,8 @@ def test_a_write_that_hits_a_limit_leaves_the_earlier_snapshot(tmp_path, snapsho
 
 @pytest.fixture
 def small_disk(tmp_path):
-    where = tmp_path / "disk"
-    where.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(where)]
-    try:
-        mounted = subprocess.run(command, check=False, capture_output=True).returncode == 0
-    except FileNotFoundError:
-        mounted = False
-    if not mounted:
-        pytest.skip("a filesystem of one megabyte cannot be mounted here")
-    yield where
-    subprocess.run(["umount", str(where)], check=True)
+    with small_file_system(tmp_path / "disk", "1m") as folder:
+        yield folder
 
 
 @pytest.mark.parametrize("seen_beforehand", [True, False])

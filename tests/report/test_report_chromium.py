@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,18 +10,13 @@ import report_runs as runs
 import torch
 from report_watching import watching
 from selenium import webdriver
-from selenium.webdriver.chrome.options import Options
-from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
 import trainingkit as tk
+from support.browser import open_browser
 from trainingkit.core.records import Record
 from trainingkit.report import write
 
-FLAGS = (
-    "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
-    "--disable-background-networking", "--disable-component-update", "--disable-sync",
-)  # fmt: skip
 PLOTS = ["loss-step", "loss-time", "throughput", "bytes", "phases", "ranks"]
 SETTLED = """
 const plots = [...document.querySelectorAll('.plot')];
@@ -37,24 +31,10 @@ return Object.fromEntries([...document.querySelectorAll('.plot')].map(plot => {
 """
 
 
-def tool(*names: str) -> str:
-    for name in names:
-        found = shutil.which(name)
-        if found:
-            return found
-    pytest.fail(f"This test needs {names[0]}, which is not installed. On Debian: apt install chromium chromium-driver")
-
-
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory) -> Iterator[webdriver.Chrome]:
-    options = Options()
-    options.binary_location = tool("chromium", "chromium-browser", "google-chrome")
-    for flag in (*FLAGS, f"--user-data-dir={tmp_path_factory.mktemp('profile')}"):
-        options.add_argument(flag)
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = webdriver.Chrome(options=options, service=Service(tool("chromedriver")))
-    yield driver
-    driver.quit()
+    with open_browser(tmp_path_factory.mktemp("profile")) as driver:
+        yield driver
 
 
 def show(browser: webdriver.Chrome, page: Path, width: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import pytest
 
 from ranks.cli import run_cli
+from support.system import require_lab
 
 pytestmark = pytest.mark.long
 
@@ -22,8 +22,9 @@ INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Any]]:
     """One run of `wire_run` in a network namespace of its own, where nothing else sends."""
-    if os.geteuid() != 0 or shutil.which("ip") is None:
-        pytest.skip("a network namespace needs root and ip")
+    if os.geteuid() != 0:
+        pytest.skip("a network namespace needs root")
+    require_lab()
     folder = tmp_path_factory.mktemp("wire")
     command = (sys.executable, str(PROGRAM))
     done = run_cli(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import torch
 from small_runs import Net, batches, loss_fn
 
 import trainingkit as tk
+from support.system import small_file_system
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.logging import to_file
 from trainingkit.core.outcome import Outcome
@@ -23,15 +23,10 @@ PAGE = 4096
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system that has room for a few small snapshots and the page."""
-    folder, threads = tmp_path / "disk", torch.get_num_threads()
-    folder.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", folder]
-    mounted = subprocess.run(command, check=False, capture_output=True)
-    if mounted.returncode:
-        pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode().strip()}")
-    yield folder
+    threads = torch.get_num_threads()
+    with small_file_system(tmp_path / "disk", "12m") as folder:
+        yield folder
     torch.set_num_threads(threads)
-    subprocess.run(["umount", "-l", folder], check=True)
 
 
 def script(folder: Path, steps: int, kind: type[torch.optim.Optimizer] = torch.optim.AdamW) -> None:

@@ -16,6 +16,7 @@ from small_runs import losses, open_alone, open_rank
 from torch import nn
 
 from ranks.cli import run_cli
+from support.system import require_compiler
 from trainingkit.cluster import threads as cluster_threads
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
@@ -143,6 +144,8 @@ def first_batch(tmp_path: Path, *overrides: str) -> FirstBatch:
     ],
 )
 def test_what_compiled_code_cannot_see_is_not_compiled(override: str, said: str | None, tmp_path: Path) -> None:
+    if said is None:
+        require_compiler()
     obstacle = compiled_blocks.CompiledBlocks(first_batch(tmp_path, "model.layers=2", override)).obstacle()
     assert (said is None and obstacle is None) or said in str(obstacle)
 
@@ -243,6 +246,7 @@ def test_compiled_code_runs_only_where_it_was_compiled_for() -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's compiler takes a warning that is an error for one
 def test_a_compiled_run_resumes_to_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_compiler()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(choose, "MIN_MICRO_BATCHES", 0)
     monkeypatch.setattr(compiled_blocks, "MIN_TRIAL_RUN_S", 0.0)
