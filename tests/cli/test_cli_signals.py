@@ -21,8 +21,8 @@ def worker_pids(run: CliRun) -> dict[int, int]:
     """Process id of each rank."""
     found = {}
     for process in orphans(run.marker):
-        rank = process.environ().get("RANK")
-        if rank is not None and "trainingkit.trainer.worker" in process.cmdline():
+        name, _, rank = process.name().rpartition("-")
+        if name == "tk-worker":
             found[int(rank)] = process.pid
     return found
 

@@ -21,6 +21,7 @@ from types import FrameType
 
 import psutil
 
+from trainingkit.cluster.fork_server import forked_workers
 from trainingkit.cluster.interface import LOOPBACK, interface_variables
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
 from trainingkit.cluster.store import serve_store
@@ -94,6 +95,7 @@ def launch(
     with (
         worker_environment(threads, slot),
         reap_children(),
+        forked_workers(),
         _interrupts(on_interrupt),
         _kill_when(should_kill) as killed,
     ):

@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import functools
+import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +31,7 @@ __all__ = [
     "TCPStore",
     "broadcast_coalesced",
     "copy_all",
+    "cuda_lost_in_fork",
     "current_backward",
     "default_device_is_set",
     "default_store",
@@ -40,6 +43,7 @@ __all__ = [
     "nccl_group_call",
     "norms",
     "register_comm_hook",
+    "replace_worker_popen",
     "reset_group_names",
     "root_mesh",
     "set_deadline",
@@ -180,6 +184,25 @@ def launch_config(*, shutdown_timeout: int, **settings: Any) -> LaunchConfig:
     if any(field.name == "shutdown_timeout" for field in dataclasses.fields(LaunchConfig)):
         settings["shutdown_timeout"] = shutdown_timeout
     return LaunchConfig(**settings)
+
+
+@contextlib.contextmanager
+def replace_worker_popen(popen: Callable[..., Any]) -> Iterator[None]:
+    """Make torchrun's subprocess handler call `popen(Popen, args, **options)` instead of `Popen(args, **options)`."""
+    from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
+
+    names = vars(subprocess_handler)
+    original = names.get("Popen", subprocess.Popen)
+    names["Popen"] = functools.partial(popen, original)
+    try:
+        yield
+    finally:
+        names["Popen"] = original
+
+
+def cuda_lost_in_fork() -> bool:
+    """Return whether this process is a fork of one that had initialized CUDA, and therefore cannot use it."""
+    return bool(getattr(torch._C, "_cuda_isInBadFork", bool)())
 
 
 def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:

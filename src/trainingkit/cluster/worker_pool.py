@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
+from trainingkit.cluster.fork_server import forked_workers
 from trainingkit.cluster.launch import AGENT_SIGNALS, describe_exit, reap_children, worker_environment
 from trainingkit.cluster.rank import HostSlot
 
@@ -101,7 +102,7 @@ def open_pool(
         pool.signal = pool.signal or signal.Signals(number)
         pool.stop(signal.Signals(number))
 
-    with worker_environment(threads, slot), reap_children(), contextlib.ExitStack() as handlers:
+    with worker_environment(threads, slot), reap_children(), forked_workers(), contextlib.ExitStack() as handlers:
         if threading.current_thread() is threading.main_thread():
             for number in (signal.SIGINT, *AGENT_SIGNALS):
                 handlers.callback(signal.signal, number, signal.signal(number, forward))

@@ -17,6 +17,7 @@ from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.interrupt import run_interruptibly
 from trainingkit.cli.train.offer import Offer, local_recipe, local_run_folder, shared_table
 from trainingkit.cli.train.recipe_options import HostOptions
+from trainingkit.cli.train.restart import preload_workers
 from trainingkit.cli.train.run import conclude, ignore_stop_signals, print_line
 from trainingkit.cluster.hosts.address import DEFAULT_PORT, Address
 from trainingkit.cluster.hosts.channel import parse_body, printable
@@ -60,6 +61,7 @@ def coordinate_run(
 
 def join_run(address: Address, overrides: Sequence[str], *, folder: Path | None, allow_code: bool) -> int:
     """Receive the recipe from `address`, train with the other hosts, and return the exit code."""
+    preload_workers()
     with contextlib.closing(LobbyClient(address, print_line)) as lobby, contextlib.ExitStack() as stack:
         offer = parse_body(Offer, lobby.receive_offer())
         try:

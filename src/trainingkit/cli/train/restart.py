@@ -10,6 +10,7 @@ or after an exception, which would only recur.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,10 +18,11 @@ from typing import TYPE_CHECKING
 
 from trainingkit.cli.train.elastic_job import INTERRUPT_NOTICE, WORKER_MODULE, ElasticJob, ElasticResult
 from trainingkit.cli.train.memory_kill import MemoryKills
+from trainingkit.cluster.fork_server import start_fork_server
 from trainingkit.cluster.interface import LOOPBACK
 from trainingkit.cluster.launch import LaunchResult, launch
 from trainingkit.cluster.membership.elastic import Elastic
-from trainingkit.cluster.rank import HostSlot
+from trainingkit.cluster.rank import HostSlot, find_place
 from trainingkit.cluster.store import serve_store
 from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.core import decisions, exitcodes, outcome
@@ -30,6 +32,14 @@ from trainingkit.trainer.config.compatibility import continues_in_process, resta
 
 if TYPE_CHECKING:
     from trainingkit.trainer.config.recipe import Recipe
+
+LAUNCHING_COMMANDS = ("train", "resume", "join")
+TRANSFORMERS_MODULES = (
+    "transformers.modeling_utils",
+    "transformers.modeling_layers",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.auto.tokenization_auto",
+)
 
 
 @dataclass(frozen=True)
@@ -46,6 +56,31 @@ class Attempt:
     lost: tuple[int, ...] = ()
     again: bool = False
     step: int = 0
+
+
+def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = True) -> None:
+    """Import the workers' modules once for the launcher and all workers, if this command may start any.
+
+    Call this before anything starts a thread or CUDA, which resolving a Hub name and counting GPUs do. A program that
+    calls the commands as functions is never forked, because its state is unknown.
+
+    Args:
+        recipe: The recipe, which need not be resolved, or None if it is not known yet.
+    """
+    import torch
+
+    if not set(sys.argv[1:2]) & set(LAUNCHING_COMMANDS) or "--dry-run" in sys.argv or not find_place().alone:
+        return
+    if recipe is not None and recipe.workers == 1 and not multi_host:
+        has_gpu_build = bool(torch.version.cuda or torch.version.hip)
+        if recipe.run.device == "cpu" or not has_gpu_build:
+            return
+    uses_transformers = recipe is None or recipe.model.get("kind") in ("hf", "llama")
+    start_fork_server(
+        WORKER_MODULE,
+        shared=TRANSFORMERS_MODULES if uses_transformers else (),
+        preload=("peft",) if recipe is None or recipe.lora.rank else (),
+    )
 
 
 def train_on_workers(recipe: Recipe, run: RunFolder, *, notify: Callable[[str], None]) -> Verdict:

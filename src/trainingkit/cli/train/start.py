@@ -19,7 +19,9 @@ from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.hosts import coordinate_run
 from trainingkit.cli.train.interrupt import run_interruptibly
 from trainingkit.cli.train.recipe_options import HostOptions
+from trainingkit.cli.train.restart import preload_workers
 from trainingkit.cli.train.run import print_line, report_changes, run_recipe
+from trainingkit.cluster.fork_server import stop_fork_server
 from trainingkit.cluster.rank import find_place
 from trainingkit.core import toml
 from trainingkit.core.runfolder import RunFolder, new_run_path
@@ -27,17 +29,20 @@ from trainingkit.core.section import check
 from trainingkit.trainer.config.changed_settings import SettingChange, resumed_recipe
 from trainingkit.trainer.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.trainer.config.next_steps import no_snapshot_error
-from trainingkit.trainer.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe
+from trainingkit.trainer.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe
 
 RUNS = Path("runs")
 
 
 def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:
     """Load a recipe and fit its number of workers to this host."""
+    preload_workers(read_recipe(name, overrides), multi_host=hosts is not None)
     if hosts is not None:
         return with_host_workers(load_recipe(name, overrides), overrides, keep=file_sets_workers(name))
     recipe = load_for_devices(name, overrides)
     note_idle_devices(recipe, overrides)
+    if recipe.workers == 1:  # it trains in this process
+        stop_fork_server()
     return recipe
 
 
@@ -84,6 +89,8 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
 def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None) -> int:
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
     recipe, changes = resumed_recipe(run, overrides)
+    if hosts is not None or recipe.workers > 1:
+        preload_workers(recipe)
     if hosts is None and find_place().world_size == 1 and not has_snapshots(run):
         raise no_snapshot_error(run, [])
     if hosts is None:
