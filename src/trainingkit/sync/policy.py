@@ -108,8 +108,8 @@ class FixedPolicy(Policy):
 
     @property
     def early(self) -> Sequence[Level]:
-        """Both levels, since this policy compiles nothing later."""
-        return self.levels
+        """The levels that any step uses, since this policy compiles nothing later."""
+        return self.levels if self.warmup_steps else (self.main,)
 
     def at(self, step: int) -> Level:
         """Return the level of the zero-based `step`."""
