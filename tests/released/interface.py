@@ -1,14 +1,21 @@
 """What people type, as a table: commands and options, recipe keys, functions with their arguments, exit codes.
 
-    python tests/released/interface.py > tests/released/interface.json     with a release's `src` on the path
+    PYTHONPATH=RELEASE/src python tests/released/interface.py > tests/released/interface-COMMIT.json
+    PYTHONPATH=RELEASE/src python tests/released/interface.py imports > tests/released/imports-COMMIT.txt
 
 `interface.json` is the table of c1a6aa3. `test_interface.py` compares today's with it and with those of later releases.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import doctest
+import importlib
 import inspect
 import json
+import pkgutil
+import re
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, get_args, get_origin
 
@@ -19,6 +26,28 @@ NEEDED = "(needed)"
 """In place of a default."""
 NO_COMMAND = ("-",)
 """What an app lists besides its commands begins so."""
+NAMED_PATHS = (
+    # Documented.
+    "trainingkit.codec.size:message_bytes",
+    "trainingkit.data.loader:Loader",
+    "trainingkit.optim.registry:OPTIMIZERS",
+    "trainingkit.optim.registry:OptimizerSection",
+    "trainingkit.optim.registry:SCHEDULES",
+    "trainingkit.optim.registry:ScheduleSection",
+    "trainingkit.trainer.kit:Kit",
+    "trainingkit.trainer.trainer:FitResult",
+    "trainingkit.sync.contract:Sync",
+    "trainingkit:__version__",
+    # Pickled by path when a script saves its whole model.
+    "trainingkit.sync.hooks:ModuleHook",
+    "trainingkit.sync.hooks:nothing",
+    # Run with `python -m`.
+    "trainingkit:__main__",
+    "trainingkit.planner.score.refit:__main__",
+    "trainingkit.trainer.config.compatibility_page:__main__",
+    "trainingkit.trainer.worker:__main__",
+)
+"""Public paths that no `__all__` lists."""
 
 
 def interface() -> dict[str, Any]:
@@ -32,6 +61,7 @@ def interface() -> dict[str, Any]:
         "names": _names(),
         "attach": _plain(_attach_defaults()),
         "python": {name: _arguments(function) for name, function in _functions()},
+        "fields": _fields(),
         "exit codes": {name: value for name, value in vars(exitcodes).items() if name.isupper()},
     }
 
@@ -60,10 +90,11 @@ def _recipe() -> dict[str, Any]:
     from trainingkit.data import SOURCES
     from trainingkit.models import MODELS
     from trainingkit.optim import OPTIMIZERS, SCHEDULES
+    from trainingkit.trackers import TRACKERS
     from trainingkit.trainer.recipe import Recipe
 
     table = _keys(Recipe)
-    kinds = {"model": MODELS, "data": SOURCES, "optimizer": OPTIMIZERS, "schedule": SCHEDULES}
+    kinds = {"model": MODELS, "data": SOURCES, "optimizer": OPTIMIZERS, "schedule": SCHEDULES, "tracker": TRACKERS}
     for section, registry in kinds.items():
         table |= {f"{section} kind={name}": _keys(registry.get(name)) for name in registry.names()}
     return table
@@ -92,11 +123,13 @@ def _names() -> dict[str, Any]:
     from trainingkit.planner.cluster.catalogue import gpu_names
     from trainingkit.planner.models.presets import preset_names
     from trainingkit.sync.every.presets import PRESETS
+    from trainingkit.tasks import TASKS
     from trainingkit.trainer.recipe import bundled_recipes
 
     return {
         "recipes": dict.fromkeys(sorted(bundled_recipes()), ""),
         "presets": {name: PRESETS.get(name)() for name in PRESETS.names()},
+        "tasks": dict.fromkeys(sorted(TASKS.names()), ""),
         "models": dict.fromkeys(sorted(preset_names()), ""),
         "gpus": dict.fromkeys(sorted(gpu_names()), ""),
     }
@@ -126,16 +159,55 @@ def _functions() -> Iterator[tuple[str, Any]]:
     import trainingkit
     from trainingkit.planner import Answer
     from trainingkit.sync.contract import Sync
+    from trainingkit.tasks import Task
+    from trainingkit.trackers import Tracker, TrackerSection
+    from trainingkit.trainer.callbacks.base import RunContext
     from trainingkit.trainer.kit import Kit
     from trainingkit.trainer.trainer import FitResult
 
     for name in trainingkit.__all__:
         yield name, getattr(trainingkit, name)
-    for owner in (trainingkit.Trainer, Kit, Sync, FitResult, Answer):
+    extension_points = (trainingkit.Callback, RunContext, Task, Tracker, TrackerSection)
+    for owner in (trainingkit.Trainer, Kit, Sync, FitResult, Answer, *extension_points):
         for name, member in inspect.getmembers(owner):
-            if name.startswith("_") or not (callable(member) or isinstance(member, property)):
-                continue
-            yield f"{owner.__name__}.{name}", member
+            is_ours = not name.startswith("_") and not (issubclass(owner, BaseModel) and hasattr(BaseModel, name))
+            if is_ours and (callable(member) or isinstance(member, property)):
+                yield f"{owner.__name__}.{name}", member
+
+
+def _fields() -> dict[str, Any]:
+    """Return the attributes of the values that programs, callbacks, tasks and trackers receive."""
+    from trainingkit.core.records import EvalRecord, EventRecord
+    from trainingkit.tasks import TaskInput
+    from trainingkit.trackers import Point, TrackedRun
+    from trainingkit.trainer.callbacks.base import StepMetrics
+    from trainingkit.trainer.trainer import FitResult
+
+    table = {}
+    for owner in (FitResult, StepMetrics, EvalRecord, EventRecord, TaskInput, Point, TrackedRun):
+        if dataclasses.is_dataclass(owner):
+            names = [field.name for field in dataclasses.fields(owner)]
+        else:
+            names = getattr(owner, "_fields", None) or owner.model_fields
+        table[owner.__name__] = dict.fromkeys(names, "")
+    return table
+
+
+def import_paths() -> list[str]:
+    """Return the public names as `module:name`. The name `__main__` stands for running the module."""
+    import trainingkit
+    from trainingkit.core import errors
+
+    modules = pkgutil.walk_packages(trainingkit.__path__, "trainingkit.")
+    paths = set(NAMED_PATHS)
+    for name in ("trainingkit", "trainingkit.trainer.recipe", *(each.name for each in modules if each.ispkg)):
+        module = importlib.import_module(name)
+        paths |= {f"{name}:{member}" for member in getattr(module, "__all__", ())}
+        for example in doctest.DocTestParser().get_examples(module.__doc__ or ""):
+            if match := re.match(r"from (trainingkit\S*) import (.+)", example.source):
+                paths |= {f"{match[1]}:{member}" for member in match[2].split(", ")}
+    classes = inspect.getmembers(errors, lambda member: inspect.isclass(member) and issubclass(member, Exception))
+    return sorted(paths | {f"{errors.__name__}:{name}" for name, _ in classes})
 
 
 def _arguments(function: Any) -> dict[str, Any]:
@@ -171,4 +243,4 @@ def _plain(value: Any) -> Any:
 
 
 if __name__ == "__main__":
-    print(json.dumps(interface(), indent=1))
+    print("\n".join(import_paths()) if sys.argv[1:] == ["imports"] else json.dumps(interface(), indent=1))

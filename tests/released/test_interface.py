@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,8 @@ NO_LIMITS = [
     for place in ("recipe / sync / {} / default", "attach / sync / {}")
     for key in ("max_ratio", "min_density")
 ]
+CHANGED_SINCE_2EC2C02: dict[str, str] = {}
+"""Intentional changes since that release, with their reasons. They also count against the earlier releases."""
 WANTED = {
     **dict.fromkeys(NO_LIMITS, '"auto" may compress strongly from the first step; stored runs keep their limits'),
     **dict.fromkeys(NOW_OPTIONAL, "they were required, and --calibrate can now supply them"),
@@ -45,15 +48,46 @@ def broken(released: Any, today: Any, *path: str) -> Iterator[str]:
                 yield " / ".join((*path, name))
 
 
+def changes_until_2ec2c02(released: Any) -> list[str]:
+    """Return what differs from an earlier release, except for what only changed after 2ec2c02."""
+    changes = broken(released, json.loads(json.dumps(interface())))
+    return sorted(change for change in changes if change not in CHANGED_SINCE_2EC2C02)
+
+
 def test_nothing_is_gone_and_no_default_has_changed() -> None:
-    assert sorted(broken(RELEASED, json.loads(json.dumps(interface())))) == sorted(WANTED)
+    assert changes_until_2ec2c02(RELEASED) == sorted(WANTED.keys() - CHANGED_SINCE_2EC2C02.keys())
 
 
 def test_the_interface_of_f8a95e5_is_unchanged() -> None:
     released = json.loads(Path(__file__).with_name("interface-f8a95e5.json").read_text(encoding="utf-8"))
     # "auto" gives the same update up to rounding, much faster without bf16 hardware. Stored runs keep their form.
     wanted = [*NOW_OPTIONAL, "recipe / optimizer kind=muon / ns_form / default", *NO_LIMITS]
-    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(wanted)
+    assert changes_until_2ec2c02(released) == sorted(set(wanted) - CHANGED_SINCE_2EC2C02.keys())
+
+
+def test_the_interface_of_2ec2c02_is_unchanged() -> None:
+    released = json.loads(Path(__file__).with_name("interface-2ec2c02.json").read_text(encoding="utf-8"))
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_2EC2C02)
+
+
+def is_importable(path: str) -> bool:
+    module, _, name = path.partition(":")
+    try:
+        if name != "__main__":
+            exec(f"from {module} import {name}", {})
+            return True
+        spec = importlib.util.find_spec(module)
+    except ImportError:
+        return False
+    if spec is not None and spec.submodule_search_locations:
+        return importlib.util.find_spec(f"{module}.__main__") is not None
+    return spec is not None and '__name__ == "__main__"' in Path(spec.origin).read_text(encoding="utf-8")
+
+
+def test_the_public_paths_of_2ec2c02_can_be_imported_or_run() -> None:
+    paths = Path(__file__).with_name("imports-2ec2c02.txt").read_text(encoding="utf-8").split()
+    missing = ["trainingkit:gone", "trainingkit.gone:name", "trainingkit.core:__main__", "trainingkit.api:__main__"]
+    assert [path for path in [*paths, *missing] if not is_importable(path)] == missing
 
 
 def test_what_counts_as_broken() -> None:

@@ -1,0 +1,230 @@
+"""Record small runs with a release, and observe how any version evaluates, exports and resumes them.
+
+    PYTHONPATH=RELEASE/src:tests python tests/released/stored_runs.py tests/released/saved-COMMIT
+
+The folder gets the inputs, the run folders without their logs and reports, and `expected.json`: what `observe` returns
+with that release. `test_stored_runs.py` calls `observe` with today's code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+
+from ranks import until
+from ranks.cli import CliRun, orphans, run_cli, start_cli
+from support import pretrained
+
+DEADLINE_S = 200.0
+SIZES = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2}
+REASONING_TEMPLATE = (
+    "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' }}"
+    "{% if m.role == 'assistant' and loop.last %}{{ '<think></think>' }}{% endif %}{{ m.content }}"
+    "{% for call in m.tool_calls or [] %}{{ call.function.name + call.function.arguments | tojson }}{% endfor %}"
+    "{{ '<|im_end|>\n' }}{% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"
+)
+"""It renders an answer differently once another turn follows, so the loss mask depends on how answers are located."""
+TEXT_RECIPE = """\
+run = { steps = 6 }
+balance = "off"
+model = { kind = "llama", layers = 1, hidden = 16, feed_forward = 16, heads = 2, kv_heads = 2 }
+data = { kind = "text", path = "text.txt", seq_len = 16 }
+batch = { size = 2 }
+optimizer = { kind = "sgd", lr = 0.3, momentum = 0.0 }
+schedule = { kind = "constant" }
+eval = { every = 0, samples = 4 }
+snapshot = { keep = 1 }
+sync = { embeddings = true }
+"""
+
+
+@dataclass(frozen=True)
+class Case:
+    """How a run is trained. Fine-tuning stops within the first epoch, and resumes into the second."""
+
+    model: str | None = None
+    data: str = "chats.jsonl"
+    settings: tuple[str, ...] = ()
+    workers: str = "1"
+    hosts: int = 1
+
+
+CASES = {
+    "lora": Case("llama"),
+    "lora-bf16-checkpoint": Case("llama-bf16", settings=("precision.compute=auto",)),
+    "lora-bf16-compute": Case("llama-bf16", settings=("precision.compute=bf16", "precision.weights=bf16")),
+    "lora-chunked-loss": Case("llama", settings=("memory.chunked_loss=on", "batch.size=2", "step.accumulate=2")),
+    "lora-reasoning": Case("llama", "tools.jsonl", ("data.chat_template=reasoning.jinja",)),
+    "classification": Case("bert", "labels.jsonl"),
+    "seq2seq": Case("t5", "pairs.jsonl", ("lora.rank=2",)),
+    "separate-disks": Case("llama", settings=("lora.rank=0", "batch.size=2", "balance=off"), hosts=2),
+    "lowrank": Case(settings=("sync.codec=lowrank(8)|int4", "model.hidden=32"), workers="2"),
+    "auto": Case(settings=("sync.codec=auto",), workers="2"),
+    "membership": Case(settings=("sync.codec=all|int4", "run.steps=10000", "run.restarts=0"), workers="2:3"),
+}
+
+
+def arithmetic() -> str:
+    """Identify the CPU and the libraries that determine how results are rounded."""
+    fields = ("vendor_id", "cpu family", "model", "flags", "cache size")
+    cpu = sorted({line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith(fields)})
+    limits = [os.environ.get(name) for name in ("ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA", "MKL_ENABLE_INSTRUCTIONS")]
+    libraries = [version(name) for name in ("torch", "transformers", "peft", "numba")]
+    return hashlib.sha256(repr((cpu, limits, libraries, os.confstr("CS_GNU_LIBC_VERSION"))).encode()).hexdigest()[:16]
+
+
+def observe(root: Path, name: str) -> dict[str, Any]:
+    """Evaluate, export and resume a run in `root`, which is modified."""
+    case, folder = CASES[name], _folders(root, name)[0]
+    evaluation = json.loads(_succeed(folder, ["eval", name, "--json"]))
+    _succeed(folder, ["export", name, "exported", "--merge", "--dtype", "fp32"])
+    saved = _steps(folder / name)[-1]["step"]
+    length = "run.epochs=1.6" if case.model else f"run.steps={saved + 3}"
+    workers = ["--workers", "2"] if ":" in case.workers else []
+    _launch(root, name, ["resume", name, "--set", length, *workers])
+    # With several hosts, the last rank's records show that its own disk was resumed too.
+    (run,) = _folders(root, name)[-1].glob(f"**/{name}/metrics")
+    resumed = [step for step in _steps(run.parent, case.hosts - 1) if step["step"] > saved]
+    return {
+        "validation loss": evaluation["metrics"]["loss"],
+        "exported logits": _logits(folder / "exported"),
+        "learning rates": [step["lr"] for step in resumed],
+        "losses": [step["loss"] for step in resumed],
+    }
+
+
+def _folders(root: Path, name: str) -> list[Path]:
+    """Return the working folder of each host."""
+    hosts = CASES[name].hosts
+    return [root] if hosts == 1 else [root / f"host-{host}" for host in range(hosts)]
+
+
+def _succeed(folder: Path, words: Sequence[str]) -> str:
+    ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S)
+    assert ended.code == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+def _launch(root: Path, name: str, words: Sequence[str]) -> None:
+    """Run `train` or `resume` on the first host, and `join` on the others."""
+    first, *others = _folders(root, name)
+    if not others:
+        _succeed(first, words)
+        return
+    with contextlib.ExitStack() as stack:
+        commands = [start_cli([*words, "--hosts", str(1 + len(others)), "--listen", "127.0.0.1:0"], cwd=first)]
+        stack.callback(commands[0].kill)
+        address = _expect(commands[0], r"trainingkit join (\S+)\n")[1]
+        for folder in others:
+            commands.append(start_cli(["join", address], cwd=folder))
+            stack.callback(commands[-1].kill)
+        for command in reversed(commands):
+            ended = command.wait(DEADLINE_S)
+            assert ended.code == 0, ended.stdout + ended.stderr
+
+
+def _expect(command: CliRun, pattern: str) -> re.Match[str]:
+    def is_decided() -> bool:
+        return command.process.poll() is not None or re.search(pattern, command.stdout()) is not None
+
+    until(is_decided, deadline_s=DEADLINE_S, what=pattern)
+    match = re.search(pattern, command.stdout())
+    assert match, command.stdout() + command.stderr()
+    return match
+
+
+def _steps(run: Path, rank: int = 0) -> list[dict[str, Any]]:
+    records = map(json.loads, (run / f"metrics/rank-{rank}.jsonl").read_text().splitlines())
+    return [record for record in records if record["kind"] == "step"]
+
+
+def _logits(folder: Path) -> list[float]:
+    """Return a few logits of an exported model, computed by transformers alone."""
+    config = transformers.AutoConfig.from_pretrained(folder)
+    model = getattr(transformers, config.architectures[0]).from_pretrained(folder, dtype=torch.float32)
+    names = ("input_ids", "decoder_input_ids") if config.is_encoder_decoder else ("input_ids",)
+    with torch.no_grad():
+        return model(**dict.fromkeys(names, torch.arange(40, 48)[None])).logits.flatten()[-6:].tolist()
+
+
+def _write_inputs(root: Path) -> None:
+    pretrained.tiny_chat_model(root / "llama", tie_word_embeddings=True, **SIZES)
+    pretrained.tiny_chat_model(root / "llama-bf16", dtype=torch.bfloat16, **SIZES)
+    pretrained.tiny_encoder(root / "bert", **SIZES)
+    pretrained.tiny_seq2seq_model(root / "t5")
+    chats = [pretrained.chat(number) for number in range(24)]
+    for number, chat in enumerate(chats):
+        chat[1]["content"] += " It is very late." * (number % 5)
+    call = {"type": "function", "function": {"name": "find", "arguments": '{"shelf": 3}'}}
+    tool_chats = [[chat[0], chat[1] | {"tool_calls": [call]}, *chat[2:]] if chat[2:] else chat for chat in chats]
+    questions, answers = ([chat[turn]["content"] for chat in chats] for turn in (0, 1))
+    rows = {
+        "chats": [{"messages": chat} for chat in chats],
+        "tools": [{"messages": chat} for chat in tool_chats],
+        "labels": [{"text": answer, "label": "late" if "late" in answer else "early"} for answer in answers],
+        "pairs": [{"source_text": source, "target": target} for source, target in zip(questions, answers, strict=True)],
+    }
+    for name, content in rows.items():
+        pretrained.write_rows(root / f"{name}.jsonl", content)
+    (root / "reasoning.jinja").write_text(REASONING_TEMPLATE)
+    (root / "text.txt").write_text("\n".join(answers * 3))
+    (root / "text.toml").write_text(TEXT_RECIPE)
+
+
+def _train(root: Path, name: str) -> None:
+    case = CASES[name]
+    words, settings = ["train", "text.toml"], [f"run.folder={name}", "run.threads=1", "run.tune=false"]
+    if not any(setting.startswith("precision.") for setting in case.settings):
+        settings.append("precision.compute=fp32")  # The default depends on the CPU.
+    if case.model:
+        words = ["train", "finetune", "--model", str(root / case.model), "--data", str(root / case.data)]
+        settings += ["run.epochs=0.6", "optimizer.lr=0.01", "snapshot.keep=1"]
+    words += ["--workers", case.workers, *(word for each in (*settings, *case.settings) for word in ("--set", each))]
+    for folder in _folders(root, name):
+        folder.mkdir(exist_ok=True)
+    if ":" not in case.workers:
+        _launch(root, name, words)
+        return
+    command = start_cli([*words, "--set", "run.log_every=1"], cwd=root)
+    try:
+        _expect(command, "step 1/")
+        workers = [process for process in orphans(command.marker) if process.environ().get("LOCAL_RANK") == "2"]
+        workers[0].kill()
+        until(lambda: _steps(root / name)[-1]["attempt"] > 1, deadline_s=DEADLINE_S, what="a step after the change")
+        (root / name / "stop").touch()
+        assert command.wait(DEADLINE_S).code == 75
+    finally:
+        command.kill()
+
+
+def record(target: Path) -> None:
+    """Write the inputs, the runs and `expected.json` with the TrainingKit that is on the path."""
+    with tempfile.TemporaryDirectory(prefix="runs-") as temporary:
+        root = Path(temporary)
+        _write_inputs(root)
+        for name in CASES:
+            _train(root, name)
+        shutil.copytree(root, target, ignore=shutil.ignore_patterns("logs", "timeline", "report.html", ".lock"))
+    expected = {}
+    for name in CASES:
+        with tempfile.TemporaryDirectory() as temporary:
+            expected[name] = observe(shutil.copytree(target, Path(temporary, "copy")), name)
+    (target / "expected.json").write_text(json.dumps({"arithmetic": arithmetic(), "runs": expected}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    record(Path(sys.argv[1]))
