@@ -6,17 +6,21 @@
 
 from __future__ import annotations
 
+import glob
+import json
 import re
 import sys
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.paths import user_path
 
+_VIDEO_PROCESSOR = "video_preprocessor_config.json"
 PREPROCESSING_FILES = (
     "tokenizer*",
     "special_tokens_map.json",
@@ -31,12 +35,13 @@ PREPROCESSING_FILES = (
     "additional_chat_templates/*.jinja",
     "preprocessor_config.json",
     "processor_config.json",
+    _VIDEO_PROCESSOR,
 )
 """Patterns for the tokenizer, chat templates and image processor of a transformers model."""
 METADATA_FILES = ("config.json", "generation_config.json", *PREPROCESSING_FILES)
 """Patterns for everything that transformers needs except the weights."""
 WEIGHT_FILES = ("model.safetensors*", "model-*.safetensors")
-"""Patterns for safetensors weights. Pickled weights, other formats and Python code are never downloaded."""
+"""Patterns for safetensors weights. `resolve` adds the shards that an index names, but never pickles or code."""
 
 CACHED_TIMEOUT_S = 4.0
 """How long to wait for the Hub when the cache can be used instead."""
@@ -45,6 +50,8 @@ TIMEOUT_S = 20.0
 
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?", re.ASCII)
 _COMMIT = re.compile(r"[0-9a-f]{40}")
+_UNCHECKED: set[Path] = set()
+"""Cached folders for which the Hub did not answer. This process does not wait for it again."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +87,7 @@ def resolve(
 ) -> ResolvedSource:
     """Return the local files for a path or Hub name, downloading those that are not cached.
 
-    A local path is returned unchecked. A cached commit needs no network. A branch or tag is looked up on the Hub,
+    A local path is returned unchecked. A fully cached commit needs no network. A branch or tag is looked up on the Hub,
     or in the cache if the Hub does not answer.
 
     Args:
@@ -97,19 +104,20 @@ def resolve(
         return ResolvedSource(user_path(name))
     request = _Request(str(name), revision, list(files), repo_type, field)
     cached = request.cached()
-    # Loading only the model with transformers caches config.json without the tokenizer.
-    partial = cached is not None and "tokenizer*" in files and not matching_files(cached, PREPROCESSING_FILES)
-    complete = cached if not partial else None
-    if complete is not None and is_commit(revision):
-        return ResolvedSource(complete, revision)
+    complete = cached if cached is not None and request.is_complete(cached) else None
+    if cached is not None and is_commit(revision) and (complete is not None or cached in _UNCHECKED):
+        return ResolvedSource(cached, revision)
     try:
         commit = request.remote_commit(TIMEOUT_S if cached is None else CACHED_TIMEOUT_S)
         folder = complete if complete is not None and complete.name == commit else request.download()
+        if shards := request.missing_shards(folder):
+            replace(request, revision=folder.name, files=[glob.escape(shard) for shard in shards]).download()
     except Exception as error:  # The HTTP library and its exception types differ between huggingface_hub versions.
         if cached is None:
             raise request.explain(error) from error
         if not is_commit(revision):
             sys.stderr.write(f"Note: Could not check the Hub for {name}; using cached commit {cached.name[:12]}.\n")
+        _UNCHECKED.add(cached)
         folder = cached
     return ResolvedSource(folder, folder.name)
 
@@ -130,12 +138,36 @@ class _Request:
     field: str
 
     def cached(self) -> Path | None:
+        """Return the cached folder if it can be used without the Hub, although it may lack optional files."""
+        required = replace(self, files=[pattern for pattern in self.files if pattern != _VIDEO_PROCESSOR])
         try:
-            folder = self.download(local_files_only=True)
+            folder = required.download(local_files_only=True)
         except (OSError, ValueError):
             return None
         found = matching_files(folder, [f"**/{pattern}" for pattern in self.files])
-        return folder if found and not _lacks_shards(found) else None
+        lacks_weights = WEIGHT_FILES[0] in self.files and not matching_files(folder, WEIGHT_FILES[:1])
+        return folder if found and not lacks_weights and not self.missing_shards(folder) else None
+
+    def is_complete(self, folder: Path) -> bool:
+        """Return whether a `cached` folder is known to have all files. Other programs cache single files."""
+        from huggingface_hub import errors, get_cached_repo_tree
+
+        try:
+            listing = get_cached_repo_tree(self.name, repo_type=self.repo_type, revision=folder.name)
+        except errors.CachedRepoTreeNotFoundError:
+            return set(self.files) <= set(WEIGHT_FILES)  # The index lists these.
+        wanted = (file.path for file in listing if any(fnmatchcase(file.path, pattern) for pattern in self.files))
+        return all((folder / path).is_file() for path in wanted)
+
+    def missing_shards(self, folder: Path) -> list[str]:
+        """Return the requested weight files that the index names and the folder lacks."""
+        if WEIGHT_FILES[0] not in self.files:
+            return []
+        try:
+            names = set(json.loads((folder / "model.safetensors.index.json").read_bytes())["weight_map"].values())
+            return sorted(name for name in names if name.endswith(".safetensors") and not (folder / name).is_file())
+        except (OSError, ValueError, KeyError, TypeError, AttributeError):  # Loading reports a damaged index.
+            return []
 
     def download(self, *, local_files_only: bool = False) -> Path:
         from huggingface_hub import snapshot_download
@@ -189,10 +221,3 @@ class _Request:
             next_step = "Check the spelling, network and disk space, or copy the Hub cache from another machine."
         expected = f"a local path, or the OWNER/NAME of a {kind} on the Hugging Face Hub"
         return ConfigError(problem, field=self.field, found=found, expected=expected, next_step=next_step)
-
-
-def _lacks_shards(files: list[Path]) -> bool:
-    """Return whether an interrupted download left only part of a sharded checkpoint."""
-    totals = [int(match[1]) for path in files if (match := re.search(r"-of-(\d+)\.safetensors$", path.name))]
-    has_index = any(path.name == "model.safetensors.index.json" for path in files)
-    return has_index != bool(totals) or len(totals) < max(totals, default=0)

@@ -7,7 +7,7 @@ Any other operator reads the values and frees them afterwards, so a forward pass
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ class DeferredTensor(Tensor):
             another tensor.
         like: Provides the shape and strides, and by default the dtype and device. It is not kept.
         views_only: Whether casts and copies are ordinary, writable tensors, as code that runs during training expects.
+        stored_dtype: The dtype in which a checkpoint holds the values. Views, casts and concatenations inherit it.
     """
 
     @staticmethod
@@ -48,7 +49,15 @@ class DeferredTensor(Tensor):
             cls, like.shape, strides=like.stride(), dtype=dtype or like.dtype, device=device or like.device
         )
 
-    def __init__(self, load: Callable[[], Tensor], *_like: Tensor, views_only: bool = False, **_options: Any) -> None:
+    def __init__(
+        self,
+        load: Callable[[], Tensor],
+        *_like: Tensor,
+        views_only: bool = False,
+        stored_dtype: torch.dtype | None = None,
+        **_options: Any,
+    ) -> None:
+        self.stored_dtype = stored_dtype
         self._load = load
         self._views_only = views_only
 
@@ -101,6 +110,13 @@ class DeferredTensor(Tensor):
 def values_of(tensor: Tensor) -> Tensor:
     """Return the values of any tensor as an ordinary tensor, which must not be modified."""
     return tensor._load().to(tensor.dtype) if isinstance(tensor, DeferredTensor) else tensor.detach()
+
+
+def value_chunks(tensor: Tensor, elements: int = 1 << 18) -> Iterator[Tensor]:
+    """Yield a matrix in blocks of rows with about `elements` values, without converting all of it at once."""
+    values = tensor._load() if isinstance(tensor, DeferredTensor) else tensor.detach()
+    for rows in values.split(max(1, elements * len(values) // max(1, values.numel()))):
+        yield rows.to(tensor.dtype)
 
 
 def replace_data(parameter: Tensor, value: Tensor) -> None:
@@ -164,7 +180,7 @@ def _owned_values(tensor: DeferredTensor, device: torch.device | None) -> Tensor
 
 def _snapshot(tensor: DeferredTensor) -> DeferredTensor:
     """Return an equal tensor that a later `replace_data` does not affect."""
-    return DeferredTensor(tensor._load, tensor, views_only=tensor._views_only)
+    return DeferredTensor(tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype)
 
 
 def _on_meta(tensor: Tensor) -> Tensor:
@@ -177,7 +193,9 @@ def _convert(tensor: DeferredTensor, dtype: torch.dtype, device: torch.device) -
     if device.type == "meta":
         return like
     is_exact = dtype == torch.float32 and tensor.dtype in (torch.bfloat16, torch.float16)
-    return DeferredTensor(lambda: load().to(device, None if is_exact else dtype), like, device=device)
+    return DeferredTensor(
+        lambda: load().to(device, None if is_exact else dtype), like, device=device, stored_dtype=tensor.stored_dtype
+    )
 
 
 def _defer(operator: Callable[..., Any], args: Any, source: DeferredTensor) -> Any:
@@ -189,7 +207,9 @@ def _defer(operator: Callable[..., Any], args: Any, source: DeferredTensor) -> A
         return result if index is None else result[index]
 
     layout = operator(*tree_map_only(DeferredTensor, _on_meta, args))
-    make = partial(DeferredTensor, device=source.device, views_only=source._views_only)
+    stored = {leaf.stored_dtype for leaf in tree_leaves(args) if isinstance(leaf, DeferredTensor)}
+    inherited = {"views_only": source._views_only, "stored_dtype": stored.pop() if len(stored) == 1 else None}
+    make = partial(DeferredTensor, device=source.device, **inherited)
     if isinstance(layout, Tensor):
         return make(load, layout)
     return [make(partial(load, index), each) for index, each in enumerate(layout)]

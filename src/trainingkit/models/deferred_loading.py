@@ -15,27 +15,34 @@ from safetensors import SafetensorError, safe_open
 
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import DeferredTensor, materialize_parameter, values_of
+from trainingkit.models.hffolder import bitsandbytes_format
+from trainingkit.models.prequantized import dequantize_deferred
 from trainingkit.models.weights import ADAPTER, weight_files
 
-_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "U8": torch.uint8, "I8": torch.int8}
 
 
 def can_defer(folder: Path, config: Any) -> bool:
-    """Return whether the folder holds plain weights: not quantized, without an adapter, and in the usual files."""
+    """Return whether the weights are in the usual files, without an adapter, and need no quantizer of transformers."""
     special = (getattr(config, name, None) for name in ("quantization_config", "transformers_weights"))
     return not any(special) and not (folder / ADAPTER).exists()
 
 
-def from_pretrained_deferred(model_class: Any, folder: Path, **options: Any) -> tuple[Any, dict[str, Any]]:
+def from_pretrained_deferred(
+    model_class: Any, folder: Path, *, transposed: bool = False, **options: Any
+) -> tuple[Any, dict[str, Any]]:
     """Return a model whose pretrained matrices are deferred, and transformers' loading report.
 
     Args:
         model_class: A subclass of `PreTrainedModel`.
+        transposed: Whether the model's linear layers are `Conv1D`.
         options: Arguments of `from_pretrained`, including `config`.
     """
     from transformers import GenerationConfig
 
     tensors = {name: tensor for path in weight_files(folder) for name, tensor in _open_deferred(path).items()}
+    if bitsandbytes_format(folder) is not None:
+        tensors = dequantize_deferred(tensors, transposed=transposed)
     model, report = model_class.from_pretrained(None, state_dict=tensors, output_loading_info=True, **options)
     for parameter in model.parameters():
         if parameter.dim() < 2:
@@ -52,14 +59,16 @@ def from_pretrained_deferred(model_class: Any, folder: Path, **options: Any) -> 
 
 
 def _open_deferred(path: Path) -> dict[str, torch.Tensor]:
-    """Return the tensors of a file. Its floating-point matrices are deferred."""
+    """Return the tensors of a file. Its matrices are deferred."""
     tensors = {}
     with safe_open(path, framework="pt", backend="pread") as file:
         for name in file.offset_keys():
             entry = file.get_slice(name)
             if len(entry.get_shape()) > 1 and entry.get_dtype() in _DTYPES:
                 like = torch.empty(entry.get_shape(), dtype=_DTYPES[entry.get_dtype()], device="meta")
-                tensors[name] = DeferredTensor(partial(_read_tensor, path, name), like, device="cpu")
+                tensors[name] = DeferredTensor(
+                    partial(_read_tensor, path, name), like, device="cpu", stored_dtype=like.dtype
+                )
             else:
                 tensors[name] = file.get_tensor(name).clone()
     return tensors

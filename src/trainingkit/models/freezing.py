@@ -1,4 +1,4 @@
-"""Select modules and parameters by name, and freeze them."""
+"""Select modules and parameters by name, freeze them, and record how the checkpoint stores them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,20 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.nearest import nearest
 
 if TYPE_CHECKING:
+    import torch
     from torch import nn
+
+_STORED_DTYPES = "_trainingkit_stored_dtypes"
+
+
+def mark_stored_dtypes(module: nn.Module, dtypes: dict[str, torch.dtype]) -> None:
+    """Record the dtype in which the checkpoint stores each of a module's own matrices. uint8 means 4 bits."""
+    vars(module)[_STORED_DTYPES] = dtypes
+
+
+def stored_dtypes(module: nn.Module) -> dict[str, torch.dtype]:
+    """Return what `mark_stored_dtypes` recorded."""
+    return vars(module).get(_STORED_DTYPES, {})
 
 
 def select_names(names: Sequence[str], patterns: Sequence[str], *, field: str) -> list[str]:

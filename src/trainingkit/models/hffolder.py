@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,7 @@ def model_folder(path: Path, revision: str | None = None) -> Path:
         field="model.path",
         found=str(path),
         expected="a folder with the config.json of a transformers model, or a Hub name (OWNER/NAME)",
-        next_step="This is an adapter. Export it with --merge to train it further."
+        next_step=f"This is an adapter. Pass its base model as --model, and add --set lora.adapter={path}."
         if is_adapter
         else "Check the path.",
     )
@@ -60,6 +61,17 @@ def read_config(folder: Path) -> Any:
             expected="a configuration that this version of transformers knows",
             next_step="Save the model again with transformers' save_pretrained.",
         ) from error
+
+
+def bitsandbytes_format(folder: Path) -> str | None:
+    """Return "nf4", "fp4" or "int8" if bitsandbytes quantized the checkpoint. This does not import transformers."""
+    try:
+        settings = json.loads((folder / "config.json").read_bytes())["quantization_config"]
+        if settings.get("load_in_4bit"):
+            return settings.get("bnb_4bit_quant_type", "fp4")
+        return "int8" if settings.get("load_in_8bit") else None
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `read_config` reports a damaged file.
+        return None
 
 
 def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_tokens: bool) -> int:

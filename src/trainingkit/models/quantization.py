@@ -15,9 +15,12 @@ from torch import Tensor, nn
 
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import transform, values_of
+from trainingkit.models.freezing import stored_dtypes
 from trainingkit.models.lora import TASK_MODULES, tied_parameter_ids
 
 BLOCK_SIZE = 64
+UNUSED_MODULES = "trainingkit_unused_modules"
+"""Model attribute that names the modules which the task never runs, such as a vision encoder."""
 
 
 class QuantizedLinear(nn.Module):
@@ -33,7 +36,8 @@ class QuantizedLinear(nn.Module):
     def __init__(self, layer: Any, kind: str, device: torch.device) -> None:
         super().__init__()
         weight = values_of(layer.weight).to(device)
-        packed, self._state = _quantize(weight if isinstance(layer, nn.Linear) else weight.T, kind)
+        self._transposed = not isinstance(layer, nn.Linear)
+        packed, self._state = _quantize(weight.T if self._transposed else weight, kind)
         self.out_features, self.in_features = self._state.shape
         self.weight = nn.Parameter(packed, requires_grad=False)
         self.bias = layer.bias
@@ -45,6 +49,16 @@ class QuantizedLinear(nn.Module):
         bias = None if self.bias is None else self.bias.to(x.dtype)
         return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=self._state)
 
+    def dequantize(self) -> Tensor:
+        """Return the weight in fp32, in the layout of the layer that this one replaced."""
+        values = import_bitsandbytes().functional.dequantize_4bit(self.weight.data, self._state)
+        return values.T if self._transposed else values
+
+    @property
+    def W_q(self) -> Tensor:
+        """The packed weight. DoRA calls `dequantize` on layers that have this attribute."""
+        return self.weight
+
 
 def import_bitsandbytes() -> Any:
     """Return the bitsandbytes module, or raise ModelError if it is not installed."""
@@ -52,7 +66,7 @@ def import_bitsandbytes() -> Any:
         import bitsandbytes
     except ImportError as error:
         raise ModelError(
-            "`model.quantization` requires bitsandbytes.",
+            "4-bit weights require bitsandbytes.",
             field="model.quantization",
             found=str(error),
             next_step="Install it: pip install 'trainingkit[bitsandbytes]'",
@@ -64,15 +78,19 @@ def quantizable_layers(model: Any) -> list[str]:
     """Return the frozen linear layers, except heads, tied weights and those that transformers keeps in fp32.
 
     A layer's rows must consist of whole blocks, because some of bitsandbytes' CPU kernels look up scales by row.
+    Of a checkpoint that is already in 4 bits, only the layers that it quantized are returned.
     """
     from transformers import Conv1D
 
     heads = (*getattr(model, TASK_MODULES, ()), *(getattr(model, "_keep_in_fp32_modules", None) or ()))
     output = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
-    excluded = tied_parameter_ids(model) | {id(getattr(output, "weight", None))}
+    excluded = tied_parameter_ids(model) | {id(each) for each in (output.parameters() if output is not None else ())}
+    unused = tuple(f"{name}." for name in getattr(model, UNUSED_MODULES, ()))
+    layers = {name: layer for name, layer in model.named_modules() if not f"{name}.".startswith(unused)}
+    prequantized = {name: layer for name, layer in layers.items() if stored_dtypes(layer).get("weight") == torch.uint8}
     return [
         name
-        for name, layer in model.named_modules()
+        for name, layer in (prequantized or layers).items()
         if type(layer) in (nn.Linear, Conv1D)
         and layer.weight.shape[1 if type(layer) is nn.Linear else 0] % BLOCK_SIZE == 0
         and not layer.weight.requires_grad

@@ -81,6 +81,10 @@ class ModelSection(Section):
         """Return the commit that the model's Hub name resolves to, or None for a model that is not from the Hub."""
         return None
 
+    def stored_quantization(self) -> str | None:
+        """Return the value of `model.quantization` that keeps a 4-bit checkpoint as it is, or None for any other."""
+        return None
+
     def download(self) -> None:
         """Download any weights that are not cached. Launchers call this so that the progress bar is visible."""
 

@@ -29,7 +29,7 @@ def has_weights(folder: Path) -> bool:
     if (folder / INDEX).is_file():
         _check_index(folder)
     elif (folder / SINGLE).is_file():
-        _check_file(folder / SINGLE)
+        check_weight_file(folder / SINGLE)
     else:
         _check_no_unsupported_weights(folder)
         return False
@@ -57,10 +57,10 @@ def _check_index(folder: Path) -> None:
             folder, f"{len(missing)} of {len(names)} files of weights are missing: {_abbreviate(missing)}"
         )
     for name in names:
-        _check_file(folder / name)
+        check_weight_file(folder / name)
 
 
-def _check_file(path: Path) -> None:
+def check_weight_file(path: Path) -> None:
     """Check that a safetensors file has exactly the size that its header declares."""
     if is_pointer_file(path):
         raise _incomplete_error(path, "a git-lfs pointer, not the weights themselves")

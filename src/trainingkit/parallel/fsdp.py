@@ -16,6 +16,7 @@ from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk
 from trainingkit.parallel.tensor import shard_experts
+from trainingkit.precision.frozen_base import has_bf16_base
 
 
 @dataclass(frozen=True)
@@ -47,6 +48,8 @@ def choose_shard_precision(
     if weights == "bf16":
         dtype = torch.float32 if "fp32" in computes else torch.bfloat16
         return ShardPrecision(dtype, dtype, replicates_vectors=True)
+    if has_bf16_base(model) and "fp32" in computes:
+        return ShardPrecision(torch.float32, torch.float32)
     if may_round and weights != "fp32" and set(computes) == {"bf16"} and _accepts_bf16_parameters(model):
         return ShardPrecision(blocks=torch.bfloat16)
     return ShardPrecision()

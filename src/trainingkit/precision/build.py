@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from trainingkit.core.errors import ConfigError
+from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.precision.by_loss_rate import LossRatePolicy
 from trainingkit.precision.by_measurement import MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.compute import ComputePrecision
@@ -60,11 +61,13 @@ def build_compute(
     if section.compute != "auto":
         return compute()
     begin = _initial_formats(section.policy, gather, resumed=resumed) if section.policy is not None else {}
-    known, layers = (
-        available_formats(device, usual, emulate=section.emulate, fp8=section.fp8),
-        hidden_linear_layers(model),
-    )
+    known = available_formats(device, usual, emulate=section.emulate, fp8=section.fp8)
     formats = [option.format for option in known]
+    layers: dict[str, nn.Module] = dict(hidden_linear_layers(model))
+    heads: dict[str, nn.Module] = {}
+    if formats == WITHOUT_BF16 and section.fp16_base:
+        layers |= {name: each for name, each in model.named_modules() if isinstance(each, QuantizedLinear)}
+        heads = _frozen_heads(model)
     offers = gather([formats, list(layers)])
     if any(rank_formats == WITHOUT_BF16 for rank_formats, _ in offers):
         # Newer GPUs keep their default format. They run the policy without layers, to share the loss scale.
@@ -76,7 +79,19 @@ def build_compute(
     names = dict.fromkeys(name for _, rank_layers in offers for name in rank_layers)
     own = {name: FormatOverride(layer, device) for name, layer in layers.items()}
     policy = MeasuredPolicy(own, known, usual, worst=worst, least_db=section.least_db, names=list(names), begin=begin)
-    return compute(own=own, policy=policy)
+    fixed = {name: FormatOverride(layer, device) for name, layer in heads.items()}
+    for each in fixed.values():
+        each.always_fp16 = True
+    return compute(own=own | fixed, policy=policy)
+
+
+def _frozen_heads(model: Any) -> dict[str, nn.Module]:
+    """Return a language model's frozen output head by name. It cannot be measured, as its logits may never exist."""
+    head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
+    layer = getattr(head, "original_module", head)  # peft wraps a head of which some rows are trained.
+    if not isinstance(layer, nn.Linear) or layer.weight.requires_grad:
+        return {}
+    return {name: each for name, each in model.named_modules() if each is head}
 
 
 def _initial_formats(path: Path, gather: Callable[[Any], list[Any]], *, resumed: bool) -> dict[str, str]:

@@ -4,7 +4,7 @@ The first micro-batch of steps 1, 2, 4, 8, ... is sampled, and later one in `EVE
 ranks use the worst statistics of any rank, so they reach the same decision (`precision.rules`).
 
 Embeddings, the head, routers, norms, attention, reductions and the first layer of a network without embeddings always
-stay in the model's default format.
+stay in the model's default format. The exception is a frozen head on GPUs without bf16 (`precision.build`).
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from trainingkit.device import gpu_supports
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward
+from trainingkit.precision.frozen_base import has_bf16_base
 from trainingkit.precision.grouped_matmul import register_grouped_mm_autocast
 from trainingkit.precision.override import FormatOverride, upcast_learned_tokens, weights_in_fp32
 from trainingkit.precision.policy import Policy
@@ -83,7 +84,8 @@ class ComputePrecision:
         self._device = device
         self._model = model
         sharded = model is not None and any(isinstance(module, FSDPModule) for module in model.modules())
-        self._upcast = weights == "bf16" and kind == "fp32" and not sharded  # FSDP upcasts what it gathers
+        stores_bf16 = weights == "bf16" or has_bf16_base(model)
+        self._upcast = stores_bf16 and kind == "fp32" and not sharded  # FSDP upcasts what it gathers
         self._overrides = dict(own or {})
         self._pinned_names: set[str] = set()
         mixes_formats = weights == "bf16" and kind != "fp32" and self.needs_scaling
@@ -156,7 +158,8 @@ class ComputePrecision:
     def formats(self) -> dict[str, str]:
         """Return the per-module formats that the policy chose or that are pinned to fp32."""
         chosen = self.policy.formats() if self.policy is not None else {}
-        return chosen | dict.fromkeys(sorted(self._pinned_names), "fp32")
+        fixed = {name: "fp16" for name, each in self._overrides.items() if each.always_fp16}
+        return chosen | fixed | dict.fromkeys(sorted(self._pinned_names), "fp32")
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state, which is empty without a policy or pinned modules."""

@@ -34,7 +34,24 @@ class Autocast:
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
         with torch.autocast(self.device, dtype=self.dtype):
+            stored: Any = layer._parameters
+            if isinstance(layer, nn.Linear) and not any(each.requires_grad for each in layer.parameters()):
+                output: Any = _FrozenLinear.apply(x.to(self.dtype), stored["weight"], stored["bias"])
+                return output.to(x.dtype)
             return type(layer).forward(layer, x).to(x.dtype)
+
+
+class _FrozenLinear(torch.autograd.Function):
+    """Casts a frozen weight to the input's dtype in forward and again in backward, instead of saving the copy."""
+
+    @staticmethod
+    def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+        ctx.save_for_backward(weight)
+        return linear(x, weight.to(x.dtype), None if bias is None else bias.to(x.dtype))
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        return gradients[0] @ ctx.saved_tensors[0].to(gradients[0].dtype), None, None
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
+from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.precision.formats import Format, fake_quantize
 
 SAMPLE = 64
@@ -76,7 +77,9 @@ class OperandSamples:
         """Sample a layer's input and weight now, and its output gradient during the backward pass."""
         call = LayerCall()
         self.add(call, "x", x)
-        if isinstance(layer.weight, torch.Tensor):
+        if isinstance(layer, QuantizedLinear):
+            self.add(call, "w", layer.dequantize())
+        elif isinstance(layer.weight, torch.Tensor):
             self.add(call, "w", layer.weight)
         if output.requires_grad:
             output.register_hook(partial(self.add, call, "g"))

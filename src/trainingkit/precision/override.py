@@ -32,6 +32,7 @@ class FormatOverride:
         module: The wrapped module.
         pinned: Whether the module is pinned to fp32, which overrides everything else.
         high: Whether the policy chose fp32.
+        always_fp16: Whether the module runs under fp16 autocast without being measured, and returns fp16.
         product: The implementation of a linear layer, or None to follow the surrounding autocast context.
         watcher: Observes calls made with gradients enabled.
     """
@@ -39,7 +40,7 @@ class FormatOverride:
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self._attached = False
         self.module: Any = module
-        self.pinned = self.high = False
+        self.pinned = self.high = self.always_fp16 = False
         self.product: LinearFn | None = None
         self.watcher: Watcher | None = None
         self._device = device
@@ -49,7 +50,7 @@ class FormatOverride:
         super().__setattr__(name, value)
         if not self._attached:
             return
-        if self.pinned or self.high or self.product is not None or self.watcher is not None:
+        if self.pinned or self.high or self.always_fp16 or self.product is not None or self.watcher is not None:
             wrap_forward(self.module, Slot.PRECISION, self)
         else:
             unwrap_forward(self.module, Slot.PRECISION)
@@ -58,6 +59,9 @@ class FormatOverride:
         """Run `forward` in the module's format."""
         if self.pinned:
             return self._in_fp32(forward, args, named)
+        if self.always_fp16:
+            with torch.autocast(self._device.type, dtype=torch.float16):
+                return forward(*args, **named)
         if named or isinstance(self.module.weight, DTensor):
             return forward(*args, **named)
         if self.high:

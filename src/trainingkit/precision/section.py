@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field, field_validator
 
@@ -12,6 +12,8 @@ from trainingkit.core.section import Section
 
 class PrecisionSection(Section):
     """Mixed precision settings."""
+
+    OLDER_DEFAULTS: ClassVar = {"frozen": "fp32", "fp16_base": False}
 
     compute: Literal["auto", "bf16", "fp16", "fp32", "fp8", "loss-rate"] = Field(
         default="auto",
@@ -22,6 +24,14 @@ class PrecisionSection(Section):
         default=None,
         description="parameter dtype; 'bf16' stores matrices in bf16 with stochastic rounding; default: the "
         "model's own",
+    )
+    frozen: Literal["auto", "checkpoint", "fp32"] = Field(
+        default="auto",
+        description="dtype of a frozen base unless `weights` is set; 'checkpoint' keeps bf16 weights in bf16; 'auto' "
+        "does so except when training on CPUs that compute in fp32",
+    )
+    fp16_base: bool = Field(
+        default=True, description="with 'auto' on GPUs without bf16: also run 4-bit layers and a frozen head in fp16"
     )
     least_db: float = Field(
         default=27.0, gt=0, description="with 'auto': minimum signal-to-noise ratio of a layer's format, in dB"

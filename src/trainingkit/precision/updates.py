@@ -45,7 +45,9 @@ def make_updates(
         weights: The value of `precision.weights`.
         notify: Receives the warning about lost updates.
     """
-    if not any(parameter.dtype == torch.bfloat16 for parameter in names):
+    if not any(
+        parameter.dtype == torch.bfloat16 and (parameter.requires_grad or weights == "bf16") for parameter in names
+    ):
         return OptimizerStepper(optimizer)
     return (
         StochasticRoundingUpdates(optimizer, names, seed) if weights == "bf16" else MonitoredUpdates(optimizer, notify)

@@ -10,12 +10,13 @@ from functools import partial
 from pathlib import Path
 
 import torch
+import xxhash
 from torch import nn
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.core.errors import CheckpointError
-from trainingkit.models.deferred import DeferredTensor, values_of
+from trainingkit.models.deferred import DeferredTensor, value_chunks
 from trainingkit.recovery import store
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.names import inner, model_tensors
@@ -32,7 +33,17 @@ def mark_pretrained(model: nn.Module, names: Iterable[str]) -> None:
     Call this before the model is cast, moved or sharded, so that the digests depend on none of these.
     """
     parameters = dict(model.named_parameters())
-    setattr(model, _ATTRIBUTE, {name: tensor_digest(values_of(parameters[name])) for name in names})
+    setattr(model, _ATTRIBUTE, {name: _digest(parameters[name]) for name in names})
+
+
+def _digest(parameter: torch.Tensor) -> str:
+    """Return `tensor_digest` of the values. A deferred matrix is upcast in blocks that fit in the CPU's cache."""
+    if not isinstance(parameter, DeferredTensor):
+        return tensor_digest(parameter)
+    digest = xxhash.xxh3_64(f"{parameter.dtype}{tuple(parameter.shape)}".encode())
+    for rows in value_chunks(parameter):
+        digest.update(rows.contiguous().view(torch.uint8).numpy().data)
+    return digest.hexdigest()
 
 
 def copy_pretrained_marks(model: nn.Module, wrapper: nn.Module) -> None:

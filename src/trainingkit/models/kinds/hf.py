@@ -10,9 +10,9 @@ import copy
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 
 from trainingkit.core import hub
 from trainingkit.core.datainfo import DataInfo
@@ -21,7 +21,8 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.nearest import nearest
 from trainingkit.core.paths import user_path
 from trainingkit.models.attention import PORTABLE_ATTENTION
-from trainingkit.models.hffolder import mask_token, model_files, model_folder, read_config
+from trainingkit.models.freezing import mark_stored_dtypes
+from trainingkit.models.hffolder import bitsandbytes_format, mask_token, model_files, model_folder, read_config
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.masking import MaskInputs
 from trainingkit.models.registry import MODELS, ModelSection
@@ -31,11 +32,15 @@ if TYPE_CHECKING:
     from torch import nn
 
 IMAGE_CLASS = "AutoModelForImageClassification"
+DEQUANTIZED_METHODS = ("mxfp4", "fp8")
+"""Quantization methods whose kernels cannot train, and which transformers can undo while it loads."""
 
 
 @MODELS.register("hf")
 class HfSection(ModelSection):
     """Settings of a transformers model."""
+
+    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False}
 
     path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
     revision: str | None = Field(default=None, description="Hub branch, tag or commit; a run records the commit")
@@ -47,6 +52,11 @@ class HfSection(ModelSection):
     quantization: Literal["nf4", "fp4"] | None = Field(
         default=None, description="with LoRA: store the frozen linear layers in 4 bits (QLoRA); requires bitsandbytes"
     )
+    whole_checkpoint: bool = Field(
+        default=True,
+        description="for text data, load a vision-language model with its own class and train only its language model",
+    )
+    _omits_weights: bool = PrivateAttr(default=False)
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
@@ -74,18 +84,25 @@ class HfSection(ModelSection):
         return build_with_placeholders(lambda: self.without_weights().build(info))
 
     def _build(self, info: DataInfo, *, deferred: bool) -> nn.Module:
+        from trainingkit.models.token_rows import add_token_rows
+
         config = self._config(info)
         loader = self._class(info, config)
-        loaded = self._starts_from_weights()
+        loaded, is_bf16 = self._starts_from_weights(), str(config.dtype).endswith("bfloat16")
         with self._build_errors():
             if loaded:
                 model, new = self._load(loader, config, info, deferred=deferred)
             else:
                 model, new = _from_config(loader, config).float(), []
+            add_token_rows(model, info, has_weights=loaded)
         if not self.from_scratch and not loaded:
             LOG.warning("%s", self.notes()[0])
         heads = _head_names(model) if info.classes is not None else []
         setattr(model, TASK_MODULES, sorted({*heads, *(name.rpartition(".")[0] for name in new)} - {""}))
+        if self.whole_checkpoint and info.task == "language":
+            _freeze_other_modalities(model)
+        if loaded or self._omits_weights:
+            _record_stored_dtypes(model, is_bf16=is_bf16, has_weights=loaded)
         if type(model).__name__.endswith("ForMaskedLM") and info.objective != "masked_lm":
             by_bytes = info.bytes_per_token == 1.0
             mask_id = mask_token(self.pretrained_folder(), config, info.vocab_size, bytes_are_tokens=by_bytes)
@@ -113,7 +130,9 @@ class HfSection(ModelSection):
 
     def without_weights(self) -> HfSection:
         """Return settings that build the same architecture with random weights."""
-        return self.model_copy(update={"from_scratch": True})
+        section = self.model_copy(update={"from_scratch": True})
+        section._omits_weights = self._omits_weights or not self.from_scratch
+        return section
 
     def is_pretrained(self) -> bool:
         """Return whether there are weights to load, without downloading or verifying them."""
@@ -142,6 +161,11 @@ class HfSection(ModelSection):
                 next_step="Remove model.revision, or set model.path to a Hub name.",
             )
         return None
+
+    def stored_quantization(self) -> str | None:
+        """Return "nf4" or "fp4" if bitsandbytes saved the checkpoint in that format."""
+        stored = None if self.from_scratch else bitsandbytes_format(self.pretrained_folder())
+        return stored if stored in ("nf4", "fp4") else None
 
     def download(self) -> None:
         """Download the safetensors weights of a Hub model unless they are cached.
@@ -176,11 +200,11 @@ class HfSection(ModelSection):
             ) from error
 
     def _check_quantization(self) -> None:
-        if self.quantization is None:
+        if self.quantization is None and self.stored_quantization() is None:
             return
         from trainingkit.models.quantization import import_bitsandbytes
 
-        if not self.is_pretrained():
+        if self.quantization is not None and not self.is_pretrained():
             raise ModelError(
                 "`model.quantization` requires pretrained weights.",
                 field="model.quantization",
@@ -224,8 +248,15 @@ class HfSection(ModelSection):
 
     def _config(self, info: DataInfo) -> Any:
         config = read_config(self.pretrained_folder())
-        if hasattr(config, "use_cache"):
-            config.use_cache = False
+        text = config.get_text_config()
+        for each in (config, text):
+            if hasattr(each, "use_cache"):
+                each.use_cache = False
+        quantization = getattr(config, "quantization_config", None)
+        if bitsandbytes_format(self.pretrained_folder()) is not None:
+            del config.quantization_config  # `models.prequantized` reads these weights.
+        elif isinstance(quantization, dict) and quantization.get("quant_method") in DEQUANTIZED_METHODS:
+            quantization["dequantize"] = True
         if self.attn_implementation in PORTABLE_ATTENTION:
             config._attn_implementation = self.attn_implementation
         if info.classes is not None:
@@ -236,9 +267,9 @@ class HfSection(ModelSection):
         if info.objective == "text_classification":
             config.problem_type = "single_label_classification"
             if info.pad_token_id is not None:
-                config.pad_token_id = info.pad_token_id
-        vocab = getattr(config, "vocab_size", None)
-        if info.vocab_size is not None and vocab is not None and vocab < info.vocab_size:
+                config.pad_token_id = text.pad_token_id = info.pad_token_id
+        vocab = getattr(text if self.whole_checkpoint else config, "vocab_size", None)
+        if info.vocab_size is not None and vocab is not None and vocab < info.vocab_size and not info.added_token_ids:
             raise ModelError(
                 "The model's vocabulary is smaller than the data's.",
                 field="model.path",
@@ -254,6 +285,8 @@ class HfSection(ModelSection):
         name = self.architecture or info.model_class
         if name is None:
             name = {"language": _language_class(config), "images": IMAGE_CLASS}.get(info.task)
+        if name == "AutoModelForCausalLM" and self.whole_checkpoint and not self.architecture:
+            name = _multimodal_class(config) or name
         if name is None:
             raise ModelError(
                 "The transformers model class cannot be inferred from this data.",
@@ -300,21 +333,90 @@ def _language_class(config: Any) -> str:
     return "AutoModelForMaskedLM" if bidirectional else "AutoModelForCausalLM"
 
 
+def _multimodal_class(config: Any) -> str | None:
+    """Return the class that loads all of a vision-language checkpoint, or None for any other checkpoint."""
+    from transformers.models.auto import modeling_auto as auto
+
+    own = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
+    text_only = auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.model_type)
+    saved_as_text_only = text_only in (config.architectures or ())
+    return "AutoModelForImageTextToText" if own and not saved_as_text_only else None
+
+
+def _freeze_other_modalities(model: Any) -> None:
+    """Freeze the vision and audio encoders of a multimodal model and their projectors, which text never reaches."""
+    from trainingkit.models.quantization import UNUSED_MODULES
+
+    text = model.config.get_text_config()
+    if text is model.config or model.config.is_encoder_decoder:
+        return
+    language = next((each for each in model.modules() if type(getattr(each, "config", None)) is type(text)), None)
+    if language is None:
+        return
+    heads = [model.get_output_embeddings(), *map(model.get_submodule, getattr(model, TASK_MODULES))]
+    used = {
+        p for part in (language, model.get_input_embeddings(), *heads) if part is not None for p in part.parameters()
+    }
+    for parameter in set(model.parameters()) - used:
+        parameter.requires_grad_(False)
+    setattr(model, UNUSED_MODULES, [name for name, each in model.named_modules() if _is_unused(each, used)])
+
+
+def _is_unused(module: nn.Module, used: set[nn.Parameter]) -> bool:
+    return bool(module._parameters) and used.isdisjoint(module.parameters())
+
+
+def _record_stored_dtypes(model: Any, *, is_bf16: bool, has_weights: bool) -> None:
+    """Record the checkpoint's dtype of each matrix outside the task's head.
+
+    Args:
+        is_bf16: Whether config.json declares bf16. Single tensors may still have another dtype.
+        has_weights: If False, the model is only measured, and the declared dtype is assumed.
+    """
+    import torch
+
+    from trainingkit.models.deferred import DeferredTensor, value_chunks
+
+    def stored_dtype(matrix: torch.Tensor) -> torch.dtype:
+        if isinstance(matrix, DeferredTensor):
+            return matrix.stored_dtype or torch.float32
+        rows = value_chunks(matrix) if has_weights else ()
+        return (
+            torch.bfloat16 if is_bf16 and all(each.equal(each.bfloat16().float()) for each in rows) else torch.float32
+        )
+
+    in_heads = {p for name in getattr(model, TASK_MODULES) for p in model.get_submodule(name).parameters()}
+    for module in model.modules():
+        matrices = {name: p for name, p in module.named_parameters(recurse=False) if p.dim() > 1 and p not in in_heads}
+        if matrices:
+            mark_stored_dtypes(module, {name: stored_dtype(matrix) for name, matrix in matrices.items()})
+
+
 def _from_pretrained(loader: Any, folder: Path, config: Any, *, deferred: bool) -> tuple[Any, dict[str, Any]]:
     """Return the model in fp32 and transformers' loading report. Read all weights if they cannot be deferred."""
     import torch
 
+    from trainingkit.models.deferred import materialize
     from trainingkit.models.deferred_loading import can_defer, from_pretrained_deferred
 
     options = {"local_files_only": True, "dtype": torch.float32, "ignore_mismatched_sizes": True}
-    if deferred and can_defer(folder, config):
+    prequantized = bitsandbytes_format(folder) is not None
+    if prequantized or (deferred and can_defer(folder, config)):
         random_state = torch.get_rng_state()
         try:
             with torch.device("meta"), torch.random.fork_rng(devices=[]):  # An Auto class cannot take a state dict.
                 resolved = _from_config(loader, copy.deepcopy(config))
             own_config = config if type(resolved.config) is type(config) else resolved.config
-            return from_pretrained_deferred(type(resolved), folder, config=copy.deepcopy(own_config), **options)
+            transposed = any(type(module).__name__ == "Conv1D" for module in resolved.modules())
+            model, report = from_pretrained_deferred(
+                type(resolved), folder, transposed=transposed, config=copy.deepcopy(own_config), **options
+            )
+            if not deferred:
+                materialize(model)
+            return model, report
         except (ModelError, RuntimeError, TypeError) as error:
+            if prequantized:
+                raise
             LOG.warning("%s cannot be loaded in parts, so it is loaded whole in fp32: %s", folder, error)
             torch.set_rng_state(random_state)
     return loader.from_pretrained(folder, config=config, output_loading_info=True, **options)

@@ -24,7 +24,6 @@ from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.precision.compute import choose_compute
-from trainingkit.precision.updates import cast_weights
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
@@ -34,6 +33,7 @@ from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
 from trainingkit.trainer.memory.rank_share import RankShare, rank_shares
 from trainingkit.trainer.memory.remedies import EXCHANGE, GRADIENTS, PARAMETERS, STATES
+from trainingkit.trainer.setup.weight_dtypes import cast_for_prediction
 
 PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
 FULL_MODEL, READING = "initial fp32 model", "weights being read"
@@ -77,10 +77,10 @@ def footprints(
     """Return the footprint of each pipeline position. No GPU is used.
 
     Args:
-        model: The recipe's model, usually on the meta device. It is cast to `precision.weights` in place.
+        model: The recipe's model, usually on the meta device. It is cast in place, as for training.
         hosts: The number of hosts, each with its own disk.
     """
-    cast_weights(model, recipe.precision.weights)
+    cast_for_prediction(model, recipe, on_gpu=on_gpu)
     shares = rank_shares(model, recipe, degrees, info.seq_len or 0)
     return [_FootprintCounter(model, recipe, share, on_gpu=on_gpu, hosts=hosts).footprint() for share in shares]
 

@@ -12,6 +12,7 @@ from trainingkit.core.units import format_bytes, parse_bytes
 from trainingkit.trainer.config.compatibility import allows_layout
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
+from trainingkit.trainer.setup.weight_dtypes import keeps_bf16_base
 
 PARAMETERS, GRADIENTS, STATES, BATCHES = "parameters", "gradients", "optimizer states", "batches"
 EXCHANGE = "exchange buffers"
@@ -104,7 +105,7 @@ def _model_parallel_remedies(held: Mapping[str, int], recipe: Recipe, ranks: int
         yield _sharding_remedy(held, settings, degrees.replicate)
     if _can_quantize_states(recipe):
         yield _quantized_states(held)
-    if recipe.precision.weights != "bf16":
+    if recipe.precision.weights != "bf16" and not keeps_bf16_base(recipe):
         yield _bf16_weights(held)
 
 

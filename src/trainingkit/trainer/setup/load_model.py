@@ -19,6 +19,7 @@ from trainingkit.data.batch import Batch
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.quantization import round_to_4bit
+from trainingkit.models.token_rows import added_tokens
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import Found, find, newest_good
@@ -63,7 +64,9 @@ def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
     Pretrained matrices are deferred until the model is prepared.
     """
     seed_all(recipe.run.seed)
-    model = recipe.build_model(info, deferred=True)
+    model: Any = recipe.build_model(info, deferred=True)
+    if added_tokens(model) and not recipe.lora.rank and not model.get_input_embeddings().weight.requires_grad:
+        LOG.warning("The embeddings of the added tokens are not trained, because model.freeze names them.")
     if recipe.freezes_weights and recipe.model_section().is_pretrained():
         heads = tuple(f"{name}." for name in getattr(model, TASK_MODULES, ()))
         frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
