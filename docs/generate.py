@@ -18,6 +18,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "claims": claims.render,
     "recipe-keys": recipe_keys.render,
     "results": results.full,
+    "results-if-stored": results.if_stored,
     "headline": results.headline,
     "network-codecs": results.network_codecs,
     "network-auto": results.network_auto,

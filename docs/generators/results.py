@@ -40,6 +40,13 @@ def full(*names: str) -> str:
     return "\n\n".join(kept)
 
 
+def if_stored(*names: str) -> str:
+    """Render those of the results that exist, and name the others."""
+    stored = [name for name in names if (RESULTS / f"{name}.json").exists()]
+    missing = [f"No result is stored in `{name}.json`." for name in names if name not in stored]
+    return "\n\n".join([full(*stored), *missing] if stored else missing)
+
+
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
     return pictures([load("frontier"), load("frontier-3-seeds")]) | {"headline.svg": headline_svg(load("headline"))}

@@ -61,7 +61,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
-    assert statuses(tmp_path) == ["passed"] * len(CHECKS), json.dumps(checks, indent=1)
+    assert statuses(tmp_path) == ["passed"] * (len(CHECKS) - 1) + ["skipped"], json.dumps(checks, indent=1)
     assert done.code == 0
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
     assert "nccl" in checks["steps"]["details"]["backend"]

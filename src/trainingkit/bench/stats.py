@@ -1,6 +1,6 @@
 """Percentile bootstrap intervals for medians (Efron and Tibshirani, "An Introduction to the Bootstrap", 1993).
 
-An interval costs `RESAMPLES` medians, a few milliseconds. Resampling is seeded, so all ranks compute the same bounds.
+An interval costs `RESAMPLES` medians, a few milliseconds. Resampling is seeded, so all ranks compute the same bounds
 from the same values.
 """
 
@@ -43,22 +43,29 @@ def median_interval(samples: Sequence[float], *, seed: int = 0) -> Interval:
     return figure_interval([samples], lambda median: median, seed=seed)
 
 
-def figure_interval(columns: Sequence[Sequence[float]], figure: Callable[..., Any], *, seed: int = 0) -> Interval:
+def figure_interval(
+    columns: Sequence[Sequence[float]],
+    figure: Callable[..., Any],
+    *,
+    seed: int = 0,
+    statistic: Callable[..., Any] = np.median,
+) -> Interval:
     """Return a function of several medians with its bootstrap interval, like `median_interval`.
 
     Args:
         columns: The samples of each quantity. Samples at the same index are paired and resampled together.
         figure: Takes one median per column. It must accept both scalars and arrays.
+        statistic: Replaces the median, as `np.mean` does for a ratio of totals.
     """
     values = np.asarray(columns, dtype=np.float64)
     count = values.shape[1]
     if count == 0:
         return Interval(math.nan, math.nan, math.nan)
-    value = float(figure(*np.median(values, axis=1)))
+    value = float(figure(*statistic(values, axis=1)))
     if count < FEWEST:
         return Interval(value, math.nan, math.nan)
     picks = np.random.default_rng(seed).integers(0, count, size=(RESAMPLES, count))
-    estimates = figure(*np.median(values[:, picks], axis=2))
+    estimates = figure(*statistic(values[:, picks], axis=2))
     tail = (1.0 - CONFIDENCE) / 2
     low, high = np.quantile(estimates, [tail, 1.0 - tail])
     return Interval(value, float(low), float(high))

@@ -32,6 +32,7 @@ CHECKS = {
     "steps": CheckSpec(4, ranks=2, shares_gpu=True),
     "resume": CheckSpec(3, ranks=2),
     "sharding": CheckSpec(2, ranks=2, min_gpus=2),
+    "finetune": CheckSpec(6),
 }
 
 

@@ -8,10 +8,14 @@ from pathlib import Path
 
 import torch
 
+from trainingkit.bench.finetune import run as finetune
 from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import INT4
 from trainingkit.cluster.rank import find_place
+from trainingkit.core import hub
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ignore
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.trainer import Trainer
 
@@ -51,6 +55,23 @@ def check_resume(folder: Path) -> CheckResult:
         return make_check_result(False, "the run did not stop on SIGTERM")
     after = _train(folder / "resumed", *settings)
     return compare_losses(f"resumed after step {len(before)}", before + after, expected, 0.0)
+
+
+def compare_with_trl(*, quick: bool) -> CheckResult:
+    """Run a short `bench finetune` with LoRA. Only unequal losses fail it; without TRL or the model it is skipped."""
+    if quick:
+        return CheckResult(status="skipped", summary="not part of --quick")
+    spec = finetune.BenchSpec(cases=["lora"], contenders=["trainingkit", "trl-padding-free", "trl-padded"], steps=12)
+    try:
+        finetune.require_trl()
+        hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))
+    except ConfigError as error:
+        advice = "" if error.field == "model" else f" Run: {finetune.INSTALL}"
+        return CheckResult(status="skipped", summary=f"{error.problem}{advice}")
+    result = finetune.run(spec, command="trainingkit bench gpu", show=ignore)
+    checks = {check.name.partition("[")[0]: check for check in result.checks}
+    summary = ", ".join(f"{name} {check.value:.2f}" for name, check in checks.items())
+    return make_check_result(checks["loss_gap"].holds, summary, result=result.model_dump())
 
 
 def check_sharding(folder: Path) -> CheckResult:

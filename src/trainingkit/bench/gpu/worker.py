@@ -38,6 +38,7 @@ def main(folder: JobFolder) -> None:
         "training": lambda: training.check_against_cpu(folder.path),
         "resume": lambda: training.check_resume(folder.path),
         "sharding": lambda: training.check_sharding(folder.path),
+        "finetune": lambda: training.compare_with_trl(quick=spec["quick"]),
     }
     try:
         result = checks[spec["check"]]()

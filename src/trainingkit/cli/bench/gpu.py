@@ -28,7 +28,8 @@ def bench_gpu(
     """Check TrainingKit on this machine's GPUs, and write one JSON file to attach to a bug report.
 
     Needs one GPU and uses two if it can. Needs neither root nor a network. Each check runs in its own processes, so
-    the others continue if it fails, crashes or hangs.
+    the others continue if it fails, crashes or hangs. The last one is a short `bench finetune`, which downloads a
+    270 MB model, and is skipped without TRL or access to the Hugging Face Hub.
 
     Examples:
       trainingkit bench gpu
@@ -39,7 +40,7 @@ def bench_gpu(
     Parameters
     ----------
     only
-        Checks to run, separated by commas: devices, training, kernels, bandwidth, steps, resume, sharding.
+        Checks to run, separated by commas: devices, training, kernels, bandwidth, steps, resume, sharding, finetune.
     quick
         Use one codec and tiny tensors. The timings are then meaningless.
     minutes

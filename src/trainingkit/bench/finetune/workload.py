@@ -1,0 +1,137 @@
+"""The work that all contenders do: the default chats, the batches that the recipe draws, and their useful FLOPs."""
+
+from __future__ import annotations
+
+import ast
+import bisect
+import json
+import random
+import sysconfig
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from trainingkit.cluster.probe_host import fastest
+from trainingkit.core.errors import ConfigError
+from trainingkit.data.order import SampleOrder
+from trainingkit.data.padding import IGNORED
+from trainingkit.device import is_gpu, synchronize
+from trainingkit.trainer.config.recipe import Recipe
+from trainingkit.trainer.setup.open_data import open_data
+
+CHATS = 1000
+ANSWER_TOKENS = {0: 1, 0.1: 11, 0.2: 19, 0.3: 33, 0.4: 64, 0.5: 106, 0.6: 160, 0.7: 217, 0.8: 288, 0.9: 359}
+ANSWER_TOKENS |= {0.97: 443, 1: 594}
+"""Quantiles of the answers' lengths in LLaMA-Factory's 999 Alpaca demo chats, with SmolLM2's tokenizer."""
+CHARACTERS_PER_TOKEN = 3.9
+MATMUL_SIDES = {"cpu": (1024, 2048), "cuda": (4096, 8192)}
+
+
+def write_default_chats(path: Path) -> None:
+    """Write chats about the standard library's functions, whose answers are as long as those of real chats."""
+    pool = sorted(_questions_and_answers(), key=lambda pair: len(pair[1]))
+    count = min(CHATS, len(pool))
+    wanted = np.interp((np.arange(count) + 0.5) / count, list(ANSWER_TOKENS), list(ANSWER_TOKENS.values()))
+    lines = []
+    for tokens in wanted:
+        nearest = bisect.bisect_left(pool, tokens * CHARACTERS_PER_TOKEN, key=lambda pair: len(pair[1]))
+        question, answer = pool.pop(min(nearest, len(pool) - 1))
+        messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+        lines.append(json.dumps({"messages": messages}) + "\n")
+    random.Random(0).shuffle(lines)
+    path.write_text("".join(lines), encoding="utf-8")
+
+
+def _questions_and_answers() -> Iterator[tuple[str, str]]:
+    for file in sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py")):
+        source = file.read_text(encoding="utf-8", errors="replace")
+        lines = source.split("\n")
+        for top in ast.parse(source).body:
+            for node in top.body if isinstance(top, ast.ClassDef) else [top]:
+                if isinstance(node, ast.FunctionDef) and (docstring := ast.get_docstring(node)):
+                    name, summary = f"`{node.name}` in Python's `{file.stem}`", docstring.partition("\n")[0]
+                    yield f"What does {name} do?", docstring
+                    code = textwrap.dedent("\n".join(lines[node.lineno - 1 : node.end_lineno]))
+                    yield f"Write {name}. {summary}", code
+
+
+@dataclass(frozen=True)
+class Batches:
+    """The samples of a run's steps, in order, each with `input_ids` and `labels`."""
+
+    steps: list[list[dict[str, list[int]]]]
+
+    @classmethod
+    def of_recipe(cls, recipe: Recipe, steps: int) -> Batches:
+        """Return what one worker trains on in the recipe's first steps. This also caches the tokenized data.
+
+        Raises:
+            ConfigError: If the data are not chats for a causal language model.
+        """
+        corpus, size = open_data(recipe), recipe.batch.size * recipe.step.accumulate
+        task = " ".join(corpus.info.overview[:1])
+        if "sft" not in task.split():
+            raise ConfigError(
+                "This benchmark trains a causal language model on chats.",
+                field="--data",
+                found=" ".join(task.split()) or "plain samples",
+                expected="chats, or prompts with completions",
+                next_step="Omit --data and --model to use the defaults, or see docs/data.md for the formats.",
+            )
+        order = SampleOrder(len(corpus.train), recipe.run.seed).indices(0, steps * size)
+        samples = [corpus.train.sample(int(index)) for index in order]
+        rows = [{key: sample[key].tolist() for key in ("input_ids", "labels")} for sample in samples]
+        return cls([rows[start : start + size] for start in range(0, len(rows), size)])
+
+    @property
+    def tokens(self) -> list[int]:
+        """The real tokens of each step, without padding."""
+        return [sum(len(sample["input_ids"]) for sample in step) for step in self.steps]
+
+    @property
+    def labeled(self) -> list[int]:
+        """The tokens of each step that carry a loss."""
+        return [sum(label != IGNORED for sample in step for label in sample["labels"][1:]) for step in self.steps]
+
+    def useful_flops(self, model_folder: Path, *, lora: bool) -> list[float]:
+        """Count each step's matmul FLOPs without padding, recomputation, unlabeled logits or the small adapters.
+
+        A weight costs 2 FLOPs per token in the forward pass, 2 for the input's gradient and 2 for its own. Causal
+        attention costs 6 * layers * hidden * length^2 per sample. All experts count, which overstates such models.
+        """
+        from transformers import AutoConfig, AutoModelForCausalLM
+
+        config = AutoConfig.from_pretrained(model_folder)
+        with torch.device("meta"):
+            model = AutoModelForCausalLM.from_config(config)
+        head = model.get_output_embeddings().weight
+        tables = {id(head), *(id(each.weight) for each in model.modules() if isinstance(each, torch.nn.Embedding))}
+        weights = sum(each.numel() for each in model.parameters() if each.ndim > 1 and id(each) not in tables)
+        text, per_weight = config.get_text_config(), 4 if lora else 6
+        attention = 6 * text.num_hidden_layers * text.hidden_size
+        return [
+            per_weight * (weights * tokens + head.numel() * labeled)
+            + attention * sum(len(sample["input_ids"]) ** 2 for sample in step)
+            for step, tokens, labeled in zip(self.steps, self.tokens, self.labeled, strict=True)
+        ]
+
+
+def matmul_peak(device: torch.device, dtype: torch.dtype) -> float:
+    """Measure the highest FLOP/s of square matmuls, with this process's threads."""
+
+    def speed(side: int) -> float:
+        matrix = torch.randn(side, side, device=device).to(dtype)
+        product = torch.empty_like(matrix)
+
+        def multiply() -> None:
+            torch.mm(matrix, matrix, out=product)
+            if is_gpu(device):
+                synchronize(device)
+
+        return 2 * side**3 / fastest(multiply, 0.5)
+
+    return max(map(speed, MATMUL_SIDES[device.type]))
