@@ -59,6 +59,7 @@ def run_rank(context: Context, job: Job) -> Record:
     job.disk(context.rank).mkdir(parents=True, exist_ok=True)
     os.chdir(job.disk(context.rank))
     os.environ["XDG_CACHE_HOME"] = str(job.folder / "cache")
+    os.environ["CXX"] = sys.executable  # The trainer looks for a compiler, but `counting_backend` never runs one.
     if job.case.compile == "compiled" and not job.resumes:
         torch.compiler.reset()
 

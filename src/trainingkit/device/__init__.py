@@ -15,6 +15,7 @@ from trainingkit.device.clocks import Clock, CudaClock, HostClock, device_clock
 from trainingkit.device.gpus import (
     CudaDevices,
     compute_capability,
+    disable_cudnn_attention,
     find_cuda,
     gpu_name,
     gpu_rng_state,
@@ -46,6 +47,7 @@ __all__ = [
     "allocated_bytes",
     "compute_capability",
     "device_clock",
+    "disable_cudnn_attention",
     "empty_cache",
     "find_cuda",
     "gpu_name",

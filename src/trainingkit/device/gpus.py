@@ -63,6 +63,12 @@ def gpu_supports(device: torch.device, dtype: torch.dtype) -> bool:
     return compute_capability(device) >= MIN_CAPABILITY[dtype]
 
 
+def disable_cudnn_attention(device: torch.device) -> None:
+    """Keep PyTorch from choosing cuDNN's attention, which takes about a second to plan each new sequence length."""
+    if is_gpu(device):
+        torch.backends.cuda.enable_cudnn_sdp(False)
+
+
 def gpu_rng_state() -> torch.Tensor | None:
     """Return the state of the current GPU's generator, or None if this process has not used a GPU."""
     return torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None

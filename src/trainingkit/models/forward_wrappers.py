@@ -1,7 +1,8 @@
 """Wrap a module's `forward` in place, without changing its class, hooks or parameter names.
 
-Per-layer precision, activation checkpointing and `torch.compile` all go through here. Their wrappers nest in the order
-of `Slot`, whatever the order in which they are added or removed. A deep copy of a module gets its own wrappers.
+Fused kernels, packing, per-layer precision, activation checkpointing and `torch.compile` all go through here. Their
+wrappers nest in the order of `Slot`, whatever the order in which they are added or removed. A deep copy of a module
+gets its own wrappers.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ _ATTRIBUTE = "_trainingkit_forward"
 class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
+    FUSED_KERNEL = -3
+    PACKING = -2
     CHUNKED_LOSS = -1
     PRECISION = 0
     CHECKPOINTING = 1
@@ -36,6 +39,7 @@ class _WrapperChain:
         self.wrappers: dict[Slot, Wrapper] = {}
         self.was_patched = "forward" in module.__dict__  # for example by transformers' tensor parallelism
         self.original: Forward = module.forward
+        self.__wrapped__ = self.original  # transformers reads the signature of `forward`
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         forward = self.original
@@ -75,3 +79,11 @@ def original_forward(module: nn.Module) -> Forward:
     """Return the module's forward without its wrappers."""
     chain = module.__dict__.get(_ATTRIBUTE)
     return module.forward if chain is None else chain.original
+
+
+def wrapped_slots(module: nn.Module) -> set[Slot | None]:
+    """Return the slots that hold a wrapper. None stands for a `forward` that other code has replaced."""
+    chain, forward = module.__dict__.get(_ATTRIBUTE), module.__dict__.get("forward")
+    if forward is None:
+        return set()
+    return {*chain.wrappers} if forward is chain and not chain.was_patched else {None}

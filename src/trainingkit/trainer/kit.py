@@ -34,7 +34,7 @@ from trainingkit.trainer.callbacks.notices import report_start, watch_compressio
 from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recorder import start_record
 from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
-from trainingkit.trainer.config.recipe import KitConfig
+from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.control import Collectives
 from trainingkit.trainer.loop.ending import (
     drop_partial_step,
@@ -387,7 +387,9 @@ class Kit:
 
     def _after_evaluation(self, loss: float) -> None:
         state, runtime = self._state, self._runtime
-        if runtime.engine.between_steps and not (state.restarting or self._closed):
+        config = state.config
+        is_baseline = isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps
+        if runtime.engine.between_steps and not (state.restarting or self._closed or is_baseline):
             runtime.saving.save_if_best(state.step, loss)
         self._agree_on_finish()
 

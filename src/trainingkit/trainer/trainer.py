@@ -32,6 +32,7 @@ from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
 from trainingkit.trainer.config.recipe import Recipe, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
 from trainingkit.trainer.loop.rng import seed_all
@@ -243,18 +244,20 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
 
 
 def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping) -> dict[str, float]:
-    """Train, evaluating at the start, every `eval.every` steps and at the end. Return the last metrics."""
+    """Train, evaluating at `eval.first_step`, every `eval.every` steps and at the end. Return the last metrics."""
 
     def evaluate() -> None:
-        samples = recipe.eval.samples or None
+        samples = eval_limit(recipe, corpus.info)
         kit.evaluate(lambda: eval_batches(corpus.validation, recipe.batch.size, *kit.session.data_shard, samples))
 
     def evaluation_due() -> bool:
         step, every = kit.step_number, recipe.eval.every
-        return every > 0 and step % every == 0 and results.last_step != step and not kit.stopped
+        is_scheduled = step == recipe.eval.first_step or (every > 0 and step > 0 and step % every == 0)
+        return is_scheduled and results.last_step != step and not kit.stopped
 
     kit.model.train()
-    if kit.step_number == 0 or evaluation_due():  # a stop may have preempted the evaluation of its step
+    # A stop may have preempted the evaluation of its step.
+    if kit.step_number == recipe.eval.first_step == 0 or evaluation_due():
         evaluate()
     with contextlib.closing(_loader(kit, corpus, recipe)) as loader:
         for batch in kit.batches(loader):

@@ -19,8 +19,9 @@ _ATTRIBUTE = "_trainingkit_chunked_head"
 class ChunkedHead:
     """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
 
-    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int) -> None:
+    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
         self._head = head
+        self._fused = fused
         self._min_logits = min_logits
         self._calls: list[HeadCall] | None = None
         self._needed_by: str | None = None
@@ -42,7 +43,9 @@ class ChunkedHead:
         stored: Any = head._parameters  # bf16 weights are upcast slice by slice
         generation = self._generation
         self._calls.append(
-            HeadCall(hidden, stored["weight"], stored["bias"], dtype, lambda: generation == self._generation)
+            HeadCall(
+                hidden, stored["weight"], stored["bias"], dtype, lambda: generation == self._generation, self._fused
+            )
         )
         return LazyLogits(self._calls[-1], shape, dtype)
 
@@ -66,11 +69,12 @@ class ChunkedHead:
         self._calls = None
 
 
-def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False) -> str | None:
+def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False) -> str | None:
     """Apply `memory.chunked_loss` to a model in place, and return a notice if that is not possible.
 
     Args:
         mode: "auto", "on" or "off".
+        fused: Compute logits only for labeled tokens, together with their gradient.
     """
     head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
     if mode == "off" or (mode == "auto" and getattr(head, "out_features", 0) < LARGE_VOCABULARY):
@@ -82,7 +86,8 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False) -> str |
     if tensor_parallel:
         return _notice("it does not support parallel.tensor")
     if not hasattr(head, _ATTRIBUTE):
-        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, LARGE_LOGITS if mode == "auto" else 0))
+        min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
+        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
     return None
 
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.functional import cross_entropy, linear
+from torch.nn.functional import cross_entropy
 
 from trainingkit.cluster.torchprivate import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
-from trainingkit.models.chunked_loss.cross_entropy import chunked_cross_entropy
+from trainingkit.models.chunked_loss.cross_entropy import Projection, chunked_cross_entropy, fused_cross_entropy
 
 
 @dataclass
@@ -28,9 +28,11 @@ class HeadCall:
     Attributes:
         dtype: The dtype of the matmul.
         is_current: Returns whether the weight still has the values of this call.
+        fused: Whether logits are computed only for labeled tokens, together with their gradient.
         full: The head's full output, once an operation has needed it.
         needed_by: The name of that operation.
         counted: Which targets the chunked cross-entropy counted, once it has run.
+        correct: How many of them had the top logit.
     """
 
     hidden: Tensor
@@ -38,25 +40,12 @@ class HeadCall:
     bias: Tensor | None
     dtype: torch.dtype
     is_current: Callable[[], bool]
+    fused: bool = False
     grad_enabled: bool = field(default_factory=torch.is_grad_enabled)
     full: Tensor | None = None
     needed_by: str | None = None
     counted: Tensor | None = None
-
-
-@dataclass(frozen=True)
-class _Projection:
-    """A matmul and the elementwise operations after it. It holds no tensors, since the autograd graph keeps it."""
-
-    dtype: torch.dtype
-    operations: tuple[Callable[[Tensor], Tensor], ...] = ()
-
-    def __call__(self, hidden: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        with torch.autocast(hidden.device.type, enabled=False):
-            logits = linear(hidden.to(self.dtype), weight.to(self.dtype), None if bias is None else bias.to(self.dtype))
-        for operation in self.operations:
-            logits = operation(logits)
-        return logits
+    correct: Tensor | None = None
 
 
 def _on_full_tensor(name: str) -> Callable[..., Any]:
@@ -135,7 +124,7 @@ class LazyLogits:
             )
         with torch.set_grad_enabled(call.grad_enabled):
             if call.full is None:
-                call.full, call.needed_by = _Projection(call.dtype)(call.hidden, call.weight, call.bias), needed_by
+                call.full, call.needed_by = Projection(call.dtype)(call.hidden, call.weight, call.bias), needed_by
             if self._value is None:
                 value = call.full.view(self.shape)
                 for operation in self.operations:
@@ -174,8 +163,9 @@ class LazyLogits:
     def _cross_entropy(self, target: Tensor, ignore_index: int, reduction: str) -> Tensor:
         call = self.call
         call.counted = target != ignore_index
-        project = _Projection(call.dtype, self.operations)
+        project = Projection(call.dtype, self.operations)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
-        return chunked_cross_entropy(
+        loss, call.correct = (fused_cross_entropy if call.fused else chunked_cross_entropy)(
             project, hidden, call.weight, call.bias, target, ignore_index=ignore_index, reduction=reduction
         )
+        return loss

@@ -203,6 +203,6 @@ class BarProgress:
 
 def format_evaluation(record: EvalRecord) -> str:
     """Format an evaluation, for example 'step 40  validation loss 2.4012  (256 samples, 1.2 s)'."""
-    names = {"loss": "validation loss", "bits_per_byte": "bits per byte", "accuracy": "accuracy"}
+    names = {"loss": "validation loss", "bits_per_byte": "bits per byte", "token_accuracy": "token accuracy"}
     figures = "  ".join(f"{names.get(name, name)} {value:.4f}" for name, value in record.metrics.items())
     return f"step {record.step}  {figures}  ({record.samples} samples, {format_seconds(record.seconds)})"

@@ -74,6 +74,7 @@ REPORTED = {
     "batch.size": "the global batch size changes",
     "schedule": "the learning rate follows another schedule from here on",
     "eval.every": "eval.patience counts evaluations, so training may end at another step",
+    "eval.first_step": "eval.patience counts evaluations, so training may end at another step",
     "eval.patience": "training may end at another step",
     "eval.samples": "later evaluations use different samples",
     "sync.codec": "gradients are compressed and exchanged differently from here on",
@@ -88,6 +89,7 @@ REPORTED = {
     "sync.replay": "the automatic choice of compression may differ from here on",
     "sync.bucket_mb": "sums may be rounded differently",
     "data.path": "the data must be the same; other content gives a warning",
+    "data.extra_paths": "the data must be the same; other content gives a warning",
 }
 LOCKED = {
     "name": "the run stays in its folder",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import ClassVar, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, NonNegativeInt, field_validator
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
@@ -119,7 +119,13 @@ class EvalSection(Section):
     """The `[eval]` table: validation and early stopping."""
 
     every: int = Field(default=40, ge=0, description="steps between evaluations; 0: only at the end")
-    samples: int = Field(default=256, ge=0, description="validation samples, evenly spread; 0: all")
+    first_step: NonNegativeInt | Literal["off"] = Field(
+        default=0, description="the step after which the baseline is evaluated; 0: before training; 'off': never"
+    )
+    samples: NonNegativeInt | Literal["auto"] = Field(
+        default=256,
+        description="validation samples, evenly spread; 0: all; 'auto': 4 to 128, as many as take about 5% of the run",
+    )
     patience: int = Field(default=0, ge=0, description="stop after this many evaluations without improvement; 0: never")
     prompt: str | None = Field(
         default=None, description="text that the model continues or answers when the `train` or `resume` command ends"

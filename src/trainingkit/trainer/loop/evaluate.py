@@ -25,6 +25,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.uneven_batches import repeat_last_batch
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.sync.control import detect_lost_peers
+from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.batch import (
     IGNORED,
     count_samples,
@@ -35,6 +36,11 @@ from trainingkit.trainer.loop.batch import (
     to_device,
 )
 from trainingkit.trainer.loop.loss import call_model, find_loss
+
+AUTO_SHARE, AUTO_SAMPLES = 0.05, (4, 128)
+"""With `eval.samples = "auto"`: the share of a run's time for evaluation, and the fewest and the most samples."""
+FORWARD_COST = 0.5
+"""The time to evaluate a sample, relative to training on it with LoRA. With all weights it is a third."""
 
 _END = object()
 
@@ -55,6 +61,23 @@ class _Sums(NamedTuple):
     samples: float = 0.0
     correct: float = 0.0
     classified: float = 0.0
+    correct_tokens: float = 0.0
+    shifted_correct_tokens: float = 0.0
+    scored: float = 0.0
+
+
+def eval_limit(recipe: Recipe, info: DataInfo) -> int | None:
+    """Return the number of samples that each evaluation of a run uses, or None for all.
+
+    "auto" is worked out for one worker, so the samples do not change with the workers. More workers only lower the
+    share of the time.
+    """
+    if recipe.eval.samples != "auto":
+        return recipe.eval.samples or None
+    steps = recipe.total_steps(info, 1)
+    evaluations = 2 + (steps // recipe.eval.every if recipe.eval.every else 0)
+    affordable = int(AUTO_SHARE * steps * recipe.batch.size * recipe.step.accumulate / (FORWARD_COST * evaluations))
+    return min(max(affordable, AUTO_SAMPLES[0]), AUTO_SAMPLES[1])
 
 
 def evaluate(
@@ -78,12 +101,14 @@ def evaluate(
     Returns:
         `loss` in nats; `bits_per_byte` (loss / ln 2 / bytes per token) if the bytes per token are known; and
         `accuracy` if the output has `logits` of shape [batch, classes] and the labels have shape [batch].
+        A pretrained model's language task also has `token_accuracy`, the share of targets that have the top logit.
     """
-    sums = _Sums()
+    sums, counts_hits = _Sums(), info is not None and info.task == "language" and info.objective is not None
     with _eval_mode(model), torch.no_grad(), compute.forward():
         for batch, counts in _synchronized_batches(_on_user_default_device(batches), mesh):
             voted = bool(sums.shifted_votes or sums.unshifted_votes)
-            added = _batch_sums(loss_fn, model, mask_padded_batch(model, to_device(batch, device)), voted=voted)
+            masked = mask_padded_batch(model, to_device(batch, device))
+            added = _batch_sums(loss_fn, model, masked, voted=voted, counts_hits=counts_hits)
             if counts:
                 sums = _Sums(*map(operator.add, sums, added))
     if group is not None:
@@ -98,6 +123,8 @@ def evaluate(
         metrics["bits_per_byte"] = metrics["loss"] / math.log(2) / info.bytes_per_token
     if sums.classified:
         metrics["accuracy"] = sums.correct / sums.classified
+    elif counts_hits and weight and sums.scored:
+        metrics["token_accuracy"] = (sums.shifted_correct_tokens if shifted else sums.correct_tokens) / weight
     return metrics, round(sums.samples)
 
 
@@ -134,7 +161,9 @@ def _on_user_default_device(batches: Iterable[Any]) -> Iterator[Any]:
         yield batch
 
 
-def _batch_sums(loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, voted: bool) -> _Sums:
+def _batch_sums(
+    loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, voted: bool, counts_hits: bool
+) -> _Sums:
     """Evaluate one batch. `voted` skips the test for shifted labels, which is needed only once."""
     tokens, samples, labels = count_tokens(batch), count_samples(batch), find_labels(batch)
     with script_default_device():
@@ -145,8 +174,10 @@ def _batch_sums(loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any
     logits = (fields(output) or {}).get("logits", getattr(output, "logits", None))
     if isinstance(logits, LazyLogits) and logits.call.counted is None:
         logits = logits.materialize()
-    if isinstance(logits, LazyLogits) and logits.call.counted is not None:
-        tokens = int(logits.call.counted.sum())
+    hits = 0, 0, False
+    if isinstance(logits, LazyLogits) and logits.call.counted is not None and logits.call.correct is not None:
+        tokens, correct = int(logits.call.counted.sum()), int(logits.call.correct)
+        hits = correct, correct, True
     elif not isinstance(logits, torch.Tensor):
         tokens = count_targets(batch)
     shifted, votes, accuracy = tokens, (False, False), (0, 0)
@@ -154,11 +185,14 @@ def _batch_sums(loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any
         if labels.dim() == 2:
             shifted = int((labels[:, 1:] != IGNORED).sum())
             votes = (False, False) if voted else _vote_on_shift(logits, labels, loss)
+            if counts_hits and logits.shape[:-1] == labels.shape:
+                best = logits.argmax(-1)
+                hits = int((best == labels).sum()), int((best[:, :-1] == labels[:, 1:]).sum()), True
         elif labels.dim() == 1 and logits.dim() == 2:
             counted = labels != IGNORED
             accuracy = int((logits.argmax(-1) == labels)[counted].sum()), int(counted.sum())
     means = (loss * tokens if tokens else 0.0, tokens, loss * shifted if shifted else 0.0, shifted)
-    return _Sums(*means, *votes, samples, *accuracy)
+    return _Sums(*means, *votes, samples, *accuracy, *hits)
 
 
 def _vote_on_shift(logits: torch.Tensor, labels: torch.Tensor, loss: float) -> tuple[bool, bool]:

@@ -31,7 +31,6 @@ from trainingkit.core.units import format_bytes
 from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.optim.small_states import SmallStates
-from trainingkit.precision.updates import cast_weights
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.every.build import DENSE_CODEC
@@ -47,6 +46,7 @@ from trainingkit.trainer.memory.remedies import GRADIENTS, PROCESS
 from trainingkit.trainer.memory.traced_run import TracedRun
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import has_large_compact_base
+from trainingkit.trainer.setup.weight_dtypes import cast_for_prediction, predicted_compute
 
 LIBRARIES, DATA = "libraries", "data"
 STEPS = 4
@@ -162,14 +162,14 @@ class _RecipeTracer:
     def build(self) -> nn.Module:
         """Build the recipe's model in its training dtype, without loading weights."""
         model = self._recipe.build_model(self._info, weights=False)
-        cast_weights(model, self._recipe.precision.weights)
+        cast_for_prediction(model, self._recipe, on_gpu=self._on_gpu)
         return model
 
     def on_fake_tensors(self, footprint: Footprint) -> Phases:
         """Trace the full batch without using memory for it."""
         model = build_on_meta(self.build)
         retains = not (self._on_gpu or self._recipe.parallel.spreads) and retains_freed_memory(self._recipe, model)
-        retains = retains and not has_large_compact_base(model)
+        retains = retains and not has_large_compact_base(model, predicted_compute(self._recipe, on_gpu=False))
         with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else NoHeap(), on_gpu=self._on_gpu) as log:
             run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(self._sample, STEPS if retains else 2)

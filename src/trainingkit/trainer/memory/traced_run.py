@@ -22,6 +22,7 @@ from trainingkit.trainer.memory.footprint import IN_FLIGHT, Footprint
 from trainingkit.trainer.memory.large_embeddings import before_large_gradients
 from trainingkit.trainer.memory.mesh_scale import MeshScale
 from trainingkit.trainer.memory.remedies import BATCHES, GRADIENTS, PARAMETERS, STATES
+from trainingkit.trainer.setup.packing_and_fusion import fuse_unchecked
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
 
 GAPS, UPDATE = "gaps on the heap", "optimizer temporaries"
@@ -53,6 +54,7 @@ class TracedRun:
             self._compute = prepare_local_model(
                 model, _adapt_recipe_for_tracing(recipe), device, checkpointing=checkpointing
             )
+        fuse_unchecked(model, recipe)
         self._trainable = {p: name for name, p in model.named_parameters() if p.requires_grad}
         self._quantized_states = recipe.optimizer.get("states") == "8bit"  # its kernels cannot run on fake tensors
         self._optimizer = (
@@ -154,7 +156,8 @@ def _adapt_recipe_for_tracing(recipe: Recipe) -> Recipe:
     """Adapt the recipe so that a single traced process allocates like the real ranks."""
     memory = recipe.memory.model_copy(update={"chunked_loss": "off"} if recipe.parallel.tensor > 1 else {})
     model = {key: value for key, value in recipe.model.items() if key != "quantization"}
-    return recipe.model_copy(update={"memory": memory, "model": model})
+    precision = recipe.precision.model_copy(update={"frozen": "fp32"})  # The model already has its training dtypes.
+    return recipe.model_copy(update={"memory": memory, "model": model, "precision": precision})
 
 
 class _PackedLinear(nn.Module):

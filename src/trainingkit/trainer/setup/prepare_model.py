@@ -1,9 +1,9 @@
 """Prepare a model for training in one fixed order, with or without a mesh.
 
-    1. precision                  Cast the weights to `precision.weights`.
+    1. precision                  Cast the weights to `precision.weights` and `precision.frozen`.
     2. model parallelism          Cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
-    4. compile                    Apply `torch.compile` to each block if `run.compile` or tuning says so.
+    4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
     5. FSDP                       Shard each block, then the rest of the model.
     6. replica sync               Added by the runtime, because it is rebuilt for each set of workers.
 
@@ -39,8 +39,7 @@ from trainingkit.parallel.placing import ParallelModel, shard_model
 from trainingkit.parallel.recompute import checkpoint_blocks
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
-from trainingkit.precision.compute import ComputePrecision, choose_compute
-from trainingkit.precision.updates import cast_weights
+from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, pretrained_digests
 from trainingkit.trainer.balance.stage_speeds import max_blocks_per_stage, stage_speeds
@@ -50,7 +49,9 @@ from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.batch import count_targets
 from trainingkit.trainer.loop.loss import find_loss
 from trainingkit.trainer.loop.loss_weights import loss_weight
+from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
 from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.setup.weight_dtypes import cast_for_evaluation, cast_for_training
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run
 from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
 
@@ -93,12 +94,11 @@ def prepare_model(
         observed.add(Feature.OWN_LAUNCHER)
     check_compatibility(config, world_size=session.world_size, observed=observed)
     recipe = config if isinstance(config, Recipe) else None
-    if notice := chunk_loss(
-        model, config.memory.chunked_loss, tensor_parallel=bool(recipe and recipe.parallel.tensor > 1)
-    ):
-        session = dataclasses.replace(session, notes=(*session.notes, ("memory", notice)))
+    tensor_parallel = bool(recipe and recipe.parallel.tensor > 1)
+    notice = chunk_loss(model, config.memory.chunked_loss, tensor_parallel=tensor_parallel, fused=fuses_loss(config))
+    session = _with_note(session, "memory", notice)
 
-    cast_weights(model, config.precision.weights)
+    cast_for_training(model, config, session)
     quantization = recipe.quantization if recipe else None
     quantized = quantizable_layers(model) if quantization else []
     if quantization:
@@ -112,14 +112,17 @@ def prepare_model(
     if split is None:
         materialize(model, session.device)
         model.to(session.device)
-        if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model):
+        if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model, session.compute):
             return_freed_memory()
     if recipe and corpus is not None:
+        notice = apply_packing(model, recipe, corpus, session.device, on_mesh=split is not None)
+        session = _with_note(session, "packing", notice)
         session = choose_for_run(recipe, session, model, corpus, ahead=tune_ahead)
         attention = getattr(recipe.model_section(), "attn_implementation", None)
         for chunk in chunks:
             set_gpu_attention(chunk.model, attention, on_gpu=is_gpu(session.device))
         session = _apply_compile_setting(model, recipe, session)
+    session = _with_note(session, "fused_kernels", apply_fused_kernels(model, config, session))
     parallel = shard_model(split, session.device, _shard_precision(model, config, session)) if split else None
 
     if split and split.drops_side_loss:
@@ -143,23 +146,23 @@ def prepare_local_model(
     Returns:
         The precision contexts in which to run the model.
     """
-    cast_weights(model, config.precision.weights)
+    kind, _ = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
+    cast_for_evaluation(model, config, kind)
     if isinstance(config, Recipe) and config.quantization:
         quantize_layers(model, quantizable_layers(model), config.quantization, device)
     materialize(model, device)
     checkpoint_blocks(model, _as_single_chunk(model).blocks, checkpointing)
-    chunk_loss(model, config.memory.chunked_loss)
-    kind, _ = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
+    chunk_loss(model, config.memory.chunked_loss, fused=fuses_loss(config))
     return ComputePrecision(kind, device, model, weights=config.precision.weights)
 
 
-def has_large_compact_base(model: nn.Module) -> bool:
-    """Return whether the frozen bf16 and 4-bit weights take at least `LARGE_BASE_BYTES`.
+def has_large_compact_base(model: nn.Module, compute: str) -> bool:
+    """Return whether frozen bf16 and 4-bit weights outside the `compute` dtype take at least `LARGE_BASE_BYTES`.
 
     Such weights are converted to the compute dtype on each use. On a CPU, these temporary copies fragment the heap.
     """
     compact = [each for each in model.parameters() if not each.requires_grad and each.element_size() < 4]
-    return sum(each.nbytes for each in compact) >= LARGE_BASE_BYTES
+    return sum(each.nbytes for each in compact if each.dtype != DTYPES[compute]) >= LARGE_BASE_BYTES
 
 
 def model_features(model: nn.Module) -> set[Feature]:
@@ -173,6 +176,10 @@ def model_features(model: nn.Module) -> set[Feature]:
     return {feature for feature, present in observed.items() if present}
 
 
+def _with_note(session: Session, event: str, text: str | None) -> Session:
+    return session if text is None else dataclasses.replace(session, notes=(*session.notes, (event, text)))
+
+
 def _announce_quantization(model: nn.Module, layers: list[str], session: Session) -> Session:
     """Add a note on how much is quantized. Raise ModelError if hosts differ, as 4-bit weights cannot be aligned."""
     digests = pretrained_digests(model)
@@ -184,8 +191,7 @@ def _announce_quantization(model: nn.Module, layers: list[str], session: Session
             next_step="Copy the same model files to every host.",
         )
     count = sum(model.get_parameter(f"{name}.weight").numel() for name in layers)
-    note = f"Storing {count:,} of {count_parameters(model):,} parameters in 4 bits."
-    return dataclasses.replace(session, notes=(*session.notes, ("finetuning", note)))
+    return _with_note(session, "finetuning", f"Storing {count:,} of {count_parameters(model):,} parameters in 4 bits.")
 
 
 def _apply_compile_setting(model: nn.Module, recipe: Recipe, session: Session) -> Session:

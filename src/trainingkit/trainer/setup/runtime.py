@@ -26,6 +26,7 @@ from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.control import Collectives, Control
 from trainingkit.trainer.loop.data_position import data_digest
 from trainingkit.trainer.loop.engine import StepEngine
+from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.loop.guards.base import NonFiniteGuard, StepGuard
 from trainingkit.trainer.loop.guards.denominator import DenominatorGuard
 from trainingkit.trainer.loop.guards.fp32_retry import Fp32Retry
@@ -220,7 +221,7 @@ class Runtime:
             notify=notify,
             placed=state.parallel,
             budgeted=config.memory.budget is not None,
-            validation=f"{state.data.sha256}:{config.eval.samples}"
+            validation=f"{state.data.sha256}:{eval_limit(config, state.data) or 0}"
             if state.data and isinstance(config, Recipe)
             else "",
         )

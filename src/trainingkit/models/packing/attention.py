@@ -1,0 +1,240 @@
+"""Attention within each sample of a packed row, through transformers' attention and mask interfaces.
+
+The layout travels in the attention mask, so a block that activation checkpointing recomputes sees it again.
+
+On a GPU in 16 bits, plain causal or full attention is one call of PyTorch's variable-length flash kernel. Otherwise the
+model's own attention function runs on groups of samples of similar length, with masks from the model's own mask
+function. That keeps sliding windows, soft-capping and attention sinks exact.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import scaled_dot_product_attention
+
+from trainingkit.cluster.torchprivate import never_compiled
+from trainingkit.core.logging import LOG
+from trainingkit.device import is_gpu
+from trainingkit.models.packing.layout import Layout, group_by_length
+
+CPU_CALL_COST, GPU_CALL_COST = 8, 1024
+"""The cost of another call of the attention function, in padded tokens."""
+VARLEN_TOLERANCE = 0.03
+"""The relative error of the variable-length kernel that rounding to 16 bits can explain."""
+
+_SEGMENTS = "_trainingkit_segments"
+
+
+class NotPackableError(Exception):
+    """The model's attention cannot run on a packed row. The message says why."""
+
+
+@dataclass(frozen=True)
+class Segments:
+    """Which keys the queries of a packed row may attend to. The two layouts differ in cross-attention.
+
+    Attributes:
+        varlen_dtypes: The dtypes in which the variable-length kernel has been verified.
+    """
+
+    queries: Layout
+    keys: Layout
+    varlen_dtypes: frozenset[torch.dtype] = frozenset()
+
+    def as_mask(self) -> Tensor:
+        """Return an `attention_mask` without padding that carries these segments to the model's mask function."""
+        mask = torch.ones((1, len(self.keys.places)), dtype=torch.bool, device=self.keys.device)
+        setattr(mask, _SEGMENTS, self)
+        return mask
+
+    @cached_property
+    def padded_groups(self) -> _Groups:
+        """Groups of samples of similar length."""
+        cost = GPU_CALL_COST if is_gpu(self.queries.device) else CPU_CALL_COST
+        return _Groups(self, group_by_length(np.maximum(self.queries.lengths, self.keys.lengths), cost))
+
+    @cached_property
+    def single_samples(self) -> _Groups:
+        """One group per sample, which is the layout of the variable-length kernel."""
+        return _Groups(self, list(np.arange(len(self.queries.lengths))[:, None]))
+
+
+class _Groups:
+    """Moves the tokens of a row [tokens, heads, dim] into groups of samples and back."""
+
+    def __init__(self, segments: Segments, samples: list[np.ndarray]) -> None:
+        self.samples = samples
+        self.queries = _GroupedRow(segments.queries, samples)
+        self.keys = self.queries if segments.keys is segments.queries else _GroupedRow(segments.keys, samples)
+
+
+class _GroupedRow:
+    def __init__(self, layout: Layout, groups: list[np.ndarray]) -> None:
+        self._layout = layout
+        self.shapes = [(len(samples), int(layout.lengths[samples].max())) for samples in groups]
+        spread, collect = layout.regroup(groups)
+        is_identity = np.array_equal(spread, np.arange(len(collect)))
+        self._spread, self._collect = (None, None) if is_identity else (layout.index(spread), layout.index(collect))
+
+    @cached_property
+    def offsets(self) -> Tensor:
+        return self._layout.index(np.cumsum([0, *(length for _, length in self.shapes)], dtype=np.int32))
+
+    def spread(self, row: Tensor) -> Tensor:
+        return row if self._spread is None else row.index_select(0, self._spread)
+
+    def split(self, row: Tensor) -> list[Tensor]:
+        """Return each group as [samples, heads, length, dim]."""
+        parts = self.spread(row).split([count * length for count, length in self.shapes])
+        return [part.unflatten(0, shape).transpose(1, 2) for part, shape in zip(parts, self.shapes, strict=True)]
+
+    def collect(self, grouped: Tensor) -> Tensor:
+        return grouped if self._collect is None else grouped.index_select(0, self._collect)
+
+
+class _PackedMask:
+    """Takes the place of a model's 4D mask, and builds the masks of the groups when they are first needed."""
+
+    def __init__(self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool) -> None:
+        self.segments = segments
+        self._build = build
+        self._is_causal = is_causal
+
+    @cached_property
+    def is_plain(self) -> bool:
+        """Whether even the longest sample needs no mask other than the `is_causal` flag."""
+        segments = self.segments
+        longest = {"q_length": int(segments.queries.lengths.max()), "kv_length": int(segments.keys.lengths.max())}
+        return self._build(batch_size=1, attention_mask=None, **longest) is None
+
+    @cached_property
+    def masks(self) -> list[Tensor | None]:
+        """The masks of the padded groups. Causal attention never sees the padding on the right, and needs none."""
+        groups, masks = self.segments.padded_groups, []
+        for samples, queries, keys in zip(groups.samples, groups.queries.shapes, groups.keys.shapes, strict=True):
+            padding = None if self._is_causal else self.segments.keys.padding_mask(samples)
+            sizes = {"batch_size": len(samples), "q_length": queries[1], "kv_length": keys[1]}
+            masks.append(self._build(attention_mask=padding, **sizes))
+        return masks
+
+
+def register_packed_attention(base: str) -> str:
+    """Register the packed form of the attention implementation "sdpa" or "eager", and return its name."""
+    from transformers import AttentionInterface, AttentionMaskInterface
+
+    name = f"trainingkit_packed_{base}"
+    AttentionInterface.register(name, partial(_attend, AttentionInterface().get(base)))
+    AttentionMaskInterface.register(name, partial(_make_mask, AttentionMaskInterface()[base]))
+    return name
+
+
+def verified_varlen_dtypes(device: torch.device, head_dim: int) -> frozenset[torch.dtype]:
+    """Return the dtypes in which the variable-length kernel runs on this device and matches separate samples."""
+    if not is_gpu(device):
+        return frozenset()
+    verified: set[torch.dtype] = set()
+    for dtype in (torch.bfloat16, torch.float16):
+        try:
+            if all(_varlen_matches(device, dtype, head_dim, causal=causal) for causal in (True, False)):
+                verified.add(dtype)
+        except (RuntimeError, TypeError, ImportError) as error:  # Flash attention needs compute capability 8.0.
+            LOG.info("Variable-length attention is not available in %s: %s", dtype, error)
+    return frozenset(verified)
+
+
+def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:
+    viewed = getattr(attention_mask, "_base", None)  # GPT-2 passes a view of the mask.
+    segments = getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
+    if segments is None:
+        raise NotPackableError("it builds its own attention mask")
+    from transformers.masking_utils import causal_mask_function
+
+    is_causal = options.get("mask_function") is causal_mask_function
+    return _PackedMask(segments, partial(base, **options), is_causal=is_causal)
+
+
+@never_compiled
+def _attend(
+    base: Callable[..., Any] | None,
+    module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    *args: Any,
+    **options: Any,
+) -> tuple[Tensor, None]:
+    """Return the attention output [1, tokens, heads, dim] for inputs of shape [1, heads, tokens, dim]."""
+    mask, *rest = args or (options.pop("attention_mask", None),)
+    if not isinstance(mask, _PackedMask):
+        raise NotPackableError("it builds its own attention mask")
+    if options.get("position_bias") is not None:
+        raise NotPackableError("its relative position bias would grow with the square of the row's length")
+    rows = [tensor.squeeze(0).transpose(0, 1) for tensor in (query, key, value)]
+    if base is not None and not rest and _suits_varlen(mask, rows, options):
+        causal = options.get("is_causal")
+        causal = getattr(module, "is_causal", True) if causal is None else causal
+        return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None
+    attend = base or sys.modules[type(module).__module__].eager_attention_forward
+    groups = mask.segments.padded_groups
+    inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
+    outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]
+    return groups.queries.collect(torch.cat(outputs))[None], None
+
+
+def _suits_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
+    dim = rows[0].shape[-1]
+    return (
+        _compute_dtype(rows[0]) in mask.segments.varlen_dtypes
+        and all(row.shape[-1] == dim for row in rows)
+        and dim % 8 == 0
+        and dim <= 256
+        and not options.get("dropout")
+        and options.get("softcap") is None
+        and mask.is_plain
+    )
+
+
+def _varlen(
+    segments: Segments, query: Tensor, key: Tensor, value: Tensor, *, causal: bool, scale: float | None
+) -> Tensor:
+    from torch.nn.attention import varlen
+
+    groups, dtype, repeats = segments.single_samples, _compute_dtype(query), query.shape[1] // key.shape[1]
+    key, value = (groups.keys.spread(each.to(dtype)).repeat_interleave(repeats, 1) for each in (key, value))
+    output: Any = varlen.varlen_attn(
+        groups.queries.spread(query.to(dtype)).contiguous(),
+        key,
+        value,
+        groups.queries.offsets,
+        groups.keys.offsets,
+        int(segments.queries.lengths.max()),
+        int(segments.keys.lengths.max()),
+        scale=scale,
+        window_size=(-1, 0 if causal else -1),
+    )
+    return groups.queries.collect(output)
+
+
+def _varlen_matches(device: torch.device, dtype: torch.dtype, head_dim: int, *, causal: bool) -> bool:
+    lengths = [19, 7, 12]
+    layout = Layout(np.array(lengths), max(lengths), device)
+    values = torch.randn((4, sum(lengths), 2, head_dim), generator=torch.Generator().manual_seed(0), device="cpu")
+    *inputs, upstream = (each.to(device, dtype).requires_grad_() for each in values)
+    samples = zip(*(each.float().transpose(0, 1).split(lengths, 1) for each in inputs), strict=True)
+    expected = torch.cat([scaled_dot_product_attention(*each, is_causal=causal) for each in samples], 1)
+    outputs = _varlen(Segments(layout, layout), *inputs, causal=causal, scale=None), expected.transpose(0, 1).to(dtype)
+    actual, reference = (torch.stack([each, *torch.autograd.grad(each, inputs, upstream)]).float() for each in outputs)
+    return bool((actual - reference).norm() <= VARLEN_TOLERANCE * reference.norm())
+
+
+def _compute_dtype(tensor: Tensor) -> torch.dtype:
+    device = tensor.device.type
+    return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else tensor.dtype

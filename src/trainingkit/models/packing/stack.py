@@ -1,0 +1,258 @@
+"""Run a model's stack of layers without padding, and return its output in the padded shape.
+
+A stack is the backbone of a decoder or an encoder, or one half of an encoder-decoder model. It is changed only while
+the model computes a loss on a right-padded batch, so generation and other calls run as before.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from trainingkit.data.padding import IGNORED
+from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
+from trainingkit.models.packing.attention import Segments, register_packed_attention
+from trainingkit.models.packing.layout import (
+    Layout,
+    group_by_length,
+    last_positions,
+    right_padded_lengths,
+    shared_prefix,
+)
+
+TOKEN_INPUTS = frozenset(("input_ids", "attention_mask", "token_type_ids", "labels"))
+"""The inputs of a model whose padding can be removed."""
+
+_MEMORY, _MEMORY_MASK = "encoder_hidden_states", "encoder_attention_mask"
+
+
+class Form(enum.Enum):
+    """How a stack computes a batch, from the cheapest to the most general."""
+
+    SHARED = "shared"
+    """One row without the tokens after each sample's last prediction, and with a common prefix only once."""
+    PACKED = "packed"
+    """One row with all tokens of all samples."""
+    SORTED = "sorted"
+    """One padded call for each group of samples of similar length."""
+    PADDED = "padded"
+    """The model's own computation."""
+
+
+class PaddingRemover:
+    """Installs itself on a model, whose stacks then compute batches in the given `form`.
+
+    Attributes:
+        varlen_dtypes: The dtypes in which attention may use the variable-length kernel.
+        call_cost: The number of padding tokens that are worth another call of a stack in the `SORTED` form.
+        computed_tokens: The number of tokens that the stacks have computed in a form other than `PADDED`.
+    """
+
+    def __init__(self, model: Any) -> None:
+        self.form = Form.PADDED
+        self.varlen_dtypes: frozenset[torch.dtype] = frozenset()
+        self.call_cost = 0
+        self.computed_tokens = 0
+        self._has_encoder = bool(model.config.is_encoder_decoder)
+        self._has_dropout = any(map(_has_dropout, model.modules()))
+        self._layouts: dict[bool, Layout] = {}
+        self._base_attention: str = model.config.get_text_config()._attn_implementation
+        configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
+        self._configs = [c for c in configs.values() if getattr(c, "_attn_implementation", "") == self._base_attention]
+        self._uses_packed_attention = False
+        self._running = False
+        self._stacks = _find_stacks(model)
+        for stack, reads_labels in self._stacks:
+            names = list(inspect.signature(stack.forward).parameters)
+            wrap_forward(stack, Slot.PACKING, partial(self._run_stack, stack, names, reads_labels))
+        self._hooks = (
+            model.register_forward_pre_hook(self._begin, with_kwargs=True),
+            model.register_forward_hook(self._end, always_call=True),
+        )
+
+    def remove(self) -> None:
+        """Restore the model."""
+        self.set_packed_attention(False)
+        for stack, _ in self._stacks:
+            unwrap_forward(stack, Slot.PACKING)
+        for hook in self._hooks:
+            hook.remove()
+
+    def set_packed_attention(self, on: bool) -> None:
+        """Select the attention implementation. It stays selected after a call, for blocks that backward recomputes."""
+        if on != self._uses_packed_attention:
+            name = register_packed_attention(self._base_attention) if on else self._base_attention
+            for config in self._configs:
+                config._attn_implementation = {"": name}  # This form leaves nested configurations alone.
+            self._uses_packed_attention = on
+
+    def _begin(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        """Compute the layouts of a call: `_layouts[False]` of the inputs and, for a decoder, `[True]` of the labels."""
+        self.set_packed_attention(False)
+        given = {name: value for name, value in kwargs.items() if value is not None}
+        if self.form is Form.PADDED or args or not is_token_batch(given):
+            return
+        host, device = _copy_to_host(given), given["input_ids"].device
+        tokens, labels = host["input_ids"], host["labels"]
+        lengths = right_padded_lengths(host.get("attention_mask", np.ones_like(tokens)))
+        if lengths is None:
+            return
+        prefix = 0
+        if self.form is Form.SHARED and labels.shape == tokens.shape:
+            last_labels = last_positions(labels != IGNORED)
+            if (last_labels > lengths).any():
+                return
+            lengths = np.maximum(last_labels, 1)
+            if not (self._has_dropout and model.training):  # Dropout differs between the copies of a prefix.
+                prefix = min(shared_prefix(host[name], lengths) for name in host.keys() - {"labels", "attention_mask"})
+        elif labels.shape == tokens.shape and not self._has_encoder:
+            if (last_positions(labels != IGNORED) >= lengths).any():  # The loss depends on the padding.
+                return
+        self._layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
+        if self._has_encoder and labels.ndim == 2:
+            self._layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
+        if all(len(layout.places) == layout.sources.size for layout in self._layouts.values()):
+            self._layouts = {}
+
+    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
+        self._layouts = {}
+
+    def _run_stack(
+        self, stack: Any, names: list[str], reads_labels: bool, forward: Forward, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._running:  # an inner stack of the one that is running
+            return forward(*args, **kwargs)
+        layout, inputs = self._layouts.get(reads_labels), {**dict(zip(names, args, strict=False)), **kwargs}
+        if layout is None or _wants_layer_outputs(stack, inputs):
+            self.set_packed_attention(False)
+            return forward(*args, **kwargs)
+        memory = self._layouts[False] if inputs.get(_MEMORY) is not None else None
+        if "use_cache" in names:
+            inputs["use_cache"] = False
+        self._running = True
+        try:
+            if self.form is Form.SORTED:
+                return self._run_sorted(forward, inputs, layout, memory)
+            return self._run_packed(stack, forward, inputs, layout, memory)
+        finally:
+            self._running = False
+
+    def _run_packed(
+        self, stack: Any, forward: Forward, inputs: dict[str, Any], layout: Layout, memory: Layout | None
+    ) -> Any:
+        places = layout.index(layout.places)
+        if inputs.get("position_ids") is None:
+            inputs = {**inputs, "position_ids": _default_positions(stack, inputs, layout)}
+        packed = {
+            name: _to_row(value, layout, places) if name not in (_MEMORY, _MEMORY_MASK) else value
+            for name, value in inputs.items()
+        }
+        packed["attention_mask"] = Segments(layout, layout, self.varlen_dtypes).as_mask()
+        if memory is not None:
+            packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.places))
+            packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen_dtypes).as_mask()
+        self.set_packed_attention(True)
+        output = _to_padded([forward(**packed)], layout, layout.sources)
+        self.computed_tokens += len(layout.places)
+        if getattr(stack, "pooler", None) is not None:
+            output["pooler_output"] = stack.pooler(output["last_hidden_state"])
+        return output
+
+    def _run_sorted(self, forward: Forward, inputs: dict[str, Any], layout: Layout, memory: Layout | None) -> Any:
+        groups = group_by_length(layout.lengths, self.call_cost)
+        outputs = []
+        for samples in groups:
+            part, index = dict(inputs), layout.index(samples)
+            for name, value in inputs.items():
+                own = memory if memory is not None and name in (_MEMORY, _MEMORY_MASK) else layout
+                if _is_per_token(value, own):
+                    part[name] = value.expand(len(own.lengths), *value.shape[1:])[index, : own.lengths[samples].max()]
+            outputs.append(forward(**part))
+        spread, collect = layout.regroup(groups)
+        output = _to_padded(outputs, layout, collect[layout.sources])
+        self.computed_tokens += len(spread)
+        if outputs[0].get("pooler_output") is not None:
+            pooled = torch.cat([each["pooler_output"] for each in outputs])
+            output["pooler_output"] = pooled[layout.index(np.argsort(np.concatenate(groups)))]
+        return output
+
+
+def is_token_batch(batch: Mapping[str, Any]) -> bool:
+    """Return whether a batch holds only integer token sequences and their labels."""
+    return (
+        {"input_ids", "labels"} <= batch.keys() <= TOKEN_INPUTS
+        and all(type(value) is Tensor and not value.is_floating_point() for value in batch.values())
+        and batch["input_ids"].dim() == 2
+        and all(value.shape == batch["input_ids"].shape for name, value in batch.items() if name != "labels")
+    )
+
+
+def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
+    """Return each stack, and whether its length is that of the labels. Of nested stacks, the outer one acts."""
+    from transformers import PreTrainedModel
+
+    if model.config.is_encoder_decoder:
+        return [(model.get_encoder(), False), (model.get_decoder(), True)]
+    inner = (each for each in model.modules() if each is not model and isinstance(each, PreTrainedModel))
+    return [(stack, False) for stack in inner if not stack.can_generate()]
+
+
+def _has_dropout(module: nn.Module) -> bool:
+    rates = [module.p] if isinstance(module, nn.Dropout) else []
+    rates += [value for name, value in vars(module).items() if "dropout" in name and isinstance(value, float)]
+    return any(rates)
+
+
+def _copy_to_host(batch: Mapping[str, Tensor]) -> dict[str, np.ndarray]:
+    """Copy a batch in one transfer. On a GPU, this wait replaces the one in transformers' check of the mask."""
+    parts = (
+        torch.cat([value.flatten().long() for value in batch.values()])
+        .cpu()
+        .split([*map(Tensor.numel, batch.values())])
+    )
+    return {name: part.view(value.shape).numpy() for (name, value), part in zip(batch.items(), parts, strict=True)}
+
+
+def _wants_layer_outputs(stack: Any, inputs: Mapping[str, Any]) -> bool:
+    names = ("output_attentions", "output_hidden_states")
+    return any(inputs.get(name) or getattr(stack.config, name, False) for name in names)
+
+
+def _default_positions(stack: Any, inputs: Mapping[str, Any], layout: Layout) -> Tensor:
+    """Return the position ids of the padded batch. RoBERTa and its relatives do not start at 0."""
+    embeddings: Any = getattr(stack, "embeddings", None)
+    if hasattr(embeddings, "create_position_ids_from_input_ids"):
+        return embeddings.create_position_ids_from_input_ids(inputs["input_ids"], embeddings.padding_idx)
+    return torch.arange(layout.width, device=layout.device)[None]
+
+
+def _is_per_token(value: Any, layout: Layout) -> bool:
+    return isinstance(value, Tensor) and value.shape[:2] in (layout.sources.shape, (1, layout.width))
+
+
+def _to_row(value: Any, layout: Layout, places: Tensor) -> Any:
+    if not _is_per_token(value, layout):
+        return value
+    return value.expand(len(layout.lengths), *value.shape[1:]).flatten(0, 1).index_select(0, places)[None]
+
+
+def _to_padded(outputs: list[Any], layout: Layout, sources: np.ndarray) -> Any:
+    """Join the outputs of a stack's calls. `sources` [samples, width] indexes their concatenated tokens."""
+    index = layout.index(sources.ravel())
+
+    def gather(parts: list[Tensor]) -> Tensor:
+        rows = [part.flatten(0, -2) for part in parts]
+        return (torch.cat(rows) if len(rows) > 1 else rows[0]).index_select(0, index)
+
+    fields: dict[str, Any] = {"last_hidden_state": gather([each[0] for each in outputs]).unflatten(0, sources.shape)}
+    if outputs[0].get("router_logits"):  # The load-balancing loss masks them with the padded attention mask.
+        layers = zip(*(each["router_logits"] for each in outputs), strict=True)
+        fields["router_logits"] = tuple(gather(list(layer)) for layer in layers)
+    return type(outputs[0])(**fields)

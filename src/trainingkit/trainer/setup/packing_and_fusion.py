@@ -1,0 +1,209 @@
+"""Apply `batch.packing` and `run.fused_kernels` to a model, and tell the user what took effect.
+
+Each rank checks the model on its own device, so hosts may compute in different forms. The results agree up to rounding.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import importlib.util
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from trainingkit.cluster.machine import describe_versions
+from trainingkit.data.contract import Corpus
+from trainingkit.data.evaluation import eval_batches
+from trainingkit.device import disable_cudnn_attention, is_gpu
+from trainingkit.models.attention import PORTABLE_ATTENTION
+from trainingkit.models.forward_wrappers import Slot, is_wrapped
+from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions
+from trainingkit.models.fused.fusion import random_tensor
+from trainingkit.models.packing import Form, remove_padding
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.override import weights_in_fp32
+from trainingkit.trainer.config.compatibility import checkpointing_mode
+from trainingkit.trainer.config.recipe import KitConfig, Recipe
+from trainingkit.trainer.loop.batch import to_device
+from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.tuning.compiling import missing_compiler
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
+from trainingkit.tuning.comparing import max_relative_error
+from trainingkit.tuning.surroundings import describe_environment
+
+TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
+"""The relative error of a fused layer's output and gradients that rounding can explain."""
+MIN_TIMED_PARAMETERS = 10_000_000
+"""The layers of smaller models are too quick to time, so their kernels are only verified."""
+CHECKED_TOKENS, CPU_TIMED_TOKENS, GPU_TIMED_TOKENS = 8, 128, 4096
+
+
+def wants_fused_kernels(config: KitConfig) -> bool:
+    """Return whether `run.fused_kernels` applies. "auto" covers the models that transformers loads."""
+    is_checkpoint = isinstance(config, Recipe) and config.model.get("kind") == "hf"
+    return config.run.fused_kernels == "on" or (config.run.fused_kernels == "auto" and is_checkpoint)
+
+
+def fuses_loss(config: KitConfig) -> bool:
+    """Return whether the loss computes its gradient during forward. A pipeline may run backward more than once."""
+    return wants_fused_kernels(config) and not (isinstance(config, Recipe) and config.parallel.pipeline > 1)
+
+
+def apply_packing(
+    model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, on_mesh: bool = False
+) -> str | None:
+    """Make the model skip padding if its data has any, and return a line for the user."""
+    if recipe.batch.packing == "off" or not hasattr(model, "get_decoder"):
+        return None
+    batch = next(eval_batches(corpus.train, 2, limit=2))
+    if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
+        return None
+    disable_cudnn_attention(device)
+    if on_mesh:
+        return "Note: batch.packing is not used, so padding is computed: it does not support model parallelism."
+    attention = getattr(recipe.model_section(), "attn_implementation", None)
+    reason = "" if attention in (None, *PORTABLE_ATTENTION) else f"model.attn_implementation is {attention}"
+    sort_only = recipe.batch.packing == "sort" or bool(reason)
+    result = remove_padding(
+        model, to_device(batch, device), sort_only=sort_only, in_fp32=partial(weights_in_fp32, model)
+    )
+    if result.form is Form.PADDED:
+        return f"Note: batch.packing is not used, so this model computes padding: {result.reason}."
+    if result.form is Form.SORTED:
+        why = reason or result.reason
+        return "Samples are sorted by length to avoid padding." + (
+            f" The model cannot pack them: {why}." if why else ""
+        )
+    return "Samples are packed without padding; a check against separate samples passed."
+
+
+def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -> str | None:
+    """Install the fused layers that match the model's own and are not slower, and return a line for the user."""
+    if not wants_fused_kernels(config):
+        return None
+    if obstacle := _fusion_obstacle(model, config, on_mesh=session.mesh is not None):
+        return f"Note: the layers do not use run.fused_kernels: {obstacle}."
+    chooser = _KernelChooser(model, config, session)
+    used: dict[str, list[str]] = {}
+    for fusion in find_fusions(model):
+        implementation = chooser.choose(fusion)
+        fusion.install(implementation)
+        used.setdefault(implementation, []).append(fusion.name)
+    labels = {FUSED: "Fused kernels", COMPILED: "Compiled kernels", REFERENCE: "Not fused, as slower or inexact here"}
+    lines = [f"{label}: {', '.join(dict.fromkeys(used[name]))}." for name, label in labels.items() if name in used]
+    if not lines and config.run.fused_kernels == "on":
+        return "Note: run.fused_kernels finds no layer in this model that has a fused form."
+    return " ".join(lines) or None
+
+
+def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
+    """Install all fused layers, for memory prediction, whose tensors have no values to verify."""
+    on_mesh = isinstance(config, Recipe) and config.parallel.spreads
+    if (
+        wants_fused_kernels(config)
+        and config.run.compile != "on"
+        and not _fusion_obstacle(model, config, on_mesh=on_mesh)
+    ):
+        for fusion in find_fusions(model):
+            fusion.install(FUSED)
+
+
+def _fusion_obstacle(model: nn.Module, config: KitConfig, *, on_mesh: bool) -> str | None:
+    if on_mesh:
+        return "it does not support model parallelism"
+    if checkpointing_mode(config) == "selective":
+        return "selective checkpointing saves the outputs of matmuls, which they modify in place"
+    if any(is_wrapped(module, Slot.COMPILE) or "_orig_mod" in module._modules for module in model.modules()):
+        return "torch.compile fuses the blocks instead"
+    return None
+
+
+class _KernelChooser:
+    """Verifies and times the implementations of a layer. A resumed run keeps those that it started with."""
+
+    def __init__(self, model: nn.Module, config: KitConfig, session: Session) -> None:
+        self._session = session
+        self._weights = config.precision.weights
+        is_large = sum(each.numel() for each in model.parameters()) >= MIN_TIMED_PARAMETERS
+        self._is_timed = is_large and config.run.fused_kernels == "auto"
+        self._tuner = session.tuner or Tuner(users_cache())
+        self._run_choices = ChoiceCache(session.run.choices)
+
+    def choose(self, fusion: Fusion) -> str:
+        """Return the name of the implementation to install."""
+        if not self._is_timed:
+            actual, expected = (self._candidate(fusion, name, CHECKED_TOKENS) for name in (FUSED, REFERENCE))
+            with contextlib.suppress(RuntimeError, TypeError, ValueError):  # The layer takes other inputs.
+                if max_relative_error(actual(), expected()) <= self._tolerance(fusion):
+                    return FUSED
+            return REFERENCE
+        choice = self._choice(fusion)
+        machine = describe_environment(self._session.device, ())["device"]
+        key = {"choice": choice.name, "case": choice.case, "device": machine}
+        winner: Winner | None = self._run_choices.find(key)
+        if winner is not None and winner.taken in choice.candidates:
+            return winner.taken
+        try:
+            name = self._tuner.choose(choice)
+        except (RuntimeError, TypeError, ValueError):  # The layer takes other inputs.
+            return REFERENCE
+        if name is not None and self._session.place.local_rank == 0:
+            with self._run_choices.measurement_lock():
+                self._run_choices.keep(key, self._tuner.winners[choice.name])
+        return name or REFERENCE
+
+    def _choice(self, fusion: Fusion) -> Choice:
+        device = self._session.device
+        names = [FUSED, REFERENCE, *([COMPILED] if fusion.can_compile and _can_compile(device) else [])]
+        tokens = GPU_TIMED_TOKENS if is_gpu(device) else CPU_TIMED_TOKENS
+        candidates = {name: self._candidate(fusion, name, tokens) for name in names}
+        return Choice(
+            fusion.name,
+            candidates,
+            usual=FUSED,  # It saves memory, so the reference must be clearly faster.
+            device=str(device),
+            case=f"{fusion.case}, {self._session.compute}, {describe_versions(('transformers', 'peft'))}",
+            reference=candidates[REFERENCE],
+            tolerance=self._tolerance(fusion),
+            sources=("trainingkit.models.fused",),
+        )
+
+    def _tolerance(self, fusion: Fusion) -> float:
+        has_bf16 = any(each.dtype == torch.bfloat16 for each in fusion.modules[0].parameters())
+        return TOLERANCE["bf16" if has_bf16 else self._session.compute]
+
+    def _candidate(self, fusion: Fusion, implementation: str, tokens: int) -> _Candidate:
+        return _Candidate(fusion, implementation, tokens, self._session, self._weights)
+
+
+@dataclasses.dataclass
+class _Candidate:
+    """Runs one implementation forward and backward. Its inputs are built on first use, so a cached choice is free."""
+
+    fusion: Fusion
+    implementation: str
+    tokens: int
+    session: Session
+    weights: str
+    _trial: Any = None
+    _upstream: Any = None
+
+    def __call__(self) -> list[torch.Tensor]:
+        device = self.session.device
+        trial = self._trial = self._trial or self.fusion.trial(self.implementation, self.tokens, device)
+        compute = ComputePrecision(self.session.compute, device, trial.module, weights=self.weights)
+        with torch.enable_grad(), compute.weights():
+            with compute.forward():
+                outputs = trial.forward()
+            self._upstream = self._upstream or [random_tensor(each.shape, device, seed=2) for each in outputs]
+            gradients = torch.autograd.grad(outputs, trial.leaves, self._upstream)
+        return [each.detach().float() for each in (*outputs, *gradients)]
+
+
+def _can_compile(device: torch.device) -> bool:
+    """Return whether to try `torch.compile`. On a CPU, compiling takes longer than a short run would gain."""
+    has_triton = bool(torch.version.cuda or torch.version.hip) and importlib.util.find_spec("triton") is not None
+    return is_gpu(device) and has_triton and missing_compiler(device) is None
