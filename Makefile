@@ -52,6 +52,8 @@ finetune: $(VENV)/.runtime ## fine-tune a small chat model and compare its answe
 
 .PHONY: gpu
 gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; under ten minutes
+	@$(BIN)/python -m pip show --quiet trl 2>/dev/null || $(PIP) --quiet --editable '.[bench]' \
+	  || echo "TRL could not be installed, so the comparison with it will be skipped."
 	@$(BIN)/trainingkit bench gpu $(ARGS)
 
 test: style ## lint, then run the tests and the type checker in parallel

@@ -19,9 +19,9 @@ _REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,[^;]+)?(?P<mar
 
 
 def user_requirements() -> list[str]:
-    """Return the project's dependencies and those of every extra except `dev`."""
+    """Return the project's dependencies and those of every extra except the tools in `dev` and `bench`."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [entries for name, entries in project["optional-dependencies"].items() if name != "dev"]
+    extras = [entries for name, entries in project["optional-dependencies"].items() if name not in ("dev", "bench")]
     return [entry for entries in [project["dependencies"], *extras] for entry in entries]
 
 
