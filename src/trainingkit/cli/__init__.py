@@ -31,6 +31,7 @@ def make_app() -> App:
     from trainingkit.cli.plan.score import plan_score
     from trainingkit.cli.probe.probe import probe
     from trainingkit.cli.recover.recover import recover
+    from trainingkit.cli.runs.chat import chat
     from trainingkit.cli.runs.evaluate import evaluate
     from trainingkit.cli.runs.export import export
     from trainingkit.cli.runs.report import report
@@ -57,6 +58,7 @@ def make_app() -> App:
         "resume": resume,
         "recover": recover,
         "eval": evaluate,
+        "chat": chat,
         "export": export,
         "report": report,
         "watch": watch,
@@ -96,6 +98,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     from trainingkit.cli.bench.changes import bench_changes
     from trainingkit.cli.bench.chaos import bench_chaos
     from trainingkit.cli.bench.exchange import bench_exchange
+    from trainingkit.cli.bench.finetune import bench_finetune
     from trainingkit.cli.bench.frontier import bench_frontier
     from trainingkit.cli.bench.gpu import bench_gpu
     from trainingkit.cli.bench.headline import bench_headline
@@ -113,7 +116,7 @@ def _benches() -> dict[str, Callable[..., int]]:
     benches |= {"frontier": bench_frontier, "changes": bench_changes, "advise": bench_advise, "page": bench_page}
     benches |= {"planner": bench_planner, "time-to-loss": bench_time_to_loss, "recovery": bench_recovery}
     benches |= {"parallel": bench_parallel, "balance": bench_balance, "update": bench_update}
-    benches |= {"headline": bench_headline, "chaos": bench_chaos}
+    benches |= {"finetune": bench_finetune, "headline": bench_headline, "chaos": bench_chaos}
     benches |= {"precision": bench_precision, "memory": bench_memory, "gpu": bench_gpu}
     return benches
 

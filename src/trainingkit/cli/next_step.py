@@ -22,11 +22,19 @@ def resume_command(run: RunFolder) -> str:
 
 
 def command_after_training(run: RunFolder) -> str:
-    """Return the command that exports a finished run, or that evaluates it if its model is custom Python code."""
+    """Return the command that exports a finished run, or that evaluates it if its model is custom Python code.
+
+    For a model that generates text, a second line names the command that chats with it.
+    """
+    from trainingkit.trainer.setup.preprocessing import saved_data_info
+
     recipe, folder = toml.read(run.recipe) if run.recipe.is_file() else {}, shlex.quote(short_path(run.root))
     if recipe.get("model", {}).get("kind") == "python":
         return f"trainingkit eval {folder}"
-    return f"trainingkit export {folder} my-model" + (" --merge" if recipe.get("lora", {}).get("rank") else "")
+    export = f"trainingkit export {folder} my-model" + (" --merge" if recipe.get("lora", {}).get("rank") else "")
+    info = saved_data_info(run)
+    generates = recipe.get("model", {}).get("kind") == "llama" or (info and info.objective in ("sft", "causal_lm"))
+    return f"{export}\nTry it: trainingkit chat {folder}" if generates else export
 
 
 def next_step(run: RunFolder, otherwise: str) -> str:

@@ -1,10 +1,11 @@
-"""Write a trained model or adapter as a folder that transformers loads."""
+"""The steps of an export that concern the output folder, rounding and adapters."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import shutil
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from trainingkit.models.hffolder import read_config
 from trainingkit.models.lora import to_peft_model
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
-GENERATION_CONFIG = "generation_config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_MODEL_CONFIG = "model_config.json"
 """The model's configuration next to an adapter. If it were named config.json, transformers would expect all weights."""
 
@@ -84,10 +85,24 @@ def _use_default_permissions(folder: Path) -> None:
     probe.unlink()
 
 
-def original_dtype(base: Path) -> str:
-    """Return the key in `DTYPES` of the dtype that the pretrained model in `base` was saved in."""
-    dtype = read_config(base).dtype
-    return next((name for name, known in DTYPES.items() if known == dtype), "fp32")
+@contextlib.contextmanager
+def patched_view(folder: Path, patches: dict[str, dict[str, Any]]) -> Generator[Path]:
+    """Yield a temporary folder of links to the files in `folder`, with other contents for some JSON files."""
+    with tempfile.TemporaryDirectory() as scratch:
+        view = Path(scratch, folder.resolve().name)
+        for path in (path for path in folder.rglob("*") if path.is_file()):
+            link = view / path.relative_to(folder)
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(path.resolve())
+        for name, values in patches.items():
+            (view / name).unlink(missing_ok=True)
+            (view / name).write_text(json.dumps(values, indent=2) + "\n", encoding="utf-8")
+        yield view
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return the key of `dtype` in `DTYPES`."""
+    return next(name for name, known in DTYPES.items() if known == dtype)
 
 
 def round_parameters(parameters: list[nn.Parameter], dtype: str) -> None:
@@ -110,13 +125,10 @@ def round_parameters(parameters: list[nn.Parameter], dtype: str) -> None:
 
 def restore_inference_config(model: Any, base: Path | None) -> None:
     """Re-enable the KV cache, which training disables, unless the pretrained model in `base` had it disabled."""
-    from transformers import GenerationConfig
-
-    if hasattr(model.config, "use_cache"):
-        model.config.use_cache = True if base is None else getattr(read_config(base), "use_cache", True)
-    if model.can_generate():
-        # `save_pretrained` rejects some published generation configs, so `save_generation_config` copies the file.
-        model.generation_config = GenerationConfig.from_model_config(model.config)
+    enabled = base is None or getattr(read_config(base).get_text_config(), "use_cache", True)
+    for config in (model.config, model.config.get_text_config()):
+        if hasattr(config, "use_cache"):
+            config.use_cache = enabled
 
 
 def save_adapter(model: Any, folder: Path, *, base_name: str, revision: str | None) -> None:
@@ -128,22 +140,6 @@ def save_adapter(model: Any, folder: Path, *, base_name: str, revision: str | No
     for name, parameter in wrapped.named_parameters():
         if ".modules_to_save." in name:
             materialize_parameter(parameter)
-    # Embeddings are never resized, and peft's default would contact the Hub to find that out.
+    # Only the trained rows of an embedding are saved. peft's default would also contact the Hub.
     wrapped.save_pretrained(str(folder), save_embedding_layers=False)
     model.config.to_json_file(folder / ADAPTER_MODEL_CONFIG)
-
-
-def save_generation_config(model: Any, folder: Path, base: Path | None, *, end_of_turn_id: int | None) -> None:
-    """Write the pretrained model's generation settings, and stop at the token that ended answers in training."""
-    if getattr(model, "generation_config", None) is None:
-        return
-    settings = json.loads(model.generation_config.to_json_string())
-    if base is not None:
-        with contextlib.suppress(FileNotFoundError, ValueError):  # transformers also falls back to config.json
-            settings = json.loads((base / GENERATION_CONFIG).read_bytes())
-    eos = settings.get("eos_token_id")
-    stops = [eos] if isinstance(eos, int) else eos or []
-    if end_of_turn_id is not None and end_of_turn_id not in stops:
-        settings["eos_token_id"] = [*stops, end_of_turn_id]
-        settings.pop("_from_model_config", None)
-    (folder / GENERATION_CONFIG).write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")

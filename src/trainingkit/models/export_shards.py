@@ -1,23 +1,74 @@
-"""Save a transformers model with deferred weights one file at a time, so that only one file's tensors are in memory."""
+"""Save a model's tensors under the names of its base checkpoint, with only one file's tensors in memory.
+
+transformers renames and fuses tensors when it loads a checkpoint, and skips those that the class has no use for, such
+as a vision tower or a multi-token prediction head. Its own rules are applied here to find where each tensor belongs.
+"""
 
 from __future__ import annotations
 
 import json
+import math
 import re
-import tempfile
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors import safe_open
+from safetensors.torch import save_file
 from torch import Tensor
 
 from trainingkit.models.deferred import DeferredTensor, values_of
-from trainingkit.models.weights import INDEX, SINGLE
+from trainingkit.models.weights import INDEX, SINGLE, weight_files
 
 SHARD_BYTES = 1_000_000_000
 """The target size of a file. A block is never split, because transformers may fuse its tensors when saving."""
+_FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+
+
+@dataclass(frozen=True)
+class BaseTensor:
+    """A tensor in a file of the base checkpoint. `dtype` is None unless it is fp32, fp16 or bf16."""
+
+    path: Path
+    name: str
+    shape: tuple[int, ...]
+    dtype: torch.dtype | None
+
+    def read(self) -> Tensor:
+        """Read the values. safetensors' default backend would map the whole file."""
+        with safe_open(self.path, framework="pt", backend="pread") as file:
+            return file.get_tensor(self.name)
+
+    def deferred(self) -> Tensor:
+        """Return floating-point values as a `DeferredTensor`. Other tensors are small, and are read at once."""
+        if self.dtype is None:
+            return self.read()
+        return DeferredTensor(self.read, torch.empty(self.shape, dtype=self.dtype, device="meta"), device="cpu")
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How a model's tensors relate to those of its base checkpoint. The default describes a model without one.
+
+    Attributes:
+        keeps_class: Whether the export is a checkpoint of the base's class. It is not if training added a head.
+        sources: By the model's name, the base's tensor that was loaded into it without fusing or splitting.
+        dtypes: By the model's name, the dtype that the base stores it in.
+        dtype: The dtype of most of the base's weights.
+        copied: The base's tensors that the model lacks and the export keeps.
+        omitted: The names of those that it cannot keep.
+    """
+
+    keeps_class: bool = False
+    sources: dict[str, BaseTensor] = field(default_factory=dict)
+    dtypes: dict[str, torch.dtype] = field(default_factory=dict)
+    dtype: torch.dtype = torch.float32
+    copied: tuple[BaseTensor, ...] = ()
+    omitted: tuple[str, ...] = ()
 
 
 def fits_one_shard(model: Any) -> bool:
@@ -25,50 +76,155 @@ def fits_one_shard(model: Any) -> bool:
     return 4 * sum(parameter.numel() for parameter in model.parameters()) <= SHARD_BYTES
 
 
+def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
+    """Match a model without adapters to the checkpoint in `base`, whose config.json is `config`.
+
+    The model remembers the conversions that this checkpoint needs, as it does after `from_pretrained`.
+    """
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+
+    state, stored = model.state_dict(keep_vars=True), _list_tensors(base)
+    rules = get_model_conversion_mapping(model)
+    renamings = [rule for rule in rules if isinstance(rule, WeightRenaming)]
+    converters = [rule for rule in rules if isinstance(rule, WeightConverter)]
+    rename = partial(rename_source_key, base_model_prefix=model.base_model_prefix, meta_state_dict=state)
+    sources, dtypes, unused = {}, {}, {}
+    for tensor in stored:
+        name, converted = rename(tensor.name, renamings, converters)
+        if name not in state and tensor.name in state:
+            name, converted = tensor.name, None
+        if name not in state:
+            unused[tensor] = name
+            continue
+        if converted is None:
+            sources[name] = tensor
+        if tensor.dtype is not None:
+            dtypes[name] = tensor.dtype
+    model._weight_conversions = [rule for rule in rules if rule.was_used()]
+
+    fused = {name: torch.empty_like(state[name], device="meta") for name in _unnamed(model, state, sources)}
+    has_new_tensors = not _revert(model, fused).keys() <= {tensor.name for tensor in stored}
+    keeps_class = type(model).__name__ in (config.get("architectures") or ()) or not has_new_tensors
+    can_copy = keeps_class
+    if "quantization_config" in config:
+        # The export is dequantized, so scales are obsolete, and a layer that is still quantized would be unreadable.
+        unused = {tensor: name for tensor, name in unused.items() if not name.startswith(tuple(state))}
+        can_copy = keeps_class and all(tensor.dtype for tensor in unused)
+    return Layout(
+        keeps_class,
+        sources if keeps_class else {},
+        dtypes,
+        _most_common_dtype(tensor for tensor in stored if len(tensor.shape) > 1),
+        copied=tuple(unused) if can_copy else (),
+        omitted=() if can_copy else tuple(tensor.name for tensor in unused),
+    )
+
+
 def save_model(model: Any, folder: Path, notify: Callable[[str], object]) -> None:
-    """Write what `model.save_pretrained(folder)` would, in several files if the weights are deferred and large."""
-    if not any(isinstance(parameter, DeferredTensor) for parameter in model.parameters()):
-        model.save_pretrained(folder)
-        return
-    shards = _plan_shards(model.state_dict(keep_vars=True))
-    if len(shards) == 1:
-        model.save_pretrained(folder, state_dict=_read(shards[0]))
-        return
-    weight_map: dict[str, str] = {}
+    """Write what `model.save_pretrained(folder)` would, for a model that has no base checkpoint."""
+    save_weights(model, folder, Layout(), notify)
+    model.config.architectures, model.config.dtype = [type(model).__name__], model.dtype
+    model.config.save_pretrained(folder)
+
+
+def save_weights(
+    model: Any, folder: Path, layout: Layout, notify: Callable[[str], object], *, dtype: torch.dtype | None = None
+) -> None:
+    """Write the model's tensors and the base's other tensors, which are converted to `dtype` if it is given."""
+    state = model.state_dict(keep_vars=True)
+    own = {name: state[name] for name in (*layout.sources, *_unnamed(model, state, layout.sources))}
+    copied = {tensor.name: tensor.deferred() for tensor in layout.copied}
+    copied = {name: value.to(dtype) if dtype and value.is_floating_point() else value for name, value in copied.items()}
+    # The two groups can have equal names, so a key also says whether the tensor is the model's.
+    blocks: dict[object, dict[tuple[bool, str], Tensor]] = defaultdict(dict)
+    for name in (name for name in state if name in own):
+        prefix = re.match(r".*?\.\d+\.", name)
+        blocks[prefix and prefix.group()][True, name] = own[name]
+    shards = _fill_shards([*blocks.values(), *({(False, name): value} for name, value in copied.items())])
+    weight_map, total = {}, 0
     for number, shard in enumerate(shards, 1):
-        name = f"model-{number:05}-of-{len(shards):05}.safetensors"
-        notify(f"Writing {name}")
-        with tempfile.TemporaryDirectory(dir=folder) as scratch:  # `save_pretrained` deletes the shards that it finds
-            model.save_pretrained(scratch, state_dict=_read(shard), max_shard_size=1 << 62)
-            for path in list(Path(scratch).iterdir()):
-                path.replace(folder / (name if path.name == SINGLE else path.name))
-        with safe_open(folder / name, framework="pt", backend="pread") as file:
-            weight_map |= dict.fromkeys(file.keys(), name)
-    metadata = {"total_parameters": model.num_parameters(), "total_size": sum(map(_size, shards))}
-    text = json.dumps({"metadata": metadata, "weight_map": weight_map}, indent=2, sort_keys=True)
-    (folder / INDEX).write_text(text + "\n", encoding="utf-8")
+        file = SINGLE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        if len(shards) > 1:
+            notify(f"Writing {file}")
+        sizes = _write_shard(model, shard, layout, folder / file)
+        weight_map |= dict.fromkeys(sizes, file)
+        total += sum(sizes.values())
+    if len(shards) > 1:
+        parameters = model.num_parameters() + sum(value.numel() for value in copied.values())
+        index = {"metadata": {"total_parameters": parameters, "total_size": total}, "weight_map": weight_map}
+        (folder / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _plan_shards(state: dict[str, Tensor]) -> list[dict[str, Tensor]]:
-    """Group tensors into files. Tied tensors stay together, as do those of one block and those outside all blocks."""
-    first_names: dict[int, str] = {}
-    blocks: dict[str, dict[str, Tensor]] = defaultdict(dict)
-    for name, tensor in state.items():
-        prefix = re.match(r".*?\.\d+\.", first_names.setdefault(id(tensor), name))
-        blocks[prefix.group() if prefix else ""][name] = tensor
-    shards: list[dict[str, Tensor]] = []
-    for block in blocks.values():
-        if shards and _size(shards[-1]) + _size(block) <= SHARD_BYTES:
-            shards[-1] |= block
+def _write_shard(model: Any, shard: dict[tuple[bool, str], Tensor], layout: Layout, path: Path) -> dict[str, int]:
+    """Write one file, and return the size in bytes of each tensor in it."""
+    tensors, fused = {}, {}
+    for (is_own, name), tensor in shard.items():
+        values = values_of(tensor)
+        if not is_own:
+            tensors[name] = values
+        elif name in layout.sources:
+            tensors[layout.sources[name].name] = values
         else:
-            shards.append(block)
+            fused[name] = values
+    tensors |= _revert(model, fused)
+    del fused
+    addresses = set()
+    for name, values in tensors.items():
+        # Some checkpoints store tied weights twice, and safetensors refuses tensors that overlap.
+        repeated = values.data_ptr() in addresses
+        addresses.add(values.data_ptr())
+        tensors[name] = values.clone(memory_format=torch.contiguous_format) if repeated else values.contiguous()
+    save_file(tensors, path, metadata={"format": "pt"})
+    return {name: values.nbytes for name, values in tensors.items()}
+
+
+def _list_tensors(base: Path) -> list[BaseTensor]:
+    tensors = []
+    for path in weight_files(base):
+        with safe_open(path, framework="pt", backend="pread") as file:
+            for name in file.offset_keys():
+                entry = file.get_slice(name)
+                tensors.append(BaseTensor(path, name, tuple(entry.get_shape()), _FLOATS.get(entry.get_dtype())))
+    return tensors
+
+
+def _most_common_dtype(tensors: Iterable[BaseTensor]) -> torch.dtype:
+    counts: Counter[torch.dtype] = Counter()
+    for tensor in tensors:
+        if tensor.dtype is not None:
+            counts[tensor.dtype] += math.prod(tensor.shape)
+    return max(counts, key=counts.__getitem__, default=torch.float32)
+
+
+def _unnamed(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor]) -> list[str]:
+    """Return the tensors to save that have no direct source. Of tied weights, only the primary one is saved."""
+    seen = {id(state[name]) for name in sources}
+    secondary = getattr(model, "all_tied_weights_keys", None) or ()
+    ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
+    names = []
+    for name in sorted(state, key=lambda name: name in secondary):
+        if id(state[name]) not in seen and name not in ignored:
+            seen.add(id(state[name]))
+            names.append(name)
+    return names
+
+
+def _revert(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Undo the renaming and fusing that transformers applies when it loads a checkpoint."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    return revert_weight_conversion(model, tensors)
+
+
+def _fill_shards(blocks: list[dict[Any, Tensor]]) -> list[dict[Any, Tensor]]:
+    shards: list[dict[Any, Tensor]] = []
+    used = 0
+    for block in blocks:
+        size = sum(tensor.nbytes for tensor in block.values())
+        if not shards or used + size > SHARD_BYTES:
+            shards.append({})
+            used = 0
+        shards[-1] |= block
+        used += size
     return shards
-
-
-def _size(tensors: dict[str, Tensor]) -> int:
-    return sum(tensor.nbytes for tensor in set(tensors.values()))
-
-
-def _read(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    values = {tensor: values_of(tensor) for tensor in dict.fromkeys(tensors.values())}
-    return {name: values[tensor] for name, tensor in tensors.items()}

@@ -1,4 +1,4 @@
-"""Export a run as a self-contained transformers folder or a peft adapter."""
+"""Export a run as a transformers folder or a peft adapter: a copy of its base, with what training changed."""
 
 from __future__ import annotations
 
@@ -12,15 +12,19 @@ from torch import nn
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.core.paths import user_path
 from trainingkit.data.batch import Batch
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.models import export
-from trainingkit.models.deferred import materialize
-from trainingkit.models.export_shards import fits_one_shard, save_model
+from trainingkit.models import export_files as files
+from trainingkit.models.deferred import materialize, replace_data
+from trainingkit.models.export_shards import Layout, fits_one_shard, match_checkpoint, save_model, save_weights
 from trainingkit.models.lora import remove_adapters
+from trainingkit.trainer.loop.evaluate import eval_limit
+from trainingkit.trainer.publish import write_model_card
 from trainingkit.trainer.setup.load_model import TrainedModel
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.preprocessing import copy_files, copy_preprocessor, saved_data_info
+from trainingkit.trainer.setup.preprocessing import load_preprocessor, saved_data_info
 
 ROUNDING_CHECK_S = 5.0
 """The rounding check takes no further validation samples after this many seconds."""
@@ -29,13 +33,13 @@ Notify = Callable[[str], object]
 
 
 def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify) -> bool:
-    """Write the model with its preprocessing and generation settings. This modifies `trained.model`.
+    """Write the model with its base's other files and a model card. This modifies `trained.model`.
 
     Args:
         trained: The model to export, loaded with `deferred=True`.
         folder: An existing, empty folder.
         merge: Whether to merge LoRA adapters into the weights instead of saving them alone.
-        dtype: "fp32", "bf16", "fp16", or "auto": the pretrained model's dtype, and fp32 for an adapter or a new model.
+        dtype: "fp32", "bf16", "fp16", or "auto": each tensor's dtype in the base, or fp32 for an adapter or new model.
         notify: Receives messages for the user.
 
     Returns:
@@ -45,6 +49,7 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
     recipe, section = trained.recipe, trained.recipe.model_section()
     export.check_exportable(model)
     base = section.pretrained_folder()
+    unused = _unused_towers(model) if section.is_pretrained() else set()
     if fits_one_shard(model):  # The rounding check is faster if it need not read the weights for each sample.
         materialize(model)
     if merge:
@@ -62,24 +67,46 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
             if is_adapter
             else "Note: The adapters are merged into the dequantized 4-bit weights that they were trained on."
         )
-    user_built = recipe.model["kind"] == "python"
-    if dtype == "auto" and not user_built:
-        inherits = not is_adapter and not recipe.model.get("from_scratch")
-        dtype = export.original_dtype(base) if base is not None and inherits else "fp32"
-    if dtype != "auto":
-        saved = [p for p in model.parameters() if p.is_floating_point() and (p.requires_grad or not is_adapter)]
-        _cast(trained, saved, dtype, notify)
-    if not user_built:
+    layout = Layout()
+    if base is not None and section.is_pretrained() and not is_adapter:
+        layout = match_checkpoint(model, base, files.read_json(base / files.CONFIG))
+        _restore_towers(model, layout, unused)
+    if layout.omitted:
+        notify(f"Note: {len(layout.omitted)} tensors of the base do not fit the export, such as {layout.omitted[0]}.")
+    forced = export.DTYPES.get(dtype)
+    if forced or recipe.model["kind"] != "python":
+        targets = {
+            parameter: forced or layout.dtypes.get(name, layout.dtype)
+            for name, parameter in model.named_parameters()
+            if parameter.is_floating_point() and (parameter.requires_grad or not is_adapter)
+        }
+        _cast(trained, targets, notify)
+    if recipe.model["kind"] != "python":
         export.restore_inference_config(model, base)
-    if is_adapter and recipe.lora.rank:
+
+    token_ids = _save_other_files(trained, folder, base, complete=not is_adapter, notify=notify)
+    if is_adapter and recipe.lora.rank and base is not None:
         commit = section.hub_commit()
-        export.save_adapter(model, folder, base_name=str(recipe.model["path"] if commit else base), revision=commit)
+        name = str(recipe.model["path"] if commit else base.resolve())
+        export.save_adapter(model, folder, base_name=name, revision=commit)
+    elif base is not None:
+        _save_checkpoint(model, folder, base, layout, forced, token_ids, notify)
+    elif recipe.model["kind"] == "python":
+        materialize(model)
+        model.save_pretrained(folder)
     else:
         save_model(model, folder, notify)
-    export.save_generation_config(model, folder, base, end_of_turn_id=trained.info.end_of_turn_id)
-    if not _save_preprocessor(trained, folder) and base is not None:
-        _copy_base_preprocessor(trained, base, folder, notify)
+        files.add_version_4_keys(folder / files.CONFIG)
+    files.save_generation_config(model, folder, base, end_of_turn_id=trained.info.end_of_turn_id, token_ids=token_ids)
+    write_model_card(trained, folder, is_adapter=is_adapter)
     return is_adapter
+
+
+def run_preprocessor(trained: TrainedModel) -> Any:
+    """Return the tokenizer or image processor that training used, or None. Older runs need their data for this."""
+    if saved_data_info(trained.run) is None:
+        return open_data(trained.recipe).preprocessor
+    return load_preprocessor(trained.run)
 
 
 def _merge(trained: TrainedModel, notify: Notify) -> Any:
@@ -94,11 +121,33 @@ def _merge(trained: TrainedModel, notify: Notify) -> Any:
     return model
 
 
-def _cast(trained: TrainedModel, parameters: list[nn.Parameter], dtype: str, notify: Notify) -> None:
-    """Convert parameters to `dtype`, and report how much the rounding changes the validation loss."""
-    target = export.DTYPES[dtype]
-    if any(p.dtype != target and not torch.equal(p.data.to(target).to(p.dtype), p.data) for p in parameters):
-        notify(f"Rounding the weights to {dtype}; --dtype fp32 keeps them exact.")
+def _unused_towers(model: Any) -> set[int]:
+    """Return the ids of the frozen parameters without adapters that lie outside a multimodal model's language model."""
+    if model.config.get_text_config() is model.config or model.config.is_encoder_decoder or not model.can_generate():
+        return set()
+    used = [model.get_decoder(), model.get_output_embeddings()]
+    used += [module for module in model.modules() if hasattr(module, "base_layer")]
+    frozen = {id(parameter) for parameter in model.parameters() if not parameter.requires_grad}
+    return frozen - {id(parameter) for module in used if module is not None for parameter in module.parameters()}
+
+
+def _restore_towers(model: Any, layout: Layout, unused: set[int]) -> None:
+    """Give the `unused` parameters the base's values again. Training may have held them in bf16 or in 4 bits."""
+    for name, parameter in model.named_parameters():
+        source = layout.sources.get(name)
+        if id(parameter) in unused and source is not None and source.dtype and source.shape == parameter.shape:
+            replace_data(parameter, source.deferred())
+
+
+def _cast(trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], notify: Notify) -> None:
+    """Convert each parameter to its dtype, and report how much the rounding changes the validation loss."""
+    lossy = (
+        dtype
+        for p, dtype in targets.items()
+        if dtype not in (p.dtype, torch.float32) and not torch.equal(p.data.to(dtype).to(p.dtype), p.data)
+    )
+    if (first := next(lossy, None)) is not None:
+        notify(f"Rounding the weights to {export.dtype_name(first)}; --dtype fp32 keeps them exact.")
         batches: list[Batch] = []
         before = None
         trained.model.float()
@@ -106,41 +155,97 @@ def _cast(trained: TrainedModel, parameters: list[nn.Parameter], dtype: str, not
             before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
         except TrainingKitError as error:
             notify(f"The effect on the validation loss was not measured: {error.problem}")
-        export.round_parameters(parameters, dtype)
+        for dtype in set(targets.values()) - {torch.float32}:
+            export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
         if before is not None:
             after, count = trained.evaluate(batches, fp32=True)
-            total = min(trained.info.validation_samples, trained.recipe.eval.samples or trained.info.validation_samples)
+            available = trained.info.validation_samples
+            total = min(available, eval_limit(trained.recipe, trained.info) or available)
             samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
             losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
             notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
-    for parameter in parameters:
-        parameter.data = parameter.data.to(target)
+    for parameter, dtype in targets.items():
+        parameter.data = parameter.data.to(dtype)
 
 
 def _timed_batches(trained: TrainedModel, seen: list[Batch]) -> Iterator[Batch]:
     """Yield validation samples until `ROUNDING_CHECK_S` has passed, and append them to `seen`."""
     validation = open_data(trained.recipe).validation
     deadline = time.monotonic() + ROUNDING_CHECK_S
-    for batch in eval_batches(validation, 1, limit=trained.recipe.eval.samples or None):
+    for batch in eval_batches(validation, 1, limit=eval_limit(trained.recipe, trained.info)):
         seen.append(batch)
         yield batch
         if time.monotonic() > deadline:
             return
 
 
-def _save_preprocessor(trained: TrainedModel, folder: Path) -> bool:
-    """Write the tokenizer or image processor that training used, and return whether there was one."""
-    if saved_data_info(trained.run) is not None:
-        return copy_preprocessor(trained.run, folder)
-    preprocessor = open_data(trained.recipe).preprocessor
+def _save_checkpoint(
+    model: Any,
+    folder: Path,
+    base: Path,
+    layout: Layout,
+    forced: torch.dtype | None,
+    token_ids: dict[str, int],
+    notify: Notify,
+) -> None:
+    """Write the weights and config.json of a model whose configuration came from `base`."""
+    for name, buffer in model.named_buffers():
+        if name in layout.dtypes and buffer.is_floating_point():
+            buffer.data = buffer.data.to(layout.dtypes[name] if forced is None else buffer.dtype)
+    save_weights(model, folder, layout, notify, dtype=forced)
+    dtype = forced or (None if layout.dtypes else torch.float32)
+    name = dtype and str(dtype).removeprefix("torch.")
+    files.save_config(
+        model, base, folder / files.CONFIG, keeps_class=layout.keeps_class, dtype=name, token_ids=token_ids
+    )
+
+
+def _save_other_files(
+    trained: TrainedModel, folder: Path, base: Path | None, *, complete: bool, notify: Notify
+) -> dict[str, int]:
+    """Write the tokenizer, the processors and, for a `complete` model, the base's license and other files.
+
+    Returns:
+        Settings such as `eos_token_id` for the special tokens that the recipe replaced.
+    """
+    recipe, section = trained.recipe, trained.recipe.model_section()
+    if base is not None:
+        if complete and section.is_pretrained() and (commit := section.hub_commit()):
+            files.download_other_files(str(recipe.model["path"]), commit, base, notify)
+        others = files.other_files(base, exclude=[folder, trained.run.root, *_data_paths(trained)])
+        if not complete or not section.is_pretrained():
+            terms = ("LICEN", "NOTICE", "README") if section.is_pretrained() else ()
+            others = [path for path in others if "processor" in path.name or path.name.upper().startswith(terms)]
+        files.copy_files(others, base, folder)
+        if (folder / files.CARD).is_file():
+            (folder / files.CARD).replace(folder / files.BASE_CARD)
+    preprocessor = run_preprocessor(trained)
+    if hasattr(preprocessor, "get_vocab"):
+        return files.save_tokenizer(preprocessor, _tokenizer_folder(trained, base), folder)
     if preprocessor is not None:
-        preprocessor.save_pretrained(folder)
-    return preprocessor is not None
-
-
-def _copy_base_preprocessor(trained: TrainedModel, base: Path, folder: Path, notify: Notify) -> None:
-    """Fall back to the pretrained model's files for a run whose samples were prepared in another way."""
-    if trained.info.bytes_per_token == 1.0:
+        files.save_image_processor(preprocessor, base, folder)
+    elif base is not None and trained.info.bytes_per_token == 1.0:
         notify("Note: This run was trained on raw bytes, so the export has no tokenizer.")
-    elif copy_files(hub.matching_files(base, hub.PREPROCESSING_FILES), base, folder):
+    elif base is not None and hub.matching_files(base, hub.PREPROCESSING_FILES):
+        files.copy_files(hub.matching_files(base, files.TOKENIZER_FILES), base, folder)
         notify("Note: Copied the base model's tokenizer or image processor. Check that it matches your training data.")
+    return {}
+
+
+def _data_paths(trained: TrainedModel) -> list[Path]:
+    """Return the run's local data files, which must not be exported even if they lie in the base's folder."""
+    values = [trained.recipe.data.get(key) for key in ("path", "extra_paths", "validation_path")]
+    names = [str(name) for value in values for name in (value if isinstance(value, list) else [value]) if name]
+    paths = [user_path(name).absolute() for name in names]
+    return [*paths, *(found for path in paths if path.name for found in path.parent.glob(path.name))]
+
+
+def _tokenizer_folder(trained: TrainedModel, base: Path | None) -> Path | None:
+    """Return the folder that the run's tokenizer was loaded from, or None if it is no longer available."""
+    data = trained.recipe.data
+    if data.get("kind") != "auto" or not data.get("tokenizer"):
+        return base
+    try:
+        return hub.resolve(data["tokenizer"], field="data.tokenizer", revision=data.get("tokenizer_revision")).path
+    except ConfigError:
+        return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from pathlib import Path
 from typing import Annotated, Literal
@@ -17,15 +18,21 @@ def export(
     best: Annotated[bool, Parameter(negative="")] = False,
     merge: Annotated[bool, Parameter(negative="")] = False,
     dtype: Literal["auto", "fp32", "bf16", "fp16"] = "auto",
+    gguf: Annotated[list[str] | None, Parameter(consume_multiple=(0, 1), negative="", metavar="[TYPE]")] = None,
+    llama_cpp: Annotated[Path | None, Parameter(env_var="LLAMA_CPP")] = None,
+    push_to_hub: str | None = None,
+    public: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Write a run's trained model as a folder that transformers loads.
 
-    The folder includes the tokenizer, chat template, generation config, image processor and label names. A LoRA run is
+    The folder is a copy of the base model's, with what training changed and a model card. A LoRA run is
     exported as a peft adapter unless you pass --merge. The training data is not required.
 
     Examples:
       trainingkit export runs/finetune-20261130-120000 my-model --merge
       trainingkit export runs/finetune-20261130-120000 my-adapter --best
+      trainingkit export runs/finetune-20261130-120000 my-model --gguf q8_0 --llama-cpp ~/llama.cpp
+      trainingkit export runs/finetune-20261130-120000 my-model --merge --push-to-hub me/my-model
 
     Then, in Python: transformers.AutoModelForCausalLM.from_pretrained("my-model")
 
@@ -44,21 +51,52 @@ def export(
     dtype
         The dtype of the saved weights. "auto" is the pretrained model's dtype, or fp32 for an adapter or a model
         trained from scratch. If the weights are rounded, the effect on the validation loss is printed.
+    gguf
+        Also write a GGUF file and a Modelfile for Ollama. This implies --merge. The type is optional: auto (16 bits),
+        f32, f16, bf16 or q8_0, and with llama-quantize also q6_k, q5_k_m, q4_k_m and others.
+    llama_cpp
+        A checkout of llama.cpp, for --gguf. Default: look for convert_hf_to_gguf.py on the PATH.
+    push_to_hub
+        Upload the folder to this repository on the Hugging Face Hub, NAME or OWNER/NAME. It is created as private.
+    public
+        Create a public repository, or upload to one that exists.
     """
+    from trainingkit.cli.progress import shown
     from trainingkit.cli.run_folder import run_folder
+    from trainingkit.core.errors import ConfigError
+
+    root = run_folder(run).root
+    if public and push_to_hub is None:
+        raise ConfigError("`--public` needs a repository.", field="--public", next_step="Add --push-to-hub NAME.")
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
+    from trainingkit.models.gguf import find_llama_cpp, write_gguf
     from trainingkit.trainer.export import export_model
+    from trainingkit.trainer.publish import create_repository, upload
     from trainingkit.trainer.setup.load_model import load_trained
 
-    trained = load_trained(run_folder(run).root, step=step, best=best, deferred=True)
-    target = output or trained.run.root / "export"
+    programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
+    target = output or root / "export"
     with output_folder(target):
+        trained = load_trained(root, step=step, best=best, deferred=True)
+        repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
+        merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
         is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=_print)
     _print(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
     if is_adapter:
         _print("Loading it requires peft and the base model. Use --merge for a standalone model.")
         if trained.info.classes is not None and trained.recipe.lora.rank:
-            _print(f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/finetuning.md.")
+            _print(f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/export.md.")
+    if programs is not None:
+        with shown(patience_s=0.0) as show:
+            file = write_gguf(target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=_print, show=show)
+        _print(f"GGUF: {file}")
+        _print(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")
+    if repository is not None:
+        if is_adapter and trained.recipe.model_section().hub_commit() is None:
+            _print("Note: The adapter's base model is a local folder, which those who download the adapter also need.")
+        _print(f"Uploading {sum(path.is_file() for path in target.rglob('*'))} files to {repository}")
+        url = upload(target, repository, message=f"Upload step {trained.step} with TrainingKit")
+        _print(f"{'Public' if public else 'Private'} repository: {url}")
     return 0
 
 

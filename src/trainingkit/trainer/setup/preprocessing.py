@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import shutil
-from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.data.contract import Corpus
+
+if TYPE_CHECKING:
+    from trainingkit.data.contract import Corpus
 
 FOLDER = "preprocessing"
 DATA_INFO = "data_info.json"
@@ -42,17 +43,13 @@ def saved_data_info(run: RunFolder) -> DataInfo | None:
         return None
 
 
-def copy_preprocessor(run: RunFolder, target: Path) -> bool:
-    """Copy the saved tokenizer or image processor into `target`, and return whether there was one."""
+def load_preprocessor(run: RunFolder) -> Any:
+    """Return the saved tokenizer or image processor, or None if there is none."""
+    import transformers
+
     folder = run.root / FOLDER
-    files = [path for path in folder.rglob("*") if path.is_file() and path.name != DATA_INFO]
-    return copy_files(files, folder, target)
-
-
-def copy_files(files: list[Path], source: Path, target: Path) -> bool:
-    """Copy files below `source` to the same relative paths below `target`, and return whether there were any."""
-    for path in files:
-        copy = target / path.relative_to(source)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(path, copy)
-    return bool(files)
+    if (folder / "tokenizer_config.json").is_file():
+        return transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    if (folder / "preprocessor_config.json").is_file():
+        return transformers.AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    return None

@@ -1,0 +1,115 @@
+"""`trainingkit chat` gives the answers that transformers generates from the same model."""
+
+import io
+import sys
+
+import pytest
+import torch
+import transformers
+
+from support.exports import finetune
+from support.pretrained import tiny_chat_model, tiny_encoder, tiny_tokenizer
+from trainingkit.cli.next_step import command_after_training
+from trainingkit.cli.runs.chat import _escape
+from trainingkit.cli.runs.export import export
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.text_sample import _Stream
+
+GREEDY = ("--temperature", 0, "--max-new-tokens", 6)
+QUESTIONS = ["Where is parcel 3?", "Is it late?"]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("chat")
+    run = finetune(tiny_chat_model(folder / "base"), folder)
+    export(run, folder / "merged", merge=True)
+    export(run, folder / "adapter")
+    return folder
+
+
+def reference(folder, questions, system=None):
+    """Return what is printed for each answer of one conversation."""
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    messages, answers = [{"role": "system", "content": system}] if system else [], []
+    for question in questions:
+        messages.append({"role": "user", "content": question})
+        inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")
+        ids = model.generate(**inputs, do_sample=False, max_new_tokens=6)[0, inputs["input_ids"].shape[1] :]
+        messages.append({"role": "assistant", "content": tokenizer.decode(ids, skip_special_tokens=True)})
+        answers.append(_escape(messages[-1]["content"]) + "\n")
+    return answers
+
+
+def pipe(monkeypatch, text, encoding="utf-8"):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(text.encode(encoding)))))
+
+
+@pytest.mark.parametrize("name", ["run", "merged", "adapter"])
+def test_a_conversation_beside_the_base_model(command, folder, monkeypatch, name):
+    pipe(monkeypatch, "\n".join(QUESTIONS))
+    base = ["--base", folder / "base"] if name == "merged" else ["--compare"]
+    ended = command("chat", folder / name, *base, "--system", "Be brief.", *GREEDY)
+    tuned, untuned = (reference(folder / each, QUESTIONS, "Be brief.") for each in ("merged", "base"))
+    assert tuned != untuned
+    assert ended.stdout == "".join(f"[tuned]\n{a}[base]\n{b}" for a, b in zip(tuned, untuned, strict=True)), (
+        ended.stderr
+    )
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_clear_exit_and_files_from_windows(command, folder, monkeypatch, encoding):
+    pipe(monkeypatch, "\r\n".join([QUESTIONS[0], "", "/clear", QUESTIONS[1], "/exit", "More"]), encoding)
+    expected = [reference(folder / "merged", [question])[0] for question in QUESTIONS]
+    assert command("chat", folder / "merged", *GREEDY).stdout == "".join(expected)
+
+
+def test_one_prompt_and_repeatable_sampling(command, folder):
+    def sample(seed):
+        return command(
+            "chat", folder / "merged", "Hi", "--temperature", 2, "--max-new-tokens", 8, "--seed", seed
+        ).stdout
+
+    assert command("chat", folder / "run", "Hi", *GREEDY).stdout == reference(folder / "merged", ["Hi"])[0]
+    assert sample(1) == sample(1) != sample(2)
+
+
+def test_a_full_context_forgets_the_oldest_turns(command, folder, monkeypatch):
+    pipe(monkeypatch, "a" * 150 + "\n" + "b" * 150 + "\n" + "c" * 300)
+    ended = command("chat", folder / "merged", *GREEDY)
+    assert ended.stdout == "".join(reference(folder / "merged", [letter * 150])[0] for letter in "ab")
+    assert ended.code == 2 and "start is forgotten" in ended.stderr and "fills the context of 256" in ended.stderr
+
+
+def test_the_stream_shows_whole_characters_and_no_stop_token():
+    tokenizer, pieces, text = tiny_tokenizer([]), [], "né 鋸🪚 is late"
+    stream = _Stream(tokenizer, [], tokenizer.encode("!"), pieces.append)
+    for token in tokenizer.encode(f"?{text}!"):
+        stream.put(torch.tensor([token]))
+    assert pieces == ["n", "é", " ", "鋸", "🪚", " is", " late"]
+
+
+def test_terminal_controls_are_shown_as_text():
+    assert _escape("\x1b[2J\r\x9b\u202e[bold]\tمی\u200cشود\n") == "\\x1b[2J\\r\\x9b\\u202e[bold]\tمی\u200cشود\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["missing"], "does not exist"),
+        (["merged", "--best"], "only to runs"),
+        (["merged", "--compare"], "--base FOLDER"),
+        (["merged", "--temperature", "nan"], "0 or more"),
+        (["encoder"], "causal language model"),
+    ],
+)
+def test_bad_input_is_refused(command, folder, words, message):
+    if words == ["encoder"]:
+        tiny_encoder(folder / "encoder")
+    ended = command("chat", folder / words[0], "Hi", *words[1:])
+    assert ended.code == 2 and message in ended.stderr
+
+
+def test_the_hint_after_training_names_chat(folder):
+    assert "\nTry it: trainingkit chat " in command_after_training(RunFolder(folder / "run"))

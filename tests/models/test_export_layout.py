@@ -1,0 +1,75 @@
+"""An untrained model is saved as the tensors of its checkpoint, however transformers renames, fuses or skips them."""
+
+import json
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import save_file
+
+from support.exports import tensors_in
+from support.families import FAMILIES, VISION_FAMILIES, auto_class, tiny_checkpoint
+from support.pretrained import tiny_encoder
+from trainingkit.models import export_shards
+from trainingkit.models.export_shards import match_checkpoint, save_weights
+
+QUICK = ("mixtral", "gemma3", "qwen3_5")
+
+
+def edit(folder, change):
+    tensors = {name: tensor.clone() for name, tensor in tensors_in(folder).items()}
+    save_file(change(tensors), folder / "model.safetensors", metadata={"format": "pt"})
+
+
+def saved(model, base, out):
+    out.mkdir()
+    layout = match_checkpoint(model, base, json.loads((base / "config.json").read_text()))
+    save_weights(model, out, layout, len)
+    return tensors_in(out)
+
+
+def assert_round_trip(loader, base, tmp_path):
+    """Check the model of a LoRA run, which is loaded, and that of a full run, which is built from the configuration."""
+    loaded = loader.from_pretrained(base)
+    built = loader.from_config(transformers.AutoConfig.from_pretrained(base))
+    built.load_state_dict(loaded.state_dict())
+    for name, model in (("loaded", loaded), ("built", built)):
+        torch.testing.assert_close(saved(model, base, tmp_path / name), tensors_in(base), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "family",
+    [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES + VISION_FAMILIES],
+)
+@pytest.mark.filterwarnings("ignore:Casting complex values")  # Llama 4 has a complex buffer, which is not saved.
+def test_every_family_keeps_its_tensors(tmp_path, monkeypatch, family):
+    monkeypatch.setattr(export_shards, "SHARD_BYTES", 20_000)
+    base = tiny_checkpoint(tmp_path / "base", family)
+    edit(base, lambda tensors: tensors | {"mtp.fc.weight": torch.rand(3, 4).half(), "mtp.ids": torch.arange(3)})
+    assert_round_trip(auto_class(family), base, tmp_path)
+
+
+def test_a_text_only_class_keeps_the_vision_tower(tmp_path):
+    assert_round_trip(transformers.AutoModelForCausalLM, tiny_checkpoint(tmp_path / "base", "qwen3_5"), tmp_path)
+
+
+def test_names_without_the_prefix_are_kept(tmp_path):
+    base = tiny_checkpoint(tmp_path / "base", "gpt2")
+    edit(base, lambda tensors: {name.removeprefix("transformer."): tensor for name, tensor in tensors.items()})
+    assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
+
+
+def test_tied_weights_that_are_stored_twice_are_kept(tmp_path):
+    base = tiny_checkpoint(tmp_path / "base", "qwen3", tie_word_embeddings=True)
+    edit(base, lambda tensors: tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()})
+    assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
+
+
+def test_legacy_names_are_kept_and_a_new_head_replaces_the_old_one(tmp_path):
+    base = tiny_encoder(tmp_path / "base")
+    edit(base, lambda tensors: {name.replace("Norm.weight", "Norm.gamma"): tensor for name, tensor in tensors.items()})
+    assert_round_trip(transformers.AutoModelForMaskedLM, base, tmp_path)
+    classifier = transformers.AutoModelForSequenceClassification.from_pretrained(base)
+    names = set(saved(classifier, base, tmp_path / "classifier"))
+    head = {f"{layer}.{kind}" for layer in ("classifier", "bert.pooler.dense") for kind in ("weight", "bias")}
+    assert names == head | {name for name in tensors_in(base) if name.startswith("bert.")}
