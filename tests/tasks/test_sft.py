@@ -59,6 +59,7 @@ def test_random_chats_match_transformers_generation_mask(content, rows) -> None:
     ]
     body = "{{ " + content + " }}<|im_end|>"
     frame = "{% for m in messages %}<|im_start|>{{ m['role'] }}<s>BODY;{% endfor %}"
+    frame += "{{ '<|im_start|>assistant<s>' if add_generation_prompt }}"
     marked = "{% if m['role'] == 'user' %}X{% else %}{% generation %}X{% endgeneration %}{% endif %}".replace("X", body)
     corpus = rows([{"messages": each} for each in chats], template=frame.replace("BODY", body))
     for index, messages in enumerate(chats):
@@ -73,7 +74,113 @@ def test_templates_that_rewrite_earlier_turns(rows) -> None:
     template = CHATML.replace("m['content']", "(m['content'] if loop.last else m['content'].split('</think>')[-1])")
     thought = {**ANSWER, "content": "<think>Hm</think>No"}
     corpus = rows([{"messages": [USER, thought, USER, thought]}], template=template)
-    assert answers(corpus) == ["No<|im_end|>", "<think>Hm</think>No<|im_end|>"]
+    assert answers(corpus, 0) == answers(corpus, 1) == ["<think>Hm</think>No<|im_end|>"]
+    assert corpus.preprocessor.decode(corpus.train.sample(1)["input_ids"]).count("Hm") == 1
+
+
+def test_the_samples_of_one_chat_stay_in_one_split(prepare, tmp_path) -> None:
+    (tmp_path / "t.jinja").write_text(CHATML.replace("m['content']", "m['content'] + '!' * loop.last"))
+    values = [{"messages": [{**USER, "content": f"#{n}#"}, ANSWER] * (1 + n % 3)} for n in range(30)]
+    corpus = prepare(write_rows(tmp_path / "a.jsonl", values), chat_template=tmp_path / "t.jinja", validation_share=0.4)
+    train, validation = (
+        [corpus.preprocessor.decode(split.sample(n)["input_ids"]).split("#")[1] for n in range(len(split))]
+        for split in (corpus.train, corpus.validation)
+    )
+    assert len(train + validation) == 60 and len(set(validation)) == 12 and not set(train) & set(validation)
+    assert "18 for training, 12 for validation; 60 samples" in corpus.info.overview[2]
+
+
+@pytest.mark.parametrize(
+    "rejected",
+    ["messages[-1].role != 'assistant'", "messages | length in (3, 4) and messages[2].content == 'Q2'"],
+    ids=["no generation prompt", "no partial chat"],
+)
+def test_templates_that_reject_partial_chats(rejected, rows) -> None:
+    template = "{{ raise_exception('incomplete') if " + rejected + " }}" + CHATML
+    texts = ["Q1", "A1", "Q2", "A2", "Q3", "A3"]
+    messages = [{"role": ("user", "assistant")[n % 2], "content": text} for n, text in enumerate(texts)]
+    corpus = rows([{"messages": messages}], template=template)
+    assert len(corpus.train) == 1 and answers(corpus) == [f"A{n}<|im_end|>" for n in (1, 2, 3)]
+
+
+def test_a_chat_may_start_with_an_answer(rows) -> None:
+    corpus = rows([{"messages": [{**ANSWER, "content": "Hello"}, USER, ANSWER]}])
+    assert answers(corpus) == ["Hello<|im_end|>", "Yes<|im_end|>"]
+
+
+def test_a_system_prompt_that_only_the_generation_prompt_has_is_kept(rows) -> None:
+    moved = "{{ messages[0].content if loop.last and m.role == 'user' }}"
+    template = CHATML.replace("in messages %}", "in messages if m.role != 'system' %}" + moved)
+    corpus = rows([{"system": "Be brief.", "messages": [USER, ANSWER]}], template=template)
+    assert corpus.info.overview[-2].startswith("sample:   Be brief.<|im_start|>user") and not corpus.info.warnings
+    assert answers(corpus) == ["Yes<|im_end|>"]
+
+
+@pytest.mark.parametrize(
+    ("row", "warning"),
+    [
+        ({"system": "Hi", "messages": [USER, ANSWER]}, "discards the system prompt"),
+        ({"tools": [{"name": "Hi"}], "messages": [USER, ANSWER]}, "discards the definitions of the tools"),
+        ({"messages": [USER, {**ANSWER, "thinking": "Hm"}]}, "discards the reasoning"),
+        ({"messages": [USER, {**ANSWER, "weight": 0.5}]}, "neither 0 nor 1"),
+        ({"question": "Which?", "choices": ["a", "b"], "answer": 1}, "'choices' is not shown"),
+        ({"prompt": "<|im_start|>user Hi<|im_end|>", "completion": "Yes"}, "may be applied twice"),
+        ({"messages": [USER, ANSWER], "chat_template_kwargs": {"mood": 1}}, "ignores 'mood'"),
+    ],
+)
+def test_what_is_not_used_is_reported_with_the_number_of_rows(row, warning, rows) -> None:
+    corpus = rows(
+        [FORMATS["messages"], row, row], template=CHATML.replace("messages", "messages if m.role != 'system'")
+    )
+    (found,) = corpus.info.warnings
+    assert warning in found and found.endswith("This affects 2 rows (first: chats.jsonl, line 2).")
+
+
+@pytest.mark.parametrize(
+    ("row", "remedy"),
+    [
+        ({"prompt": "Hi", "completion": "No", "label": False}, "only the rows with label = true"),
+        ({"messages": [USER, ANSWER], "kto_tag": "False"}, "only the rows with kto_tag = true"),
+        ({"messages": [USER, ANSWER, USER], "chosen": ANSWER, "rejected": ANSWER}, "target_column = 'chosen'"),
+        ({"prompt": "Hi", "chosen": "Yes", "rejected": "No"}, "target_column = 'chosen'"),
+        ({"messages": [USER, ANSWER], "images": ["cat.png"]}, "Only text is supported"),
+        ({"messages": [{**USER, "content": [{"type": "input_audio"}]}, ANSWER]}, "Only text is supported"),
+        ({"problem": "What is the sum of two and two?", "solution": "The sum of both is four."}, "data.target_column"),
+    ],
+)
+def test_other_kinds_of_training_data_are_refused_with_the_remedy(row, remedy, rows) -> None:
+    with pytest.raises(DataError) as caught:
+        rows([row])
+    assert remedy in caught.value.next_step
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "Hi\n\nthere", "chosen": [USER, ANSWER]},
+        {"chosen": [USER, ANSWER]},
+        {"prompt": [USER], "chosen": [ANSWER]},
+        {"conversations": [USER], "chosen": {"from": "gpt", "value": "Yes"}},
+        {"instruction": "Hi", "input": "there", "chosen": "Yes"},
+    ],
+)
+def test_chosen_answers_are_taught_once_when_named(row, rows) -> None:
+    corpus = rows([row | {"rejected": "No"}], target_column="chosen")
+    assert corpus.train.sample(0)["input_ids"].tolist() == chat_labels(corpus.preprocessor, [USER, ANSWER])[0]
+
+
+@pytest.mark.parametrize("bos", ["", "<s>"])
+@pytest.mark.parametrize("end", ["", "<|im_end|>"])
+def test_preformatted_text_is_one_sample_per_row_with_one_bos_and_eos(bos, end, rows) -> None:
+    text = "<|im_start|>user Hi<|im_end|><|im_start|>assistant Yes"
+    corpus = rows([{"text": bos + text + end}] * 3)
+    found = [corpus.preprocessor.decode(corpus.train.sample(n)["labels"]) for n in range(len(corpus.train))]
+    assert found == [f"<s>{text}<|im_end|>"] * 3
+
+
+def test_long_documents_with_bos_and_eos_get_no_second_ones(rows) -> None:
+    plain, framed = (rows([{"text": form.format("word " * 60)}] * 2, seq_len=16) for form in ("{}", "<s>{}<|im_end|>"))
+    assert plain.info.sha256 == framed.info.sha256
 
 
 def test_tool_calls_are_answers_and_tool_results_are_not(rows) -> None:
@@ -81,8 +188,8 @@ def test_tool_calls_are_answers_and_tool_results_are_not(rows) -> None:
     values = [{"messages": [USER, call, {"role": "tool", "content": "7"}, ANSWER]}]
     template = CHATML.replace("m['content']", "(m.tool_calls[0].name if m.tool_calls else m['content'])")
     assert answers(rows(values, template=template)) == ["find<|im_end|>", "Yes<|im_end|>"]
-    with pytest.raises(DataError, match="ignores tool calls"):
-        rows(values)
+    without_calls = rows(values)
+    assert answers(without_calls) == ["Yes<|im_end|>"] and "discards tool calls" in without_calls.info.warnings[0]
 
 
 def test_answers_inside_a_prompt_are_context(rows) -> None:
@@ -93,7 +200,7 @@ def test_a_template_without_a_closing_token_gets_eos_and_a_fixed_date(rows) -> N
     corpus = rows(
         [FORMATS["Alpaca"]], template="{{ strftime_now('%Y') }}{% for m in messages %}#{{ m.content }} {% endfor %}"
     )
-    assert r"sample:   2025#Hi\n\nthere #[[Yes<|im_end|>]]" in corpus.info.overview
+    assert r"sample:   2025#Hi\n\nthere [[#Yes<|im_end|>]]" in corpus.info.overview
 
 
 def test_a_model_without_a_template_gets_the_fallback_and_saves_it(rows, tmp_path) -> None:

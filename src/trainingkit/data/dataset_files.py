@@ -6,7 +6,7 @@ import contextlib
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -35,6 +35,9 @@ class DatasetFiles:
         layout: What it holds.
         train, validation: The tables of each split. `validation` is empty if it must be drawn from `train`.
         warnings: Messages about files that are not read.
+        joined: The first table of each further path, whose layout may differ from that of the first path.
+        max_rows: The number of training rows to read, or None for all.
+        max_row_chars: The size above which a row is refused.
     """
 
     path: str
@@ -42,11 +45,39 @@ class DatasetFiles:
     train: Sequence[DataFile] = ()
     validation: Sequence[DataFile] = ()
     warnings: tuple[str, ...] = ()
+    joined: Sequence[DataFile] = ()
+    max_rows: int | None = None
+    max_row_chars: int | None = None
 
     @cached_property
     def head(self) -> list[Row]:
-        """The first training rows; empty unless the layout is "tables"."""
-        return list(islice(rows_of(self.train), HEAD_ROWS)) if self.layout == "tables" else []
+        """The first training rows of each path; empty unless the layout is "tables"."""
+        groups = [self.train, *([file] for file in self.joined)] if self.layout == "tables" else []
+        count = min(HEAD_ROWS, self.max_rows or HEAD_ROWS)
+        return [row for tables in groups for row in islice(self.rows(tables), count)]
+
+    def rows(self, tables: Sequence[DataFile], warn: Callable[[str], None] = lambda _: None) -> Iterator[Row]:
+        """Yield the rows of several tables in order."""
+        for file in tables:
+            yield from read_rows(file.path, warn=warn, max_chars=self.max_row_chars)
+
+    def join(self, other: DatasetFiles) -> DatasetFiles:
+        """Append the files of another path. Raises DataError unless both hold tables, or both hold text files."""
+        if self.layout != other.layout or self.layout not in ("tables", "text"):
+            raise DataError(
+                "These paths cannot be combined into one dataset.",
+                field="data.extra_paths",
+                found=f"{self.layout} in {self.path} and {other.layout} in {other.path}",
+                expected="tables in all paths, or text files in all paths",
+                next_step="Convert them to one kind, or train on one path.",
+            )
+        return replace(
+            self,
+            train=[*self.train, *other.train],
+            validation=list(dict.fromkeys([*self.validation, *other.validation])),
+            warnings=(*self.warnings, *other.warnings),
+            joined=[*self.joined, *other.train[:1]],
+        )
 
     @cached_property
     def columns(self) -> list[str]:
@@ -86,19 +117,13 @@ class DatasetFiles:
         with contextlib.suppress(KeyError, ValueError, TypeError), open(path, "rb") as file:
             schema = parquet.read_schema(file) if path.suffix == ".parquet" else ipc.open_stream(file).schema
             stored = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
-            return {name: feature for name, feature in stored.items() if isinstance(feature, dict)}
+            return {name: each if isinstance(each, dict) else {"feature": each} for name, each in stored.items()}
         return {}
 
     @property
     def image_column(self) -> str | None:
         """The first column that holds images."""
         return next((name for name, feature in self.features.items() if feature.get("_type") == "Image"), None)
-
-
-def rows_of(files: Sequence[DataFile], warn: Callable[[str], None] = lambda _: None) -> Iterator[Row]:
-    """Yield the rows of several tables in order."""
-    for file in files:
-        yield from read_rows(file.path, warn=warn)
 
 
 def cell(row: Row, column: str) -> Any:

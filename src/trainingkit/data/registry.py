@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field
 
@@ -48,11 +48,19 @@ class DataSection(Section):
 class FileSection(DataSection):
     """The settings of a source that reads files."""
 
+    OLDER_DEFAULTS: ClassVar = {"preparation": 1}
+
     path: str
     validation_path: str | None = Field(
         default=None,
         min_length=1,
         description="validation data in the format of `path`; nothing is then held out",
+    )
+    preparation: int = Field(
+        default=2,
+        ge=1,
+        le=2,
+        description="version of the rules that turn chats and text rows into samples; older runs resume with 1",
     )
 
     def digest(self, *groups: Sequence[DataFile]) -> str:

@@ -1,7 +1,8 @@
 """Tokenized samples on disk: written once per host, then memory-mapped by every worker.
 
-A cache entry is a folder with `NAME.values` (int32) and `NAME.ends` (int64 offsets) for each key of the samples, and
-`stats.json`. Writing streams, so memory use does not grow with the dataset.
+A cache entry is a folder with `NAME.values` (int32) and `NAME.ends` (int64 offsets) for each key of the samples,
+`row_ends` (the number of samples up to the end of each row) and `stats.json`.
+Writing streams, so memory use does not grow with the dataset.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import fcntl
 import hashlib
 import json
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -23,7 +24,7 @@ import numpy as np
 from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import DataError
 
-VERSION = 1
+VERSION = 2
 """Part of every cache key. Increase it when the layout or the encoding of any task changes."""
 CLASS_KEY = "class"
 
@@ -37,12 +38,17 @@ class EncodedRow:
         truncated: Whether tokens were cut off.
         label: The class name, for classification.
         text_bytes: The size of the text, for bits per byte.
+        more: The sequences of further samples, if the row needs several.
+        notes: Warnings about the row. Equal ones are counted.
     """
 
     sequences: Mapping[str, Any]
     truncated: bool = False
     label: str | None = None
     text_bytes: int = 0
+    more: Sequence[Mapping[str, Any]] = ()
+    notes: tuple[str, ...] = ()
+    location: str = ""
 
 
 @dataclass(frozen=True)
@@ -51,6 +57,7 @@ class DroppedRow:
 
     reason: str
     location: str = ""
+    notes: tuple[str, ...] = ()
 
 
 @dataclass
@@ -58,16 +65,20 @@ class CacheStats:
     """What was counted while an entry was written.
 
     Args:
-        dropped: For each reason, the number of rows and the location of the first.
+        kept: The number of rows that were not dropped.
+        samples: The number of samples that they became.
+        dropped, notes: For each reason or warning, the number of rows and the location of the first.
         labels: Class names in order of first appearance. The sequence `CLASS_KEY` indexes this list.
         totals: The number of values stored for each key.
         sha256: Digest of the samples. It does not depend on the name, location or format of the files.
     """
 
     kept: int = 0
+    samples: int = 0
     truncated: int = 0
     text_bytes: int = 0
     dropped: dict[str, tuple[int, str]] = field(default_factory=dict)
+    notes: dict[str, tuple[int, str]] = field(default_factory=dict)
     labels: list[str] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
@@ -81,7 +92,12 @@ class SampleCache:
         self.stats = CacheStats(**json.loads((folder / "stats.json").read_text(encoding="utf-8")))
         totals = self.stats.totals
         self._values = {name: _map(folder / f"{name}.values", "<i4", total) for name, total in totals.items()}
-        self._ends = {name: _map(folder / f"{name}.ends", "<i8", self.stats.kept) for name in totals}
+        self._ends = {name: _map(folder / f"{name}.ends", "<i8", self.stats.samples) for name in totals}
+        self._row_ends = _map(folder / "row_ends", "<i8", self.stats.kept)
+
+    def rows_of(self, samples: np.ndarray) -> np.ndarray:
+        """Return the row that each sample came from, counting only the rows that were kept."""
+        return np.searchsorted(self._row_ends, samples, side="right")
 
     def sequence(self, name: str, row: int) -> np.ndarray:
         """Return a read-only view of one sequence."""
@@ -142,12 +158,18 @@ def _map(path: Path, dtype: str, count: int) -> np.ndarray:
     return np.asarray(np.memmap(path, dtype, "r", shape=(count,))) if count else np.zeros(0, dtype)
 
 
+def _count(counts: dict[str, tuple[int, str]], key: str, location: str) -> None:
+    count, first = counts.get(key, (0, location))
+    counts[key] = (count + 1, first)
+
+
 def _write(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
     folder.mkdir()
     stats, digest = CacheStats(), hashlib.sha256()
     labels: dict[str, int] = {}
     files: dict[str, IO[bytes]] = {}
     with contextlib.ExitStack() as stack:
+        row_ends = stack.enter_context(open(folder / "row_ends", "wb"))
 
         def append(name: str, content: bytes) -> None:
             if name not in files:
@@ -159,15 +181,19 @@ def _write(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
             if isinstance(row, str):
                 stats.warnings.append(row)
                 continue
+            for note in row.notes:
+                _count(stats.notes, note, row.location)
             if isinstance(row, DroppedRow):
-                count, first = stats.dropped.get(row.reason, (0, row.location))
-                stats.dropped[row.reason] = (count + 1, first)
+                _count(stats.dropped, row.reason, row.location)
                 continue
             label = {} if row.label is None else {CLASS_KEY: [labels.setdefault(row.label, len(labels))]}
-            for name, values in {**row.sequences, **label}.items():
-                stats.totals[name] = stats.totals.get(name, 0) + len(values)
-                append(f"{name}.values", np.asarray(values, "<i4").tobytes())
-                append(f"{name}.ends", stats.totals[name].to_bytes(8, "little"))
+            for sequences in (row.sequences, *row.more):
+                for name, values in {**sequences, **label}.items():
+                    stats.totals[name] = stats.totals.get(name, 0) + len(values)
+                    append(f"{name}.values", np.asarray(values, "<i4").tobytes())
+                    append(f"{name}.ends", stats.totals[name].to_bytes(8, "little"))
+            stats.samples += 1 + len(row.more)
+            row_ends.write(stats.samples.to_bytes(8, "little"))
             stats.kept += 1
             stats.truncated += row.truncated
             stats.text_bytes += row.text_bytes

@@ -1,25 +1,33 @@
-"""Render a conversation with a chat template and locate the assistant's answers in the text.
-
-transformers reports answer positions only for templates with a `{% generation %}` block, which most models lack. So
-each conversation is rendered a second time with marker characters around the answers. If the template rewrites an
-answer (tool calls, reasoning), the answer is instead taken to start where the generation prompt ends.
-"""
+"""Choose the chat template, and find out by rendering small probes what it expects and how it ends an answer."""
 
 from __future__ import annotations
 
 import datetime
+import inspect
+import json
 import re
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cached_property
+from itertools import takewhile
+from pathlib import Path
 from typing import Any
 
 import jinja2
 
 from trainingkit.core.errors import ConfigError, ModelError
-from trainingkit.core.paths import user_path
 from trainingkit.data.chats import Message
+from trainingkit.data.conversations import REASONING_KEYS, ROLES, Conversation, split_reasoning
+from trainingkit.data.rows.row import RowError
+from trainingkit.data.sources.auto import AutoData
 from trainingkit.tasks.pretrained import Pretrained
 
 Span = tuple[int, int]
 
+CHATML = (
+    "{% for message in messages %}<|im_start|>{{ message['role'] }}{{ '\\n' }}{{ message['content'] }}<|im_end|>"
+    "{{ '\\n' }}{% endfor %}{{ '<|im_start|>assistant\\n' if add_generation_prompt }}"
+)
 FALLBACK = (
     "{% for message in messages %}{{ message['role'] | capitalize }}: {{ message['content'] }}"
     "{{ eos_token if message['role'] == 'assistant' }}{{ '\\n' }}{% endfor %}"
@@ -32,153 +40,340 @@ TEMPLATE_DATE = datetime.datetime(2025, 1, 1)
 """Some templates print today's date. A fixed one keeps the samples equal across hosts and after a resume."""
 _DATE_CALL = re.compile(r"""strftime_now\(\s*(["'])(.{0,80}?)\1\s*\)""")
 TEMPLATE_BYTES = 10**6
-START, END = "\ufdd0", "\ufdd1"  # Unicode reserves these noncharacters for internal use.
+MARK = "Zq7mark"
+"""Text that no template escapes or trims, by which a message is found in the rendered conversation."""
+OTHER_TEMPLATE = "name another template with data.chat_template"
+_QUESTION, _ANSWER, _NEXT = (f"{MARK}{letter}" for letter in "QAN")
 
 
-def install_template(model: Pretrained, setting: str | None) -> str:
+def install_template(model: Pretrained, settings: AutoData) -> str:
     """Set the template on the tokenizer, so that export saves the one used in training, and describe its origin."""
-    tokenizer = model.tokenizer
+    tokenizer, name = model.tokenizer, settings.chat_template
     if not tokenizer.is_fast or tokenizer.eos_token is None:
         raise ModelError(
             "Training on chats requires a fast tokenizer with an end-of-sequence token.",
             field="data.tokenizer",
             found=f"{type(tokenizer).__name__} with eos_token {tokenizer.eos_token!r}",
-            next_step="Name another tokenizer, or provide rows with input_ids and labels.",
+            next_step="Set data.special_tokens.eos_token, name another tokenizer, or provide input_ids and labels.",
         )
     bos = "{{ bos_token }}" if tokenizer.bos_token_id in model.special_affixes[0] else ""
-    if setting is None and tokenizer.chat_template:
-        return "the model's chat template"
-    if setting is None:
+    if name is None:
+        if not tokenizer.chat_template and settings.preparation > 1:
+            tokenizer.chat_template = _processor_template(model.tokenizer_folder)
+        if tokenizer.chat_template:
+            return "the model's chat template"
         tokenizer.chat_template = bos + FALLBACK
         return "'User: ... Assistant: ...', because the model has no chat template; export saves it"
-    if setting == "none":
+    source = settings.template_source()
+    if source is None and name.lower() == "none":
         tokenizer.chat_template = bos + CONCATENATE
         return "none; messages are concatenated"
-    path = user_path(setting)
+    if source is None:
+        model.add_tokens(["<|im_start|>", "<|im_end|>"], special=True)
+        tokenizer.chat_template = bos + CHATML
+        return "ChatML"
+    if not source.path.is_dir():
+        tokenizer.chat_template = _read_template(source.path)
+        return source.path.name
+    other = Pretrained(source.path, source.path)
+    template = other.has_tokenizer and (other.tokenizer.chat_template or _processor_template(source.path))
+    if not template:
+        raise template_error(f"{name[:200]} has no tokenizer with a chat template")
+    tokenizer.chat_template = template
+    tokens = (token for _, token in sorted(other.tokenizer.added_tokens_decoder.items()))
+    model.add_tokens([token for token in tokens if token.content.strip() and token.content in str(template)])
+    return f"that of {name if source.commit else source.path.name}"
+
+
+def set_template_defaults(tokenizer: Any, variables: Mapping[str, Any]) -> None:
+    """Write `variables` into the template as defaults, so that the exported model is prompted as it was trained."""
     try:
-        if not path.is_file() or path.stat().st_size > TEMPLATE_BYTES:
-            raise _template_error(f"{setting[:200]} is not a file of at most 1 MB")
-        tokenizer.chat_template = path.read_text(encoding="utf-8-sig")
-    except (OSError, ValueError) as error:
-        raise _template_error(str(error)[:200]) from error
-    return path.name
+        _check_variables(tokenizer, variables)
+    except ValueError as error:
+        raise ConfigError(
+            f"A template argument cannot be used: {error}.",
+            field="data.chat_template_kwargs",
+            found=", ".join(variables),
+            next_step="Name only variables of the template, such as enable_thinking.",
+        ) from error
+    literals = {name: json.dumps(value, ensure_ascii=False, default=str) for name, value in sorted(variables.items())}
+    lines = "".join(f"{{% set {name} = {name} | default({value}) %}}\n" for name, value in literals.items())
+    template = tokenizer.chat_template
+    is_named = isinstance(template, dict)
+    tokenizer.chat_template = {name: lines + each for name, each in template.items()} if is_named else lines + template
 
 
-def is_answer(message: Message) -> bool:
-    """Return whether the loss is computed on a message."""
-    filled = message["content"].strip() or message.get("tool_calls")
-    return message["role"] == "assistant" and message.get("weight") != 0 and bool(filled)
-
-
-class ChatRenderer:
-    """Applies a tokenizer's chat template.
+class ChatTemplate:
+    """A tokenizer's chat template, and what probes show about it.
 
     Attributes:
-        end_of_turn: The token that closes an answer. If the template has none, EOS is appended to the conversation.
+        end_of_turn: The token at which generation stops after an answer.
+        header: The text between a question and an answer that the generation prompt and the history have in common.
+
+    Raises:
+        ConfigError: If the template cannot render a question and an answer.
     """
 
     def __init__(self, tokenizer: Any) -> None:
         self._tokenizer = tokenizer
+        self._sources: dict[bool, str] = {}
         added = sorted(filter(str.strip, {*tokenizer.get_added_vocab(), tokenizer.eos_token}), key=len, reverse=True)
-        self._added_token = re.compile(rf"\s*({'|'.join(map(re.escape, added))})")
-        try:
-            probe = self._apply([{"role": "user", "content": "Q"}, {"role": "assistant", "content": f"A{END}"}], None)
-            prompt = self._apply([{"role": "user", "content": "Q"}], None, add_generation_prompt=True)
-        except ValueError as error:
-            raise _template_error(str(error)) from error
-        if END not in probe:
-            raise _template_error("it does not print the assistant's messages")
-        # After a prompt that ends in "Assistant:", the model has to generate the space before the answer too.
-        self._leading_spaces = int(probe.startswith(f"{prompt} A{END}"))
-        tail = probe.rpartition(END)[2]
-        closing = self._added_token.search(tail)
-        self._closing = tail[: closing.end()] if closing else tail.rstrip()
-        self._appends_eos = closing is None
-        self.end_of_turn: str = closing[1] if closing else tokenizer.eos_token
+        self._added = set(added)
+        printed = {token for token in added if token in str(tokenizer.chat_template)}
+        printed |= {token for token in tokenizer.special_tokens_map.values() if isinstance(token, str)}
+        self._tokens = "|".join(re.escape(token) for token in added if token in printed)
+        self._wants_parts, self._preamble = False, []
+        single = self._first_probe()
+        double = self._probe(_user(_QUESTION), _assistant(_ANSWER), _user(_NEXT), _assistant("A"))
+        prompt = self._probe(_user(_QUESTION), prompt=True)
+        between = (double or single).partition(_QUESTION)[2].partition(_ANSWER)[0]
+        self.header = self.common_start(between, prompt.partition(_QUESTION)[2]) if prompt else between
+        self._last_closing = single.rpartition(_ANSWER)[2]
+        self._closing = double.partition(_ANSWER)[2].partition(_NEXT)[0] if _NEXT in double else self._last_closing
+        self._stop = self._find_stop(always_prompts=bool(prompt) and prompt == self._probe(_user(_QUESTION)))
+        self.end_of_turn: str = self.pieces(self._stop)[-1]
 
-    def render(self, messages: list[Message], tools: Any = None) -> tuple[str, list[Span]]:
-        """Return the text and the character range of each answer, including its end-of-turn token.
-
-        Args:
-            messages: A conversation that ends with an answer.
-            tools: Tool definitions for the template.
-
-        Raises:
-            ValueError: If the template rejects the conversation, or its answers cannot be located.
-        """
-        text = self._apply(messages, tools)
-        spans = (
-            self._marked_spans(messages, tools, text, trim=False)
-            or self._marked_spans(messages, tools, text, trim=True)
-            or [self._span_after_prompt(messages[: i + 1], tools, text) for i, m in enumerate(messages) if is_answer(m)]
-        )
-        if self._appends_eos:
-            text = text[: spans[-1][1]] + self.end_of_turn
-            spans[-1] = (spans[-1][0], len(text))
-        return text, spans
-
-    def _marked_spans(self, messages: list[Message], tools: Any, text: str, *, trim: bool) -> list[Span]:
-        """Locate the answers by markers. Return no spans if the markers change what the template prints."""
-        answers = [message for message in messages if is_answer(message)]
-        if any(message.get(key) for message in answers for key in ("tool_calls", "reasoning_content", "thinking")):
-            return []
-
-        def mark(message: Message) -> Message:
-            return {**message, "content": START + (message["content"].strip() if trim else message["content"]) + END}
-
-        marked = self._apply([mark(message) if is_answer(message) else message for message in messages], tools)
-        parts = re.split(f"[{START}{END}]", marked)
-        if len(parts) != 2 * len(answers) + 1 or "".join(parts) != text:
-            return []
-        spans, end = [], 0
-        for before, answer in zip(parts[::2], parts[1::2], strict=False):
-            start = end + len(before)
-            end = start + len(answer)
-            spans.append(
-                (start - self._leading_spaces * text.endswith(" ", 0, start), self._end_of_turn_after(text, end))
-            )
-        return spans
-
-    def _end_of_turn_after(self, text: str, position: int) -> int:
-        if self._closing and text.startswith(self._closing, position):
-            return position + len(self._closing)
-        token = self._added_token.match(text, position)
-        return token.end() if token else position
-
-    def _span_after_prompt(self, messages: list[Message], tools: Any, text: str) -> Span:
-        """Locate the last of `messages` in `text`, which may continue with later turns."""
-        prompt = self._apply(messages[:-1], tools, add_generation_prompt=True)
-        if text.startswith(prompt):
-            through_answer = self._apply(messages, tools).rstrip()
-            if messages[-1].get("tool_calls"):
-                without_calls = {key: value for key, value in messages[-1].items() if key != "tool_calls"}
-                if self._apply([*messages[:-1], without_calls], tools).rstrip() == through_answer:
-                    raise ValueError("the chat template ignores tool calls; name another with data.chat_template")
-            if text.startswith(through_answer):
-                return len(prompt), len(through_answer)
-            if (end := text.find(self.end_of_turn, len(prompt))) >= 0:
-                return len(prompt), end + len(self.end_of_turn)
-        raise ValueError(f"the chat template rewrites message {len(messages)}, so its tokens cannot be located")
-
-    def _apply(self, messages: list[Message], tools: Any, **options: bool) -> str:
-        template = _with_fixed_date(self._tokenizer.get_chat_template(tools=tools))
+    def render(self, chat: Conversation, messages: list[Message], *, prompt: bool = False) -> str:
+        """Render `messages` with the tools and variables of `chat`. Raises ValueError if the template rejects them."""
+        if self._wants_parts:
+            messages = [{**each, "content": [{"type": "text", "text": each["content"]}]} for each in messages]
         try:
             return self._tokenizer.apply_chat_template(
-                messages, tools=tools, tokenize=False, chat_template=template, **options
+                messages,
+                tools=chat.tools,
+                chat_template=self.source(chat),
+                add_generation_prompt=prompt,
+                tokenize=False,
+                **chat.variables,
             )
-        except (jinja2.TemplateError, TypeError, LookupError) as error:
-            raise ValueError(f"the chat template failed: {error}") from error
+        except (jinja2.TemplateError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
+            raise RowError(f"the chat template failed: {error}", f"Correct this row, or {OTHER_TEMPLATE}.") from error
+
+    def source(self, chat: Conversation) -> str:
+        """Return the Jinja source. A tokenizer may have a separate one for chats with tools."""
+        has_tools = chat.tools is not None
+        if has_tools not in self._sources:
+            self._sources[has_tools] = with_fixed_date(self._tokenizer.get_chat_template(tools=chat.tools))
+        return self._sources[has_tools]
+
+    def adapt(self, chat: Conversation) -> Conversation:
+        """Spell a conversation in the way that this template reads. Raises ValueError for a role that it lacks."""
+        _check_variables(self._tokenizer, chat.variables)
+        messages, unanswered = [], []
+        for number, given in enumerate(chat.messages, start=1):
+            message = dict(given)
+            role = message["role"]
+            if role not in ROLES and not re.search(f"[\"']{re.escape(role)}[\"']", self.source(chat)):
+                raise ValueError(
+                    f"message {number} has the unknown role {role[:40]!r}; use system, user, assistant or tool"
+                )
+            if role == "developer" and "developer" not in self.source(chat):
+                message["role"] = "system"
+            if role == "assistant":
+                self._adapt_answer(message)
+                unanswered = self._adapt_calls(chat, message, number)
+            elif role == "tool" and unanswered:
+                self._link_result(message, unanswered)
+            elif role == "user" and self.end_of_turn in message["content"]:
+                chat.notes.append(
+                    f"A prompt contains {self.end_of_turn}, so the chat template may be applied twice. For prompts "
+                    "that are already formatted, set data.chat_template = 'none'."
+                )
+            if number == 1 and role != "assistant":
+                message["content"] = message["content"].removeprefix(self._tokenizer.bos_token or "")
+            messages.append(message)
+        return replace(chat, messages=messages)
+
+    def pieces(self, text: str) -> list[str]:
+        """Split text into added tokens, tags such as `</think>`, and single characters."""
+        return re.findall(rf"{self._tokens}|<[^<>\s]{{1,40}}>|.", text, re.DOTALL)
+
+    def common_start(self, first: str, second: str) -> str:
+        """Return the longest start of `first` that `second` shares, without ending inside a token or a tag."""
+        pairs = zip(self.pieces(first), self.pieces(second[: len(first) + 100]), strict=False)
+        return "".join(piece for piece, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+
+    def end_last_answer(self, text: str, *, calls: bool) -> tuple[str, str]:
+        """Split the end of a conversation into the answer through its stop token, and what is printed after that."""
+        if not self._last_closing.startswith(self._stop):
+            return text.removesuffix(self._last_closing) + (self._call_stop if calls else self._stop), ""
+        if text.endswith(self._last_closing):
+            end = len(text) - len(self._last_closing) + len(self._stop)
+            return text[:end], text[end:]
+        answer = text.rstrip()  # Tool calls may end in a token of their own.
+        closed = answer and self.pieces(answer[-100:])[-1] in self._added
+        return (answer, text[len(answer) :]) if closed else (answer + self.end_of_turn, "")
+
+    def end_earlier_answer(self, text: str) -> str:
+        """Cut text that holds an answer and the start of the next message after the answer's stop token."""
+        for stop in (self.end_of_turn, *(piece for piece in self.pieces(self._closing) if piece in self._added)):
+            if stop in text:
+                return text[: text.rindex(stop) + len(stop)]
+        return text.removesuffix(self._closing) + self._stop
+
+    def _find_stop(self, *, always_prompts: bool) -> str:
+        """Return what the model generates after the text of an answer, through the token at which it stops."""
+        eos = self._tokenizer.eos_token
+        shared = self.common_start(self._last_closing, self._closing)
+        for closing in (shared, self._last_closing):
+            pieces = self.pieces(closing)
+            if tokens := [index for index, piece in enumerate(pieces) if piece in self._added]:
+                last = pieces.index(eos) if eos in pieces else tokens[0 if always_prompts else -1]
+                return "".join(pieces[: last + 1])
+        # Without a closing token, as in GLM's template, the model stops at the token that opens the next message.
+        text = self._last_closing.rstrip()
+        opening = self._opening_token(self._closing.removeprefix(text))
+        return text + (opening or eos)
+
+    def _opening_token(self, text: str) -> str:
+        """Return the start of `text` through an added token, or "" if it starts with anything else."""
+        token = "".join(self.pieces(text.lstrip()[:100])[:1])
+        is_stop = token in self._added and token != self._tokenizer.bos_token
+        return text[: text.index(token) + len(token)] if is_stop else ""
+
+    @cached_property
+    def _call_stop(self) -> str:
+        """The stop after a tool call, for a template without closing tokens."""
+        asked = [_user(_QUESTION), _calling(self._call_style)]
+        called = self._probe(*asked)
+        answered = self._probe(*asked, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
+        return (answered.startswith(called) and self._opening_token(answered[len(called) :])) or self._stop
+
+    @cached_property
+    def _call_style(self) -> str:
+        """The first spelling of a tool call that the template prints properly."""
+        for style in ("object", "string", "flat"):
+            text = self._probe(_user(_QUESTION), _calling(style))
+            if _ANSWER in text and "{'key'" not in text:
+                return style
+        return "object"
+
+    @cached_property
+    def _limits_call_ids(self) -> bool:
+        """Whether the template rejects OpenAI's long call ids, as Mistral's do."""
+        calls = (_calling(self._call_style, each) for each in (_call_id(0, 0), "call_" + "x" * 24))
+        short, long = (self._probe(_user(_QUESTION), call) for call in calls)
+        return bool(short and not long)
+
+    @cached_property
+    def _prints_reasoning(self) -> bool:
+        return _NEXT in self._probe(_user(_QUESTION), _assistant(_ANSWER) | dict.fromkeys(REASONING_KEYS, _NEXT))
+
+    def _adapt_answer(self, message: Message) -> None:
+        for stop in (self._tokenizer.eos_token, self.end_of_turn):
+            if message["content"].rstrip().endswith(stop):
+                message["content"] = message["content"].rstrip().removesuffix(stop)
+        thought, answer = split_reasoning(message["content"])
+        is_movable = thought is not None and not message.keys() & {"untaught", "reasoning_content"}
+        if is_movable and (answer or message.get("tool_calls")) and self._prints_reasoning:
+            message |= {"content": answer} | ({"reasoning_content": thought} if thought else {})
+        if "reasoning_content" in message:
+            message |= dict.fromkeys(REASONING_KEYS, message["reasoning_content"])
+
+    def _adapt_calls(self, chat: Conversation, message: Message, number: int) -> list[tuple[Any, Any, str]]:
+        """Respell a message's tool calls, and return the given id, the id to use and the name of each."""
+        links, calls = [], []
+        for index, call in enumerate(message.get("tool_calls", ())):
+            needs_id = self._limits_call_ids or ("id" not in call and "tool_call_id" in self.source(chat))
+            identifier = _call_id(number, index) if needs_id and len(str(call.get("id"))) != 9 else call.get("id")
+            links.append((call.get("id"), identifier, call["function"]["name"]))
+            calls.append(_spell_call(call["function"], identifier, self._call_style))
+        if calls:
+            message["tool_calls"] = calls
+        return links
+
+    @staticmethod
+    def _link_result(message: Message, unanswered: list[tuple[Any, Any, str]]) -> None:
+        """Give a tool result the id and name of its call, which is the first open one unless the result names it."""
+        by_id = (link for link in unanswered if link[0] and link[0] == message.get("tool_call_id"))
+        by_name = (link for link in unanswered if link[2] == message.get("name"))
+        link = next(by_id, None) or next(by_name, unanswered[0])
+        unanswered.remove(link)
+        message.setdefault("name", link[2])
+        if link[1]:
+            message["tool_call_id"] = link[1]
+
+    def _first_probe(self) -> str:
+        """Render a question and an answer, with text parts or a system message if the template needs them."""
+        errors = []
+        for self._preamble in ([], [{"role": "system", "content": "S"}]):
+            for self._wants_parts in (False, True):
+                try:
+                    text = self.render(Conversation([]), [*self._preamble, _user(_QUESTION), _assistant(_ANSWER)])
+                except ValueError as error:
+                    errors.append(str(error))
+                    continue
+                if _ANSWER in text:
+                    return text
+        raise template_error(errors[0] if errors else "it does not print the assistant's messages")
+
+    def _probe(self, *messages: Message, prompt: bool = False) -> str:
+        try:
+            return self.render(Conversation([]), [*self._preamble, *messages], prompt=prompt)
+        except ValueError:
+            return ""
 
 
-def _with_fixed_date(template: str) -> str:
+def with_fixed_date(template: str) -> str:
+    """Replace a template's requests for today's date by `TEMPLATE_DATE`."""
     return _DATE_CALL.sub(lambda call: repr(TEMPLATE_DATE.strftime(call[2])), template)
 
 
-def _template_error(cause: str) -> ConfigError:
+def template_error(cause: str) -> ConfigError:
+    """Build the error for a template that cannot be read or used."""
     return ConfigError(
         "The chat template cannot be used.",
         field="data.chat_template",
         found=cause,
-        expected="a Jinja file in transformers' chat template format, or 'none'",
-        next_step="Correct the template, or name another with data.chat_template.",
+        expected="'chatml', 'none', a Jinja file, or the folder or Hub name of a model with a chat template",
+        next_step=f"Correct the template, or {OTHER_TEMPLATE}.",
     )
+
+
+def _read_template(path: Path) -> str:
+    try:
+        if not path.is_file() or path.stat().st_size > TEMPLATE_BYTES:
+            raise template_error(f"{str(path)[:200]} is not a file of at most 1 MB")
+        return path.read_text(encoding="utf-8-sig")
+    except (OSError, ValueError) as error:
+        raise template_error(str(error)[:200]) from error
+
+
+def _processor_template(folder: Path) -> str | None:
+    """Return the template that some vision-language models keep for their processor only."""
+    try:
+        return json.loads((folder / "chat_template.json").read_bytes())["chat_template"]
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+
+
+def _check_variables(tokenizer: Any, variables: Mapping[str, Any]) -> None:
+    """Raise ValueError for a name that would control transformers instead of reaching the template."""
+    for name in variables:
+        options = inspect.signature(tokenizer.apply_chat_template).parameters.keys() - {"documents"}
+        if not str(name).isidentifier() or name in {*options, "self", "messages", "conversations"}:
+            raise ValueError(f"{str(name)[:40]!r} is not a variable that chat_template_kwargs can set")
+
+
+def _user(content: str) -> Message:
+    return {"role": "user", "content": content}
+
+
+def _assistant(content: str) -> Message:
+    return {"role": "assistant", "content": content}
+
+
+def _call_id(message: int, index: int) -> str:
+    return f"c{message % 10**5:05}{index % 1000:03}"
+
+
+def _calling(style: str, identifier: str = _call_id(0, 0)) -> Message:
+    function = {"name": _ANSWER, "arguments": {"key": "value"}}
+    return _assistant("") | {"tool_calls": [_spell_call(function, identifier, style)]}
+
+
+def _spell_call(function: dict[str, Any], identifier: Any, style: str) -> dict[str, Any]:
+    if style == "string" and not isinstance(function["arguments"], str):
+        function = {**function, "arguments": json.dumps(function["arguments"], ensure_ascii=False)}
+    call = function if style == "flat" else {"type": "function", "function": function}
+    return ({"id": identifier} if identifier else {}) | call

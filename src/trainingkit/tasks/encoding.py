@@ -5,40 +5,60 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain, islice
 from typing import Any, TypeVar
 
 import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.data import split
-from trainingkit.data.dataset_files import DatasetFiles, cell, rows_of
+from trainingkit.data.dataset_files import DatasetFiles, cell
 from trainingkit.data.files import DataFile, files_cache_key
 from trainingkit.data.rows import Row
+from trainingkit.data.rows.row import RowError, text_size
 from trainingkit.data.sample_cache import CacheStats, DroppedRow, EncodedRow, SampleCache, cached_samples
 from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.workers import map_in_order
 
 T = TypeVar("T")
 Encode = Callable[[Sequence[Row]], Sequence[EncodedRow | DroppedRow]]
 """Tokenizes a batch of rows and returns one result per row. Raises ValueError if a row is malformed."""
 
 BATCH_ROWS = 64
+CHARS_PER_TOKEN = 6
+"""More than in most text. It only decides when the tokens of a text are counted."""
+BATCH_CHARS = 1 << 20
 PROGRESS_EVERY_S = 3.0
+LEGACY_NOTE = (
+    "This run keeps the tokens and loss masks that it started with (data.preparation = 1), but some were wrong: a new "
+    "run prepares them differently. Start a new run to correct them."
+)
 
 
 @dataclass(frozen=True, eq=False)
 class Selection:
-    """The rows of a cache entry that belong to one split."""
+    """The samples of a cache entry that belong to one split. `rows` holds their indices."""
 
     cache: SampleCache
     rows: np.ndarray
 
     @classmethod
     def whole(cls, cache: SampleCache) -> Selection:
-        """Select every row."""
-        return cls(cache, np.arange(cache.stats.kept))
+        """Select every sample."""
+        return cls(cache, np.arange(cache.stats.samples))
+
+    @classmethod
+    def of_rows(cls, cache: SampleCache, rows: np.ndarray) -> Selection:
+        """Select all samples of these table rows, so that no conversation is in both splits."""
+        return cls(cache, np.flatnonzero(np.isin(cache.rows_of(np.arange(cache.stats.samples)), rows)))
+
+    @property
+    def origins(self) -> np.ndarray:
+        """The table row that each selected sample came from."""
+        return self.cache.rows_of(self.rows)
 
 
 @dataclass(frozen=True)
@@ -60,17 +80,23 @@ class EncodedSplits:
 
     def counts(self) -> str:
         """Summarize how many rows were read, dropped and truncated."""
-        train, validation = len(self.train.rows), len(self.validation.rows)
+        train, validation = (len(np.unique(each.origins)) for each in (self.train, self.validation))
+        samples = len(self.train.rows) + len(self.validation.rows)
         dropped = sum(count for stats in self.stats for count, _ in stats.dropped.values())
         truncated = sum(stats.truncated for stats in self.stats)
         return (
             f"{train + validation + dropped} read, {dropped} dropped, {truncated} truncated; "
             f"{train} for training, {validation} for validation"
-        )
+        ) + (f"; {samples} samples, as the template rewrites earlier turns" if samples > train + validation else "")
 
     def warnings(self, seq_len: int) -> tuple[str, ...]:
         """Return the reader's warnings, and one sentence per reason for which rows were dropped or truncated."""
         sentences = [warning for stats in self.stats for warning in stats.warnings]
+        sentences += [
+            f"{note} This affects {_format_row_count(count)} (first: {first})."
+            for stats in self.stats
+            for note, (count, first) in stats.notes.items()
+        ]
         sentences += [f"Dropped {each}." for stats in self.stats for each in _describe_dropped(stats)]
         if truncated := sum(stats.truncated for stats in self.stats):
             sentences.append(f"Truncated {_format_row_count(truncated)} to {seq_len} tokens (data.seq_len).")
@@ -86,7 +112,28 @@ def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplit
         return results
 
     share = data.settings.validation_share
-    return encode_tables(data.files, share, checked, [data.model.cache_key(), data.seq_len, *key])
+    return encode_tables(data.files, share, checked, [data.model.cache_key(), data.seq_len, data.is_legacy, *key])
+
+
+def compared_with(legacy: Encode, current: Encode | None) -> Encode:
+    """Return an encoder with the results of `legacy`, which notes the rows that `current` encodes otherwise."""
+
+    def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:
+        try:
+            return current is None or _as_lists(old) != _as_lists(current([row])[0])
+        except ValueError:
+            return True
+
+    def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
+        pairs = zip(rows, legacy(rows), strict=True)
+        return [replace(old, notes=(LEGACY_NOTE,)) if differs(row, old) else old for row, old in pairs]
+
+    return encode
+
+
+def _as_lists(row: EncodedRow | DroppedRow) -> list[dict[str, list[int]]]:
+    samples = (row.sequences, *row.more) if isinstance(row, EncodedRow) else ()
+    return [{name: np.asarray(values).tolist() for name, values in sample.items()} for sample in samples]
 
 
 def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, key: Any) -> EncodedSplits:
@@ -97,14 +144,18 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
     """
 
     def cached(tables: Sequence[DataFile], field: str, at_least: int) -> SampleCache:
-        cache = cached_samples(digest_of([key, files_cache_key(tables)]), lambda: _encode_rows(tables, encode, field))
+        limit = files.max_rows if field == "data.path" else None
+        digest = digest_of([key, files_cache_key(tables), limit])
+        cache = cached_samples(digest, lambda: _encode_rows(files, tables, limit, encode, field))
         if cache.stats.kept < at_least:
             raise DataError(
                 "The dataset has too few usable rows.",
                 field=field,
                 found="; dropped ".join([f"{cache.stats.kept} usable", *_describe_dropped(cache.stats)]),
                 expected="at least one row for training and one for validation",
-                next_step="Add rows. If rows were dropped for their length, increase data.seq_len.",
+                next_step=" ".join(
+                    [*cache.stats.notes, "Add rows. If rows were dropped for their length, increase data.seq_len."]
+                ),
             )
         return cache
 
@@ -112,15 +163,16 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
         caches = cached(files.train, "data.path", 1), cached(files.validation, "data.validation_path", 1)
         return EncodedSplits(*map(Selection.whole, caches))
     cache = cached(files.train, "data.path", 2)
-    return EncodedSplits(*(Selection(cache, rows) for rows in split.rows(cache.stats.kept, validation_share)))
+    return EncodedSplits(*(Selection.of_rows(cache, rows) for rows in split.rows(cache.stats.kept, validation_share)))
 
 
 def check_vocabulary(results: Sequence[EncodedRow | DroppedRow], vocab_size: int) -> None:
     """Raise ValueError if a token id has no row in the model's embedding."""
     sequences = (
-        each.sequences.get(key, ())
+        sample.get(key, ())
         for each in results
         if isinstance(each, EncodedRow)
+        for sample in (each.sequences, *each.more)
         for key in ("input_ids", "labels")
     )
     highest = max((int(np.max(values, initial=0)) for values in sequences), default=0)
@@ -159,14 +211,30 @@ def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list
     return [EncodedRow({key: values[row] for key, values in encoded.items()}, cut) for row, cut in enumerate(too_long)]
 
 
-def batched(items: Iterable[T], size: int, describe: Callable[[int], str]) -> Iterator[list[T]]:
-    """Yield lists of `size` items, and print `describe(items done)` to stderr every few seconds."""
-    iterator, done, shown = iter(items), 0, False
-    in_place = sys.stderr.isatty()
+def tokenize_starts(tokenizer: Any, texts: list[str], seq_len: int) -> list[Any]:
+    """Return a fast tokenizer's encodings without special tokens. Of a long text, only a start is tokenized.
+
+    That start has at least twice `seq_len` tokens, so that the cut does not affect those that are kept.
+    """
+    backend = tokenizer.backend_tokenizer
+    backend.no_truncation()  # tokenizer.json may set both.
+    backend.no_padding()
+    chars = 4 * CHARS_PER_TOKEN * max(seq_len, 256)
+    encodings = backend.encode_batch([text[:chars] for text in texts], add_special_tokens=False)
+    for index, text in enumerate(texts):
+        length = chars
+        while length < len(text) and len(encodings[index]) < 2 * max(seq_len, 256):
+            length *= 2
+            encodings[index] = backend.encode(text[:length], add_special_tokens=False)
+    return encodings
+
+
+def with_progress(items: Iterable[T], describe: Callable[[int], str]) -> Iterator[T]:
+    """Yield the items, and print `describe(items done)` to stderr every few seconds."""
+    in_place, shown = sys.stderr.isatty(), False
     due_s = time.monotonic() + PROGRESS_EVERY_S
-    while batch := list(islice(iterator, size)):
-        yield batch
-        done += len(batch)
+    for done, item in enumerate(items, start=1):
+        yield item
         if time.monotonic() >= due_s:
             line = f"Tokenizing: {describe(done)}"
             sys.stderr.write(f"\r{line}\x1b[K" if in_place else f"{line}\n")
@@ -175,29 +243,50 @@ def batched(items: Iterable[T], size: int, describe: Callable[[int], str]) -> It
         sys.stderr.write("\r\x1b[K")
 
 
-def _encode_rows(tables: Sequence[DataFile], encode: Encode, field: str) -> Iterator[EncodedRow | DroppedRow | str]:
+def batched(items: Iterable[T], size: int, chars: Callable[[T], int] = lambda _: 0) -> Iterator[list[T]]:
+    """Yield lists of `size` items. A list ends early at `BATCH_CHARS`, which bounds the tokenizer's memory."""
+    batch: list[T] = []
+    total = 0
+    for item in items:
+        batch.append(item)
+        total += chars(item)
+        if len(batch) == size or total >= BATCH_CHARS:
+            yield batch
+            batch, total = [], 0
+    if batch:
+        yield batch
+
+
+def _encode_rows(
+    files: DatasetFiles, tables: Sequence[DataFile], limit: int | None, encode: Encode, field: str
+) -> Iterator[EncodedRow | DroppedRow | str]:
     warnings: list[str] = []
-    total = _count_lines(tables)
+    total = limit or _count_lines(tables)
     of_total = f" of {total:,}" if total else ""
-    for rows in batched(rows_of(tables, warnings.append), BATCH_ROWS, lambda done: f"{done:,}{of_total} rows"):
-        try:
-            results = encode(rows)
-        except ValueError:  # Repeat one row at a time to find the line.
-            results = [_encode_row(row, encode, field) for row in rows]
-        for row, result in zip(rows, results, strict=True):
-            yield DroppedRow(result.reason, row.location) if isinstance(result, DroppedRow) else result
+    batches = batched(islice(files.rows(tables, warnings.append), limit), BATCH_ROWS, lambda row: text_size(row.values))
+    results = chain.from_iterable(map_in_order(partial(_encode_batch, encode, field), batches))
+    yield from with_progress(results, lambda done: f"{done:,}{of_total} rows")
     yield from warnings
+
+
+def _encode_batch(encode: Encode, field: str, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
+    try:
+        results = encode(rows)
+    except ValueError:  # Repeat one row at a time to find the line.
+        results = [_encode_row(row, encode, field) for row in rows]
+    return [replace(result, location=row.location) for row, result in zip(rows, results, strict=True)]
 
 
 def _encode_row(row: Row, encode: Encode, field: str) -> EncodedRow | DroppedRow:
     try:
         return encode([row])[0]
     except ValueError as error:
+        advice = "Correct or remove this row. docs/data.md and docs/chats.md show the accepted formats."
         raise DataError(
             f"A row cannot be used: {str(error).rstrip('.')}.",
             field=field,
             found=row.location,
-            next_step="Correct or remove this row. docs/data.md shows the accepted formats.",
+            next_step=error.next_step if isinstance(error, RowError) else advice,
         ) from error
 
 

@@ -17,13 +17,22 @@ from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.models import ModelSection
-from trainingkit.tasks.overview import line
+from trainingkit.tasks.overview import line, name_list
 from trainingkit.tasks.own_tokens import open_user_samples
 from trainingkit.tasks.pretrained import Pretrained
 from trainingkit.tasks.registry import TASKS, choose_task
 from trainingkit.tasks.task_input import TaskInput
 
-TASK_SETTINGS = ("text_column", "text_pair_column", "target_column", "label_column", "chat_template")
+TASK_SETTINGS = (
+    "text_column",
+    "text_pair_column",
+    "target_column",
+    "label_column",
+    "chat_template",
+    "chat_template_kwargs",
+)
+MAX_ROW_CHARS = 1 << 24
+"""The most text in one row, about four million tokens. Tokenizers need about 100 bytes of memory per character."""
 PLAIN_TASKS = {"language": "causal_lm", "images": "image_classification"}
 BYTE_MODEL_VOCAB = 512
 """A model with a larger vocabulary than this was not pretrained on bytes."""
@@ -119,19 +128,34 @@ def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> 
 
 
 def _prepare(data: TaskInput) -> Corpus:
+    model, settings = data.model, data.settings
+    limits = {"max_rows": settings.max_rows, "max_row_chars": None if data.is_legacy else MAX_ROW_CHARS}
+    data = dataclasses.replace(data, files=dataclasses.replace(data.files, **limits))
+    warnings = []
+    if (settings.added_tokens or settings.special_tokens) and model.family == "vision":
+        warnings.append("data.added_tokens and data.special_tokens have no effect on an image model.")
+    elif settings.added_tokens or settings.special_tokens:
+        model.add_tokens(settings.added_tokens or (), settings.special_tokens)
     name = choose_task(data)
-    task, model = TASKS.get(name)(), data.model
+    task = TASKS.get(name)()
     corpus = task.prepare(data)
     if corpus.info.task == "language":
         corpus = dataclasses.replace(corpus, preprocessor=model.tokenizer).with_info(
             vocab_size=min(len(model.tokenizer), model.vocab_size),
             pad_token_id=model.pad_token_id,
             tokenizer_sha256=model.tokenizer_sha256(),
+            added_token_ids=tuple(model.added_token_ids),
         )
+        if added := model.tokenizer.convert_ids_to_tokens(model.added_token_ids):
+            corpus = corpus.with_overview(line("added", f"{name_list(added)}; their embeddings are trained"))
+    if settings.max_rows and (data.files.layout != "tables" or corpus.info.task != "language"):
+        warnings.append("data.max_rows has no effect, because it applies only to tables of text.")
+    elif settings.max_rows:
+        corpus = corpus.with_overview(line("limit", f"at most the first {settings.max_rows} rows (data.max_rows)"))
     if data.settings.revision:
         corpus = corpus.with_info(name=str(Path(data.settings.path, data.settings.subset or "")))
     unused = [key for key in TASK_SETTINGS if getattr(data.settings, key) and key not in task.settings]
-    warnings = [f"data.{key} has no effect on the task {name}." for key in unused]
+    warnings += [f"data.{key} has no effect on the task {name}." for key in unused]
     if task.settings == ("text_column",) and (label := data.label_column):
         warnings.append(
             f"The column {label!r} is ignored. To predict it, set data.kind = 'auto' and "

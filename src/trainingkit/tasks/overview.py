@@ -36,13 +36,17 @@ def format_line(files: DatasetFiles, layout: str, columns: Sequence[str]) -> str
     """Name the file format, the layout of the rows, and the columns that are used and ignored."""
     used = {*columns, *(column.partition(".")[0] for column in columns)}
     ignored = [column for column in files.columns if column not in used]
-    text = f"{layout} in {table_format(files.train[0].path)}; columns used: {name_list(columns)}"
+    kinds = dict.fromkeys(str(table_format(file.path)) for file in (files.train[0], *files.joined))
+    text = f"{layout} in {' and '.join(kinds)}; columns used: {name_list(columns)}"
     return line("format", text + (f"; ignored: {name_list(ignored)}" if ignored else ""))
 
 
-def with_sample(corpus: Corpus, tokenizer: Any, labels: Labels) -> Corpus:
-    """Add the decoded first training sample to the overview, with double brackets around the loss tokens."""
-    return corpus.with_overview(*_sample_lines(tokenizer, corpus.train.sample(0), corpus.info.label_names, labels))
+def with_sample(corpus: Corpus, tokenizer: Any, labels: Labels, count: int = 1) -> Corpus:
+    """Add the decoded first training row, which has `count` samples, with double brackets around the loss tokens."""
+    for index in sorted({0, count - 1}):
+        sample = corpus.train.sample(index)
+        corpus = corpus.with_overview(*_sample_lines(tokenizer, sample, corpus.info.label_names, labels))
+    return corpus
 
 
 def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], labels: Labels) -> tuple[str, ...]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
@@ -25,11 +26,13 @@ class Pretrained:
         folder: The folder with config.json.
         tokenizer_folder: The folder with the tokenizer, usually the same.
         architecture: The class that the recipe names, if any.
+        added_token_ids: The tokens that `add_tokens` added to the vocabulary.
     """
 
     folder: Path
     tokenizer_folder: Path
     architecture: str | None = None
+    added_token_ids: list[int] = field(default_factory=list, compare=False)
 
     @cached_property
     def config(self) -> Any:
@@ -77,6 +80,17 @@ class Pretrained:
             raise _load_error("tokenizer", folder, "its vocabulary is missing")
         return tokenizer
 
+    def add_tokens(
+        self, tokens: Sequence[Any], named: Mapping[Any, str] | None = None, *, special: bool = False
+    ) -> None:
+        """Make each of `tokens` a single token, and set the special tokens in `named`, such as `pad_token`."""
+        tokenizer = self.tokenizer
+        known = tokenizer.get_vocab()
+        tokenizer.add_tokens(list(tokens), special_tokens=special)
+        tokenizer.add_special_tokens(dict(sorted((named or {}).items())))
+        added = tokenizer.get_added_vocab()
+        self.added_token_ids.extend(sorted(id_ for token, id_ in added.items() if token not in known))
+
     def image_processor(self, **overrides: Any) -> Any:
         """Load the image processor, with some of its settings replaced."""
         from transformers import AutoImageProcessor
@@ -90,8 +104,9 @@ class Pretrained:
 
     @property
     def vocab_size(self) -> int:
-        """The number of rows in the model's embedding."""
-        return getattr(self.config.get_text_config(), "vocab_size", None) or len(self.tokenizer)
+        """The number of rows in the model's embedding, once it has room for the added tokens."""
+        rows = getattr(self.config.get_text_config(), "vocab_size", None) or len(self.tokenizer)
+        return max([rows, *(id_ + 1 for id_ in self.added_token_ids)])
 
     @property
     def context_length(self) -> int | None:
@@ -132,7 +147,8 @@ class Pretrained:
 
         files = hub.matching_files(self.tokenizer_folder, hub.PREPROCESSING_FILES)
         contents = [hashlib.sha256(path.read_bytes()).hexdigest() for path in files]
-        return digest_of([transformers.__version__, self.config.model_type, self.vocab_size, contents])
+        tokens = [self.tokenizer.get_added_vocab(), self.tokenizer.special_tokens_map]
+        return digest_of([transformers.__version__, self.config.model_type, self.vocab_size, contents, tokens])
 
 
 def digest_of(value: Any) -> str:

@@ -90,7 +90,7 @@ def table_info(
     """Describe tokenized tables: their digest, format, row counts and warnings."""
     warnings = (*files.warnings, *splits.warnings(seq_len))
     return DataInfo(
-        Path(files.path).name,
+        " + ".join([Path(files.path).name, *(file.name for file in files.joined)]),
         "language",
         splits.sha256,
         "not stated",

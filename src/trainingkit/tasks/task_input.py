@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.data.conversations import PREFERENCE_ADVICE
 from trainingkit.data.dataset_files import DatasetFiles
 from trainingkit.data.registry import DataSection
 from trainingkit.data.sources.auto import AutoData
@@ -60,6 +61,15 @@ class TaskInput:
         return requested
 
     @property
+    def is_legacy(self) -> bool:
+        """Whether rows are prepared by the rules that older stored runs started with."""
+        return self.settings.preparation == 1
+
+    def as_current(self) -> TaskInput:
+        """Return this input as a new run would prepare it."""
+        return replace(self, settings=self.settings.model_copy(update={"preparation": 2}))
+
+    @property
     def is_tokenized(self) -> bool:
         """Whether the rows already hold token ids."""
         return "input_ids" in self.files.columns and self.settings.text_column is None
@@ -75,6 +85,16 @@ class TaskInput:
         """Return the column that a setting names, or else the first of the usual names that exists."""
         named = getattr(self.settings, setting)
         return self.files.require_column(named, f"data.{setting}") if named else self.files.find_column(*usual)
+
+    def refuse_preference_pairs(self, task: str) -> None:
+        """Raise a DataError if the rows hold a chosen and a rejected answer."""
+        chosen, rejected = (
+            self.files.find_column(word, f"{word}_response", f"response_{word}", f"{word}_messages")
+            for word in ("chosen", "rejected")
+        )
+        if chosen and rejected:
+            advice = f"{PREFERENCE_ADVICE} To train on the chosen answers, set data.target_column = {chosen!r}."
+            raise self.unsuitable_error(task, "text or chats, not preference pairs", advice)
 
     def unsuitable_error(self, task: str, expected: str, next_step: str) -> DataError:
         """Build the error for data that a task cannot use."""

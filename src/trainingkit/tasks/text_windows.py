@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -25,7 +26,16 @@ from trainingkit.data.stream import TokenStream
 from trainingkit.data.tables import text_columns
 from trainingkit.data.tokenizer import load_tokenizer
 from trainingkit.data.windows import Windows
-from trainingkit.tasks.encoding import EncodedSplits, Selection, batched, check_vocabulary, encode_for_model, text_of
+from trainingkit.tasks.encoding import (
+    EncodedSplits,
+    Selection,
+    batched,
+    check_vocabulary,
+    compared_with,
+    encode_for_model,
+    text_of,
+    with_progress,
+)
 from trainingkit.tasks.overview import line
 from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.row_samples import table_info
@@ -77,8 +87,12 @@ class FramedWindows:
         return {"input_ids": ids, "labels": ids.copy()}
 
 
-def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int]) -> Corpus:
-    """Build windows from text files, a text column or a token folder, each between `prefix` and `suffix`."""
+def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int], *, outdated: bool = False) -> Corpus:
+    """Build windows from text files, a text column or a token folder, each between `prefix` and `suffix`.
+
+    Args:
+        outdated: Whether a new run would not cut these rows into windows.
+    """
     if isinstance(data.source, TokensData):
         stored = _open_token_folder(data, data.source)
         if not prefix and not suffix:
@@ -86,7 +100,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int])
         assert isinstance(stored.train, Windows) and isinstance(stored.validation, Windows)
         streams, info = [stored.train.stream, stored.validation.stream], stored.info
     else:
-        splits, info = _encode_column(data) if data.files.layout == "tables" else _encode_files(data)
+        splits, info = _encode_column(data, outdated) if data.files.layout == "tables" else _encode_files(data)
         streams = [ConcatenatedRows(splits.train), ConcatenatedRows(splits.validation)]
         stats = splits.validation.cache.stats
         info = dataclasses.replace(info, bytes_per_token=stats.text_bytes / max(1, stats.totals["input_ids"]))
@@ -110,14 +124,19 @@ def _tokenize(tokenizer: Any, texts: list[str], ends_document: list[bool]) -> li
     ]
 
 
-def _encode_column(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
-    columns = find_text_columns(data)
+def _encode_column(data: TaskInput, outdated: bool) -> tuple[EncodedSplits, DataInfo]:
+    tokenizer, columns = data.model.tokenizer, find_text_columns(data)
+    bos = tokenizer.decode(data.model.special_affixes[0])
 
-    def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
-        results = _tokenize(data.model.tokenizer, [text_of(row, *columns) for row in rows], [True] * len(rows))
+    def encode(rows: Sequence[Row], *, keeps_special: bool = False) -> list[EncodedRow | DroppedRow]:
+        texts = [text_of(row, *columns) for row in rows]
+        if not keeps_special:  # Windows get their own BOS, and documents their own EOS.
+            texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
+        results = _tokenize(tokenizer, texts, [True] * len(rows))
         return [result if result.text_bytes else DroppedRow("no text") for result in results]
 
-    splits = encode_for_model(data, encode, "documents", columns)
+    legacy = compared_with(partial(encode, keeps_special=True), None if outdated else encode)
+    splits = encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
 
 
@@ -149,7 +168,8 @@ def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
 def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
     def encode() -> Iterator[EncodedRow]:
         sizes = {"done": 0, "total": sum(span.stop - span.start for span in spans)}
-        for batch in batched(pieces(spans), BATCH_PIECES, lambda _: " of ".join(map(format_bytes, sizes.values()))):
+        batches = batched(pieces(spans), BATCH_PIECES)
+        for batch in with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
             sizes["done"] += sum(piece.n_bytes for piece in batch)
             results = _tokenize(data.model.tokenizer, [piece.text for piece in batch], [piece.last for piece in batch])
             try:

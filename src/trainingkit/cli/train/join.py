@@ -12,7 +12,7 @@ def join(
     address: str,
     *,
     model: str | None = None,
-    data: str | None = None,
+    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
     validation_data: str | None = None,
     folder: Path | None = None,
     workers: int | None = None,
@@ -39,7 +39,7 @@ def join(
     model
         The model's folder on this machine.
     data
-        The data's location on this machine.
+        The data's location on this machine. If the run has several paths, repeat it for each, in the same order.
     validation_data
         The validation data's location on this machine.
     folder

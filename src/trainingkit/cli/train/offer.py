@@ -24,6 +24,8 @@ from trainingkit.trainer.config.local_settings import (
     flatten,
     input_exists,
     input_paths,
+    setting_of,
+    with_inputs_at,
 )
 from trainingkit.trainer.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
 from trainingkit.trainer.setup.agreement import settings_fingerprint
@@ -39,7 +41,12 @@ _KEPT_ON_RESUME = (
     "snapshot.staging",
 )
 _CODE_KEYS = ("ref", "trust_remote_code")
-_PATH_OPTIONS = {"data.path": "--data ", "data.validation_path": "--validation-data ", "model.path": "--model "}
+_PATH_OPTIONS = {
+    "data.path": "--data ",
+    "data.extra_paths": "--data FIRST_PATH --data ",
+    "data.validation_path": "--validation-data ",
+    "model.path": "--model ",
+}
 
 
 @dataclass(frozen=True)
@@ -100,9 +107,12 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
     kept = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
     typed = flatten(toml.apply_overrides({}, overrides))
     previous = input_paths(stored)
-    for key, path in input_paths(table).items():
-        if key not in typed:
-            kept[key] = str(_locate(key, path, previous.get(key), per_host=bool(flatten(table).get("data.per_host"))))
+    if "data.path" in typed:  # `--data` names all of this host's data
+        table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
+    per_host = bool(flatten(table).get("data.per_host"))
+    inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in typed}
+    found = {key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()}
+    kept |= with_inputs_at(table, found)
     for section in ("model", "data"):
         key = f"{section}.path"
         if key in previous and key not in kept and input_exists(previous[key]):

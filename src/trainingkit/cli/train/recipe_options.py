@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -76,12 +76,14 @@ def _quiet_native_warnings() -> None:
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
 
-def path_overrides(paths: Mapping[str, str | None]) -> list[str]:
+def path_overrides(paths: Mapping[str, str | Sequence[str] | None]) -> list[str]:
     """Return overrides for the paths that are not None. `./name` becomes absolute, so that it is not a Hub name."""
-    given = {key: path for key, path in paths.items() if path is not None}
-    return as_overrides(
-        {key: str(Path(path).absolute()) if path.startswith("./") else path for key, path in given.items()}
-    )
+    settings = {}
+    for key, given in paths.items():
+        names = [given] if isinstance(given, str) else given or []
+        if anchored := [str(Path(name).absolute()) if name.startswith("./") else name for name in names]:
+            settings[key] = anchored if len(anchored) > 1 else anchored[0]
+    return as_overrides(settings)
 
 
 def workers_overrides(workers: str | None) -> list[str]:

@@ -11,7 +11,7 @@ def train(
     recipe: str = "default",
     *,
     model: str | None = None,
-    data: str | None = None,
+    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
     validation_data: str | None = None,
     task: str | None = None,
     hosts: int | str = 1,
@@ -32,6 +32,7 @@ def train(
       trainingkit train quickstart
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --hosts 2
+      trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
       trainingkit train my.toml --hosts 2:4
       trainingkit train my.toml --workers 2:4 --grace 90s
@@ -51,7 +52,7 @@ def train(
     model
         A pretrained model: a Hugging Face Hub name or a folder.
     data
-        The training data: a file, a folder, a glob pattern or a Hub dataset.
+        The training data: a file, a folder, a glob pattern or a Hub dataset. Repeat it to add local paths.
     validation_data
         Separate validation data. By default, a part of the training data is held out.
     task

@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from trainingkit.data.rows.row import Row
+from trainingkit.data.rows.row import JsonText, Row
 
 BATCH_ROWS = 1024
+_JSON_TYPE = "extension<arrow.json>"
 
 
 def read_parquet(path: Path, columns: Collection[str] | None) -> Iterator[Row]:
@@ -33,8 +34,28 @@ def read_arrow(path: Path, columns: Collection[str] | None) -> Iterator[Row]:
 
 def _rows(path: Path, batches: Iterable[Any]) -> Iterator[Row]:
     slices = (batch.slice(start, BATCH_ROWS) for batch in batches for start in range(0, len(batch), BATCH_ROWS))
-    for number, values in enumerate((values for part in slices for values in part.to_pylist()), 1):
+    for number, values in enumerate((values for part in slices for values in _values(part)), 1):
         yield Row(values, path, number, "row")
+
+
+def _values(batch: Any) -> list[dict[str, Any]]:
+    rows = batch.to_pylist()
+    for field in batch.schema:
+        if _JSON_TYPE in str(field.type):
+            for row in rows:
+                row[field.name] = _mark_json(row[field.name], field.type)
+    return rows
+
+
+def _mark_json(value: Any, kind: Any) -> Any:
+    """Turn the strings whose Arrow type is JSON into `JsonText`."""
+    if isinstance(value, str) and str(kind) == _JSON_TYPE:
+        return JsonText(value)
+    if isinstance(value, list) and hasattr(kind, "value_type"):
+        return [_mark_json(each, kind.value_type) for each in value]
+    if isinstance(value, dict) and kind.num_fields:
+        return {field.name: _mark_json(value[field.name], field.type) for field in kind}
+    return value
 
 
 def _select(schema: Any, columns: Collection[str] | None) -> list[str]:

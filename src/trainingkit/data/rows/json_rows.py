@@ -25,17 +25,19 @@ from trainingkit.data.rows.row import (
 
 _SPACE = re.compile(r"[\s\ufeff\x1a]*")  # concatenated Windows files have byte order marks and Ctrl-Z between rows
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+_ESCAPE_CHARS = len(r"\u0000")
 _LOOKAHEAD = 16
 """A number, literal or escape this close to the end of the buffer may continue in the next block."""
 
 
-def read_json(path: Path, *, json_lines: bool) -> Iterator[Row]:
+def read_json(path: Path, *, json_lines: bool, max_chars: int | None = None) -> Iterator[Row]:
     """Yield the rows of a JSON or JSONL file.
 
     Args:
         json_lines: Whether the extension says JSONL. If so, a lone object with a string field is a row, not a wrapper.
+        max_chars: The caller's limit on a row's text. A row of JSONL that must exceed it is not read to its end.
     """
-    scanner = _Scanner(path)
+    scanner = _Scanner(path, max_chars if json_lines else None)
     first = True
     while start := scanner.peek():
         line = scanner.line
@@ -104,8 +106,9 @@ def _unwrap_nested(document: dict[str, dict[str, Any]]) -> Iterable[Any] | None:
 class _Scanner:
     """Feeds a file to the standard JSON decoder one value at a time, and tracks the line number."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, max_chars: int | None = None) -> None:
         self.path = path
+        self._max_chars = max_chars
         self.line = 1
         self._blocks = read_blocks(path)
         self._decode = json.JSONDecoder().raw_decode
@@ -162,13 +165,14 @@ class _Scanner:
     def _refill(self) -> bool:
         """Double the unread text, which keeps repeated parsing linear. Return False at the end of the file."""
         unread = len(self._text) - self._position
-        if unread > MAX_ROW_CHARS:
-            raise row_too_large(self.path, self.line)
+        limit = self._max_chars * _ESCAPE_CHARS if self._max_chars else MAX_ROW_CHARS
+        if unread > limit:
+            raise row_too_large(self.path, self.line, self._max_chars)
         parts, added = [], 0
         for block in self._blocks:
             parts.append(block)
             added += len(block)
-            if added > min(unread, MAX_ROW_CHARS - unread):
+            if added > min(unread, limit - unread):
                 break
         if added:
             self._text, self._position = "".join([self._text[self._position :], *parts]), 0

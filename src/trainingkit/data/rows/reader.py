@@ -10,7 +10,7 @@ from trainingkit.core.textfile import SAMPLE
 from trainingkit.data.rows.arrow_rows import read_arrow, read_parquet
 from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json
-from trainingkit.data.rows.row import Row, TableError
+from trainingkit.data.rows.row import Row, TableError, row_too_large, text_size
 from trainingkit.data.streams import ERRORS, open_decompressed
 
 FORMATS = {
@@ -37,13 +37,18 @@ def is_table(path: Path) -> bool:
 
 
 def read_rows(
-    path: Path, *, columns: Collection[str] | None = None, warn: Callable[[str], None] = lambda message: None
+    path: Path,
+    *,
+    columns: Collection[str] | None = None,
+    warn: Callable[[str], None] = lambda message: None,
+    max_chars: int | None = None,
 ) -> Iterator[Row]:
     """Yield the rows of a table file in order. Text formats may be compressed.
 
     Args:
         columns: The columns that the caller needs. Parquet and Arrow skip the others; text formats return all.
         warn: Called with one sentence for each irregularity that is tolerated, such as a title above a CSV header.
+        max_chars: Refuse a row that holds more text than this.
 
     Raises:
         TableError: If the file is malformed or unreadable. Earlier rows may already have been yielded.
@@ -56,11 +61,15 @@ def read_rows(
             if is_pointer(stream.read(SAMPLE)):
                 raise _unreadable_error(path, "it is a git-lfs pointer, not the data", NEXT_STEP)
         if kind in ("JSON", "JSONL"):
-            yield from read_json(path, json_lines=kind == "JSONL")
+            rows = read_json(path, json_lines=kind == "JSONL", max_chars=max_chars)
         elif kind in ("CSV", "TSV"):
-            yield from read_csv(path, warn)
+            rows = read_csv(path, warn)
         else:
-            yield from (read_parquet if kind == "Parquet" else read_arrow)(path, columns)
+            rows = (read_parquet if kind == "Parquet" else read_arrow)(path, columns)
+        for row in rows:
+            if max_chars and text_size(row.values) > max_chars:
+                raise row_too_large(path, row.line, max_chars, row.unit)
+            yield row
     except ImportError as error:
         raise _unreadable_error(path, "this format needs pyarrow", "Run: pip install pyarrow") from error
     except (FileNotFoundError, PermissionError, IsADirectoryError) as error:

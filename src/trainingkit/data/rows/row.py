@@ -40,6 +40,35 @@ class Row:
         return f"{self.path.name}, {self.unit} {self.line}"
 
 
+class JsonText(str):
+    """A value that a Parquet or Arrow file declares to be JSON, as `datasets` does for values of mixed types."""
+
+    __slots__ = ()
+
+
+def text_size(value: Any) -> int:
+    """Count the characters in a nested value. Every other value, such as a token id, counts as one."""
+    size, pending = 0, [value]
+    while pending:
+        value = pending.pop()
+        size += len(value) if isinstance(value, str) else 1
+        if isinstance(value, dict):
+            pending.extend(value.values())
+        elif isinstance(value, list) and value and isinstance(value[0], int):
+            size += len(value)
+        elif isinstance(value, list):
+            pending.extend(value)
+    return size
+
+
+class RowError(ValueError):
+    """A row cannot be used, and there is a better remedy than to correct it. The caller adds the row's location."""
+
+    def __init__(self, cause: str, next_step: str) -> None:
+        super().__init__(cause)
+        self.next_step = next_step
+
+
 class TableError(DataError):
     """A table file is malformed or cannot be read."""
 
@@ -49,15 +78,14 @@ def malformed_row_error(path: Path, line: int, cause: str, *, found: str, expect
     return TableError(f"{path.name}, line {line}: {cause}.", found=found, expected=expected, next_step=next_step)
 
 
-def row_too_large(path: Path, line: int) -> TableError:
-    """Build the error for a row that exceeds `MAX_ROW_CHARS`."""
-    return malformed_row_error(
-        path,
-        line,
-        "the row is too large",
-        found=f"more than {MAX_ROW_CHARS:,} characters",
+def row_too_large(path: Path, line: int, limit: int | None = None, unit: str = "line") -> TableError:
+    """Build the error for a row that exceeds `limit`, which defaults to `MAX_ROW_CHARS`."""
+    return TableError(
+        f"{path.name}, {unit} {line}: the row is too large.",
+        found=f"more than {limit or MAX_ROW_CHARS:,} characters",
         expected="rows below that size",
-        next_step="Check for an unclosed quote, or save the data as JSONL with one row per line.",
+        next_step="Split or remove this row. If it should be several rows, check for an unclosed quote, or save the "
+        "data as JSONL with one row per line.",
     )
 
 

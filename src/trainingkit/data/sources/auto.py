@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+from functools import reduce
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.paths import user_path
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.hub_dataset import HubDatasetSection
 from trainingkit.data.registry import SOURCES, DataSection
 
-TOKENIZER_SETTINGS = ("target_column", "text_pair_column", "chat_template", "tokenizer")
+TOKENIZER_SETTINGS = (
+    "target_column",
+    "text_pair_column",
+    "chat_template",
+    "chat_template_kwargs",
+    "tokenizer",
+    "added_tokens",
+    "special_tokens",
+    "max_rows",
+)
+BUILTIN_TEMPLATES = ("chatml", "none")
+SpecialToken = Literal["bos_token", "eos_token", "pad_token", "unk_token", "sep_token", "cls_token", "mask_token"]
 
 
 @SOURCES.register("auto")
@@ -22,6 +35,8 @@ class AutoData(HubDatasetSection):
     """Data for fine-tuning. `trainingkit.tasks` prepares it with the model's tokenizer or image processor."""
 
     path: str = Field(min_length=1, description="a file, a folder, a glob, or OWNER/NAME of a Hub dataset")
+    extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
+    max_rows: int | None = Field(default=None, ge=1, description="read only this many rows of the training tables")
     task: str = Field(default="auto", description="a task such as 'sft'; 'auto' infers it from the model and columns")
     seq_len: int | None = Field(
         default=None, ge=2, description="maximum tokens per sample; default: 1024, or the model's context if shorter"
@@ -34,16 +49,57 @@ class AutoData(HubDatasetSection):
     tokenizer: str | None = Field(default=None, description="folder or Hub name of a tokenizer; default: the model's")
     tokenizer_revision: str | None = Field(default=None, description="Hub revision of `tokenizer`; a run records it")
     chat_template: str | None = Field(
-        default=None, description="a Jinja file that replaces the model's template; 'none' concatenates the messages"
+        default=None,
+        description="replaces the model's template: 'chatml', a Jinja file, or another model's folder or Hub name; "
+        "'none' concatenates the messages",
+    )
+    chat_template_revision: str | None = Field(default=None, description="Hub revision of `chat_template`")
+    chat_template_kwargs: dict[str, Any] | None = Field(
+        default=None, description="variables of the chat template, such as {enable_thinking = false}"
+    )
+    added_tokens: list[str] | None = Field(default=None, description="tokens to add; their embeddings are trained")
+    special_tokens: dict[SpecialToken, str] | None = Field(
+        default=None, description="special tokens to set, such as {pad_token = '<pad>'}; new ones are added"
     )
 
+    @field_validator("added_tokens", mode="before")
+    @classmethod
+    def _split_tokens(cls, tokens: Any) -> Any:
+        return [token.strip() for token in tokens.split(",")] if isinstance(tokens, str) else tokens
+
+    @field_validator("added_tokens", "special_tokens")
+    @classmethod
+    def _refuse_empty_tokens(cls, tokens: Any) -> Any:
+        if tokens and not all(tokens.values() if isinstance(tokens, dict) else tokens):
+            raise ValueError("tokens that are not empty")
+        return tokens
+
+    @field_validator("chat_template_kwargs")
+    @classmethod
+    def _read_booleans(cls, variables: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Read Python's `False` as a boolean. TOML does not, and a template would take the string for true."""
+        return variables and {
+            name: value == "True" if value in ("True", "False") else value for name, value in variables.items()
+        }
+
     def pinned(self) -> Self:
-        """Return these settings with the Hub revisions of the dataset and the tokenizer resolved to commits."""
-        pinned = super().pinned()
-        if self.tokenizer is None or hub.is_commit(self.tokenizer_revision):
-            return pinned
-        resolved = hub.resolve(self.tokenizer, field="data.tokenizer", revision=self.tokenizer_revision)
-        return pinned.model_copy(update={"tokenizer_revision": resolved.commit})
+        """Return these settings with the Hub revisions of the dataset, tokenizer and template resolved to commits."""
+        commits: dict[str, str | None] = {}
+        if self.tokenizer is not None and not hub.is_commit(self.tokenizer_revision):
+            resolved = hub.resolve(self.tokenizer, field="data.tokenizer", revision=self.tokenizer_revision)
+            commits["tokenizer_revision"] = resolved.commit
+        if not hub.is_commit(self.chat_template_revision) and (template := self.template_source()):
+            commits["chat_template_revision"] = template.commit
+        return super().pinned().model_copy(update=commits)
+
+    def template_source(self) -> hub.ResolvedSource | None:
+        """Locate the file or model that `chat_template` names, downloading its tokenizer if it is on the Hub."""
+        name = self.chat_template
+        if name is None or name.lower() in BUILTIN_TEMPLATES:
+            return None
+        if "/" not in name or name.endswith((".jinja", ".jinja2", ".j2", ".txt", ".json")):
+            return hub.ResolvedSource(user_path(name))
+        return hub.resolve(name, field="data.chat_template", revision=self.chat_template_revision)
 
     def open(self) -> Corpus:
         """Open the data for a model without a tokenizer or image processor: as bytes, stored tokens or pixels."""
@@ -59,7 +115,9 @@ class AutoData(HubDatasetSection):
 
     def files(self) -> DatasetFiles:
         """Find the files, downloading a Hub dataset if necessary."""
-        return find_dataset_files(self.local_path(), self.local_validation_path())
+        validation = self.local_validation_path()
+        paths = [self.local_path(), *(self.extra_paths or ())]
+        return reduce(DatasetFiles.join, (find_dataset_files(path, validation) for path in paths))
 
     def plain_section(self, files: DatasetFiles) -> DataSection:
         """Return the settings of the specific data source that reads these files."""

@@ -30,6 +30,7 @@ class TextData(FileSection):
     """
 
     path: str = Field(min_length=1, description="a file, a folder or a glob of text files")
+    extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
     seq_len: int = Field(default=256, ge=2, description="tokens per sample")
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out for validation")
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")
@@ -58,6 +59,9 @@ class TextData(FileSection):
 
     def _find(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
         files, notes, warnings = self._read(self.path, "data.path")
+        for path in self.extra_paths or ():
+            more, more_notes, more_warnings = self._read(path, "data.extra_paths")
+            files, notes, warnings = files + more, notes + more_notes, warnings + more_warnings
         held_out: list[DataFile] = []
         if self.validation_path is not None:
             held_out, more_notes, more_warnings = self._read(self.validation_path, "data.validation_path")

@@ -12,7 +12,9 @@ from trainingkit.core import toml
 PATH_KEYS = (
     "model.path",
     "model.ref",
+    "lora.adapter",
     "data.path",
+    "data.extra_paths",
     "data.validation_path",
     "data.tokenizer",
     "data.chat_template",
@@ -81,10 +83,34 @@ def covered_by(key: str, names: Iterable[str]) -> bool:
 
 
 def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
-    """Return the local inputs of a resolved recipe by key. Their paths are absolute, unlike Hub and module names."""
-    settings = flatten(table)
-    paths = {key: Path(value) for key in PATH_KEYS if isinstance(value := settings.get(key), str)}
-    return {key: path for key, path in paths.items() if path.is_absolute()}
+    """Return the local inputs of a resolved recipe by key. Their paths are absolute, unlike Hub and module names.
+
+    The items of a list have keys such as `data.extra_paths[0]`.
+    """
+    settings, paths = flatten(table), {}
+    for key in PATH_KEYS:
+        value = settings.get(key)
+        paths |= (
+            {f"{key}[{index}]": each for index, each in enumerate(value)} if isinstance(value, list) else {key: value}
+        )
+    return {key: Path(path) for key, path in paths.items() if isinstance(path, str) and Path(path).is_absolute()}
+
+
+def setting_of(key: str) -> str:
+    """Return the setting that a key of `input_paths` belongs to."""
+    return key.partition("[")[0]
+
+
+def with_inputs_at(table: Mapping[str, Any], paths: Mapping[str, Path]) -> dict[str, Any]:
+    """Return the settings that move inputs of `table`, given by their keys in `input_paths`, to other paths."""
+    settings, changed = flatten(table), {}
+    for key, path in paths.items():
+        name, _, index = key.removesuffix("]").partition("[")
+        if index:
+            changed.setdefault(name, list(settings[name]))[int(index)] = str(path)
+        else:
+            changed[name] = str(path)
+    return changed
 
 
 def input_exists(path: Path) -> bool:

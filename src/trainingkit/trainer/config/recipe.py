@@ -7,7 +7,7 @@ import math
 import os
 import re
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +34,7 @@ from trainingkit.precision.section import PrecisionSection
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
 from trainingkit.trainer.balance.setting import AUTO_BALANCE, NO_BALANCE, read_balance
-from trainingkit.trainer.config.local_settings import as_overrides, moved_inputs
+from trainingkit.trainer.config.local_settings import as_overrides, moved_inputs, with_inputs_at
 from trainingkit.trainer.config.sections import (
     BatchSection,
     EvalSection,
@@ -142,6 +142,16 @@ class Recipe(KitConfig):
         table = {**(default if isinstance(default, dict) else {}), **table}
         known = REGISTRIES[info.field_name].find(str(table.get("kind")))
         return table if known is None else {**table, "kind": known}
+
+    @field_validator("data")
+    @classmethod
+    def _split_paths(cls, table: dict[str, Any]) -> dict[str, Any]:
+        """Expand a list in `data.path` into `path` and `extra_paths`."""
+        paths = table.get("path")
+        if not isinstance(paths, list) or not paths:
+            return table
+        table = {key: value for key, value in table.items() if key != "extra_paths"}
+        return table | {"path": paths[0]} | ({"extra_paths": paths[1:]} if paths[1:] else {})
 
     @field_validator("parallel", mode="before")
     @classmethod
@@ -288,11 +298,16 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
     update: dict[str, Any] = {}
     if commit := model.hub_commit():
         update["model"] = {**recipe.model, "revision": commit}
-    revisions = {"revision", "validation_revision", "tokenizer_revision"}
+    revisions = {"revision", "validation_revision", "tokenizer_revision", "chat_template_revision"}
     if commits := data.pinned().model_dump(include=revisions, exclude_none=True):
         update["data"] = {**recipe.data, **commits}
+    lora = recipe.lora
+    if lora.adapter is not None:
+        lora = update["lora"] = lora.resolved()
+    if lora.rank and not recipe.parallel.spreads and (stored := model.stored_quantization()):
+        update["model"] = {"quantization": stored, **update.get("model", recipe.model)}
     if model.is_pretrained():
-        scale = 10 if recipe.lora.rank else 1
+        scale = 10 if lora.rank else 1
         rates = {name: rate * scale for name, rate in optimizer.FINETUNING_RATES.items()}
         update["optimizer"] = {**rates, **recipe.optimizer}
     return recipe.model_copy(update=update)
@@ -312,7 +327,7 @@ def _require_sources(recipe: Recipe) -> None:
             )
 
 
-def source_overrides(recipe: str, *, model: str | None = None, data: str | None = None) -> list[str]:
+def source_overrides(recipe: str, *, model: str | None = None, data: str | Sequence[str] | None = None) -> list[str]:
     """Translate the `--model` and `--data` options into overrides for the named recipe."""
     overrides: list[str] = []
     if model is not None:
@@ -322,7 +337,9 @@ def source_overrides(recipe: str, *, model: str | None = None, data: str | None 
         kind = SOURCES.find(str(table.get("kind"))) if isinstance(table, dict) else None
         if kind is None or "path" not in SOURCES.get(kind, field="data.kind").model_fields:
             overrides.append("data.kind=auto")
-        overrides.append(f"data.path={_quote_path(data)}")
+        paths = list(map(_quote_path, [data] if isinstance(data, str) else data))
+        is_list = len(paths) > 1 or (isinstance(table, dict) and "extra_paths" in table)
+        overrides.append(f"data.path=[{', '.join(paths)}]" if is_list else f"data.path={paths[0]}")
     return overrides
 
 
@@ -391,10 +408,10 @@ def as_saved(run: RunFolder) -> list[str]:
     optimizer = table.get("optimizer", {})
     if optimizer.get("kind") == "muon" and "ns_form" not in optimizer:
         overrides += as_overrides({"optimizer.ns_form": "iterated"})
-    for key, path in moved_inputs(table, run.root).items():
+    moved = moved_inputs(table, run.root)
+    for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)
-        overrides += as_overrides({key: str(path)})
-    return overrides
+    return overrides + as_overrides(with_inputs_at(table, moved))
 
 
 def load_run_recipe(run: RunFolder) -> Recipe:
@@ -500,6 +517,8 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     anchored = dict(table)
     if isinstance(table.get("path"), str) and table.get("revision") is None:
         anchored["path"] = str(user_path(table["path"]).absolute())
+    if table.get("extra_paths"):
+        anchored["extra_paths"] = [str(user_path(path).absolute()) for path in table["extra_paths"]]
     for key in ("validation_path", "tokenizer", "chat_template"):
         value = table.get(key)
         is_local = key == "validation_path" and table.get("validation_revision") is None

@@ -21,19 +21,23 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.version import __version__
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.trainer.config.local_settings import HOST_KEYS, covered_by, flatten, input_paths
+from trainingkit.trainer.config.local_settings import HOST_KEYS, covered_by, flatten, input_paths, setting_of
 from trainingkit.trainer.config.recipe import KitConfig, Recipe, resolved_text
 
 _COMPARED_BY_CONTENT = (
     "model.path",
     "model.revision",
+    "lora.adapter",
+    "lora.adapter_revision",
     "data.path",
+    "data.extra_paths",
     "data.revision",
     "data.validation_revision",
     "data.validation_path",
     "data.tokenizer",
     "data.tokenizer_revision",
     "data.chat_template",
+    "data.chat_template_revision",
 )
 _MODEL_CONFIG_METADATA = ("_name_or_path", "transformers_version", "dtype", "torch_dtype")
 _OPTIMIZER_IMPLEMENTATION = ("params", "param_names", "foreach", "fused", "capturable")
@@ -49,7 +53,7 @@ _MORE_KEYS_SHOWN = 5
 def settings_fingerprint(config: KitConfig) -> dict[str, Any]:
     """Return the version and the settings that must be equal on all ranks."""
     table = tomllib.loads(resolved_text(config))
-    settings = flatten(table) | {key: path.name for key, path in input_paths(table).items()}
+    settings = flatten(table) | {setting_of(key): path.name for key, path in input_paths(table).items()}
     for key in ("precision.policy", "sync.replay"):
         if key in settings:
             settings[key] = Path(settings[key]).name

@@ -1,0 +1,337 @@
+"""Normalize a chat row, in any of its spellings, to the messages and tools that transformers' templates expect.
+
+`trainingkit.data.chats` finds the columns. This module reads their contents as OpenAI, `datasets`, pandas, axolotl,
+torchtune and LLaMA-Factory write them. A normalized message has `role` and a string `content`, and may have:
+
+- `reasoning_content`, a string;
+- `tool_calls`, each as `{"type": "function", "function": {"name": ..., "arguments": {...}}}`;
+- `weight` 0, if it is an answer that is only context;
+- `untaught`, the character ranges of `content` that are only context.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from trainingkit.data import chats
+from trainingkit.data.cells import decoded, plain, without_nulls
+from trainingkit.data.chats import ChatFormat, Message
+from trainingkit.data.dataset_files import cell
+from trainingkit.data.rows.row import Row, RowError, excerpt
+
+EXTRA_COLUMNS = ("history", "tools", "functions", "chat_template_kwargs")
+"""The columns that are read besides those of the layout."""
+MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")
+MEDIA_ADVICE = "Only text is supported. Remove the images, audio and video, or fine-tune on them with TRL."
+PREFERENCE_ADVICE = "Preference tuning is not supported; use TRL with trainingkit.compress for it."
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+ROLES = chats.ROLES | dict.fromkeys(("ipython", "tool_response", "function_response", "tool_result"), "tool")
+_CALL_ROLES = ("function_call", "tool_call")
+_CONTENT_KEYS = ("content", "value", "text")
+_WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "learn", "label")
+_TAGGED_CALL = re.compile(r"</?tool_call>")
+
+
+@dataclass
+class Conversation:
+    """One normalized row.
+
+    Args:
+        variables: The row's own arguments for the chat template.
+        notes: Warnings about parts of the row that are not used as written.
+    """
+
+    messages: list[Message]
+    tools: list[Any] | None = None
+    variables: dict[str, Any] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+
+def is_answer(message: Message) -> bool:
+    """Return whether the loss is computed on a message."""
+    filled = message["content"].strip() or message.get("tool_calls")
+    return message["role"] == "assistant" and message.get("weight") != 0 and bool(filled)
+
+
+def split_reasoning(text: str, *, opened: bool = False) -> tuple[str | None, str]:
+    """Separate a leading `<think>` block from the rest of a text. The first value is None if there is none.
+
+    With `opened`, the opening tag may be missing, as in answers to a generation prompt that ends with it.
+    """
+    reasoning, closing, rest = text.lstrip().partition("</think>")
+    if not closing or not (opened or reasoning.startswith("<think>")):
+        return None, text
+    return reasoning.removeprefix("<think>").strip(), rest.lstrip()
+
+
+def plain_row(row: Row) -> Row:
+    """Return the row with JSON's types, and with a conversation that is stored as text or by column decoded."""
+    try:
+        values = plain(row.values)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    for name, value in values.items():
+        if name.strip().lower() in chats.CONVERSATION_COLUMNS:
+            values[name] = _transposed(decoded(value))
+    return Row(values, row.path, row.line, row.unit)
+
+
+def detect_layout(row: Row) -> ChatFormat | None:
+    """Return the layout of a row from `plain_row`, or None if it is not a chat."""
+    return chats.detect_format({name: value for name, value in row.values.items() if value is not None})
+
+
+def as_turns(value: Any) -> list[Any] | None:
+    """Return the messages in a cell, or None if it holds something else, such as text."""
+    turns = _transposed(decoded(value))
+    turns = [turns] if isinstance(turns, dict) else turns
+    first = decoded(turns[0]) if isinstance(turns, list) and turns else None
+    if not isinstance(first, dict) or not {"role", "from"} & first.keys():
+        return None
+    # An answer that is written in JSON may have a key called "role" too.
+    return turns if not isinstance(value, str) or _speaker(first) in ROLES else None
+
+
+def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> Conversation:
+    """Normalize a row from `plain_row`.
+
+    Args:
+        named: Whether the user named the columns, and thereby chose what to teach of preference data.
+
+    Raises:
+        ValueError: If the row is malformed, or holds media or preference data.
+    """
+    if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
+        raise ValueError(f"it has no column {layout.body[0]!r}")
+    columns = {name.strip().lower(): value for name, value in row.values.items()}
+    notes = _check_columns(columns, named=named)
+    turns = [decoded(turn) for turn in _turns(row, layout, decoded(columns.get("history")))]
+    # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
+    filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
+    messages = [each for number, turn in enumerate(turns, 1) for each in _messages(turn, number, filled, notes)]
+    system = _text(cell(row, layout.system)) if layout.system else ""
+    if system and messages and messages[0]["role"] not in ("system", "developer"):
+        messages.insert(0, {"role": "system", "content": system})
+    elif system and messages and messages[0]["content"] != system:
+        notes.append("The system column is ignored in a chat that has its own system message.")
+    variables = decoded(columns.get("chat_template_kwargs")) or {}
+    if not isinstance(variables, dict):
+        raise ValueError("chat_template_kwargs is not an object")
+    variables = without_nulls(variables)
+    tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), filled)
+    return Conversation(messages, tools, variables, notes)
+
+
+def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
+    """Refuse rows that would teach the wrong thing, and return warnings about doubtful ones."""
+    notes = []
+    for name in columns.keys() & MEDIA_COLUMNS:
+        if decoded(columns[name]):
+            raise RowError(f"the column {name!r} holds images, audio or video", MEDIA_ADVICE)
+    if not named and columns.get("chosen") and columns.get("rejected"):
+        raise RowError("it is a preference pair", f"{PREFERENCE_ADVICE} Or set data.target_column = 'chosen'.")
+    for name in columns.keys() & {"label", "kto_tag"}:
+        mark = str(columns[name]).lower()
+        if mark == "false" and not named:
+            raise RowError(
+                f"{name} = false marks an undesirable answer, as in preference data for KTO",
+                f"{PREFERENCE_ADVICE} To teach the desirable answers, keep only the rows with {name} = true. If the "
+                "column means something else, remove it.",
+            )
+        if mark in ("false", "0"):
+            notes.append(f"Answers with {name} = {mark} are taught. If that marks a bad answer, remove those rows.")
+    for name in sorted(columns.keys() & {"choices", "options"}):
+        if columns[name]:
+            notes.append(f"The column {name!r} is not shown to the model. If it is needed, write it into the prompt.")
+    return notes
+
+
+def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
+    """Return the raw messages of a row in order."""
+    *prompts, last = (cell(row, column) for column in layout.body)
+    if not prompts:
+        turns = _transposed(decoded(last)) or []
+        if not isinstance(turns, list):
+            raise ValueError(f"the conversation is of type {type(turns).__name__}, not a list of messages")
+        return turns if not history else [*_history(history), *turns]
+    answer = as_turns(last) or [{"role": "assistant", "content": last}]
+    if context := as_turns(prompts[0]):
+        context = [{**turn, "weight": 0} if isinstance(turn, dict) else turn for turn in map(decoded, context)]
+    else:
+        parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
+        context = [{"role": "user", "content": "\n\n".join(parts)}]
+    speakers = [_speaker(turn) for turn in map(decoded, answer) if isinstance(turn, dict)]
+    if speakers[0] in ("system", "user"):  # The answer column repeats the prompt, as `chosen` often does.
+        return answer if len(context) == 1 else [*context, *answer[len(context) :]]
+    return [*_history(history or []), *context, *answer]
+
+
+def _history(history: Any) -> list[Any]:
+    """Convert LLaMA-Factory's pairs of earlier questions and answers. As there, the answers are taught."""
+    if turns := as_turns(history):
+        return turns
+    if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
+        raise ValueError("the column 'history' is not a list of [question, answer] pairs")
+    roles = ("user", "assistant")
+    return [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
+
+
+def _transposed(value: Any) -> Any:
+    """Convert `{"role": [...], "content": [...]}`, which is how `datasets` stores a `Sequence`, to a list."""
+    if isinstance(value, dict) and value and all(isinstance(column, list) for column in value.values()):
+        return [dict(zip(value, cells, strict=True)) for cells in zip(*value.values(), strict=False)]
+    return value
+
+
+def _speaker(turn: Mapping[str, Any]) -> str:
+    name = str(turn.get("role") or turn.get("from") or "").strip().lower()
+    return "assistant" if name in _CALL_ROLES else ROLES.get(name, name)
+
+
+def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Message]:
+    """Normalize one message. Tool results that it embeds, as in Gemma's format, become messages of their own."""
+    if not isinstance(turn, dict):
+        raise ValueError(f"message {number} is of type {type(turn).__name__}, not an object with a role and content")
+    if not (role := _speaker(turn)):
+        raise ValueError(f"message {number} has no role; use system, user, assistant or tool")
+    if not {*_CONTENT_KEYS, "tool_calls", "function_call", "tool_responses"} & turn.keys():
+        raise ValueError(f"message {number} has no content")
+    given = {key: value for key, value in turn.items() if value is not None}
+    if any(given.get(key) for key in MEDIA_COLUMNS):
+        raise RowError(f"message {number} has images, audio or video", MEDIA_ADVICE)
+    content = next((given[key] for key in (*_CONTENT_KEYS, "refusal") if key in given), "")
+    reasoning = next((_text(given[key]) for key in REASONING_KEYS if given.get(key)), "")
+    calls = _as_list(given.get("tool_calls") or given.get("function_call"))
+    if str(given.get("role") or given.get("from")).strip().lower() in _CALL_ROLES:
+        thought, text = split_reasoning(content) if isinstance(content, str) else (None, content)
+        written = _TAGGED_CALL.split(text) if isinstance(text, str) else [text]
+        calls += [call for each in written for call in _as_list(each)]
+        content, reasoning = "", thought or reasoning
+    elif role == "tool" and isinstance(content, dict | list) and not _has_parts(content):
+        content = json.dumps(without_nulls(content) if filled else content, ensure_ascii=False)
+    text, thought, more_calls, untaught = _join_parts(content, notes)
+    reasoning, calls = reasoning + thought, calls + more_calls
+    for detail in given.get("train_detail") or given.get("training_detail") or ():  # axolotl; the end is inclusive
+        if not isinstance(detail, dict) or not all(type(detail.get(k)) is int for k in ("begin_offset", "end_offset")):
+            raise ValueError(f"the train_detail of message {number} has no begin_offset and end_offset")
+        untaught += [] if _is_taught(detail, notes) else [(detail["begin_offset"], detail["end_offset"] + 1)]
+    used = {"role", "from", "masked", "tool_calls", "function_call", "tool_responses"}
+    used |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
+    message = {"role": role, "content": text} | {key: value for key, value in given.items() if key not in used}
+    optional = {"reasoning_content": reasoning.strip() and reasoning, "untaught": sorted(untaught)}
+    optional["tool_calls"] = [_call(call, number, filled) for call in calls]
+    message |= {key: value for key, value in optional.items() if value}
+    all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
+    if role == "assistant" and (all_untaught or not _is_taught(given, notes)):
+        message["weight"] = 0
+    results = [
+        {"role": "tool", "name": result.get("name"), "content": result.get("response")}
+        for result in _as_list(given.get("tool_responses"))
+        if isinstance(result, dict)
+    ]
+    return [message, *(each for result in results for each in _messages(result, number, filled, notes))]
+
+
+def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], list[tuple[int, int]]]:
+    """Return the text, reasoning and tool calls in a message's content, and the ranges of text that are not taught."""
+    if not _has_parts(content):
+        return _text(content), "", [], []
+    text, reasoning, calls, untaught = "", "", [], []
+    for part in content:
+        kind = str(part.get("type"))
+        value = next((part[key] for key in (kind, *_CONTENT_KEYS) if part.get(key) is not None), "")
+        if kind in REASONING_KEYS:
+            reasoning += _text(value)
+        elif kind in _CALL_ROLES:
+            calls += _as_list(value)
+        else:
+            start = len(text)
+            text += _part_text(part)
+            untaught += [] if _is_taught(part, notes) else [(start, len(text))]
+    return text, reasoning, calls, untaught
+
+
+def _is_taught(marked: Mapping[str, Any], notes: list[str]) -> bool:
+    """Read the marks by which the various tools exclude a message, or a part of one, from the loss."""
+    marks = [str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None]
+    if any(mark.replace(".", "", 1).isdecimal() and float(mark) not in (0, 1) for mark in marks):
+        notes.append("An answer's weight is neither 0 nor 1, and counts as 1.")
+    masked = str(marked.get("masked")).lower() in ("true", "1")
+    return not masked and not any(mark in ("0", "0.0", "false", "no") for mark in marks)
+
+
+def _has_parts(content: Any) -> bool:
+    """Return whether content is a list of typed parts, and not a list that a tool returned."""
+    if not isinstance(content, list) or not content or not all(isinstance(part, dict) for part in content):
+        return False
+    keys = {*_CONTENT_KEYS, *REASONING_KEYS, *_CALL_ROLES}
+    return all(
+        _is_media(part) or ("type" in part and keys & part.keys()) or part.keys() == {"text"} for part in content
+    )
+
+
+def _is_media(part: Mapping[str, Any]) -> bool:
+    kind = str(part.get("type"))
+    return any(word in kind for word in ("image", "audio", "video")) or kind in ("file", "input_file")
+
+
+def _part_text(part: Mapping[str, Any]) -> str:
+    if _is_media(part):
+        raise RowError(f"content of type {excerpt(str(part['type']), 40)} is not text", MEDIA_ADVICE)
+    if (part.get("type") or "text") not in ("text", "input_text", "output_text"):
+        raise ValueError(f"content has a part of the unknown type {excerpt(str(part['type']), 40)}")
+    return _text(next((part[key] for key in _CONTENT_KEYS if part.get(key) is not None), None))
+
+
+def _text(content: Any) -> str:
+    if content is None or content == []:
+        return ""
+    if isinstance(content, str | int | float):
+        return str(content)
+    if _has_parts(content):
+        return "".join(map(_part_text, content))
+    raise ValueError(f"content of type {type(content).__name__} is not text or a list of text parts")
+
+
+def _as_list(value: Any) -> list[Any]:
+    """Return the objects in a value that holds none, one or a list, each of which may be written as text."""
+    value = decoded(value.strip() if isinstance(value, str) else value)
+    return [decoded(each) for each in value] if isinstance(value, list) else [value] if value else []
+
+
+def _call(call: Any, number: int, filled: bool) -> dict[str, Any]:
+    function = (decoded(call.get("function")) or call) if isinstance(call, dict) else None
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise ValueError(f"a tool call in message {number} is not an object with a name and arguments")
+    arguments = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
+    if isinstance(arguments, str):  # Some files encode them twice. Text that is not JSON, such as code, stays text.
+        arguments = decoded(decoded(arguments, anything=True))
+    elif filled:
+        arguments = without_nulls(arguments)
+    identifier = {"id": call["id"]} if call.get("id") else {}
+    return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments or {}}}
+
+
+def _decoded_schema(value: Any) -> Any:
+    """Decode the parts of tool definitions that are JSON text. `datasets` writes such parts at any depth into CSV."""
+    value = decoded(value)
+    if isinstance(value, dict):
+        is_text = {key for key in ("description", "default", "const", "example") if isinstance(value.get(key), str)}
+        is_text |= {"enum", "examples"}
+        return {key: each if key in is_text else _decoded_schema(each) for key, each in value.items()}
+    return list(map(_decoded_schema, value)) if isinstance(value, list) else value
+
+
+def _tools(value: Any, filled: bool) -> list[Any] | None:
+    tools = []
+    for given in without_nulls(_decoded_schema(_as_list(value)), keep=() if filled else ("default", "const")):
+        if not isinstance(tool := given, dict):
+            raise ValueError("the tools are not a list of objects")
+        if "function" not in tool and tool.get("type", "function") == "function":
+            tool = {"type": "function", "function": {key: each for key, each in given.items() if key != "type"}}
+        tools.append(tool)
+    return tools or None

@@ -1,0 +1,302 @@
+"""Turn a conversation into samples whose loss covers exactly what the model must generate for each answer.
+
+An answer's prompt is the conversation before it, rendered with the generation prompt, as at inference. Its completion
+is what the template prints for it as the last message, through the stop token. An answer shares the sample of a later
+one if that sample starts with its prompt and completion. Otherwise the template has rewritten the history, for example
+by removing earlier reasoning, and the answer gets a sample of its own.
+
+Each answer takes two renderings. Answers that start after `seq_len` tokens are not rendered, which bounds the cost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from operator import itemgetter
+from typing import Any
+
+import numpy as np
+
+from trainingkit.data.chats import ChatFormat, Message
+from trainingkit.data.conversations import (
+    REASONING_KEYS,
+    Conversation,
+    detect_layout,
+    is_answer,
+    plain_row,
+    read_conversation,
+    split_reasoning,
+)
+from trainingkit.data.padding import IGNORED
+from trainingkit.data.rows import Row
+from trainingkit.data.sample_cache import DroppedRow, EncodedRow
+from trainingkit.tasks.chat_template import MARK, OTHER_TEMPLATE, ChatTemplate, Span
+from trainingkit.tasks.encoding import CHARS_PER_TOKEN, tokenize_starts, valid_unicode
+
+THINKING = "enable_thinking"
+_CONTEXT = {"system": "the system prompt", "developer": "the system prompt", "user": "a user message"}
+_SHAPES_KEPT = 1024
+
+
+@dataclass(frozen=True)
+class Answer:
+    """One answer as text. `trailer` is what the template prints after the stop token, such as a line break."""
+
+    prompt: str
+    completion: str
+    trailer: str = ""
+
+
+@dataclass
+class TextSample:
+    """A sample before tokenization, with the character ranges that the loss is computed on."""
+
+    text: str
+    spans: list[Span]
+
+
+class ChatEncoder:
+    """Tokenizes chat rows.
+
+    Args:
+        layout: The layout of all rows if `named`, and otherwise of the rows in which none is detected.
+        named: Whether the user named the columns.
+        variables: Template arguments for all rows. A row's own take precedence.
+    """
+
+    def __init__(
+        self, tokenizer: Any, layout: ChatFormat, seq_len: int, *, named: bool, variables: dict[str, Any]
+    ) -> None:
+        self.template = ChatTemplate(tokenizer)
+        self._tokenizer, self._layout, self._seq_len = tokenizer, layout, seq_len
+        self._named, self._variables = named, variables
+        self._lost_by_shape: dict[Any, list[str]] = {}
+
+    def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
+        """Encode a batch of rows."""
+        chats = [self._read(row) for row in rows]
+        rendered = [self._samples(chat) for chat in chats]
+        texts = [valid_unicode(sample.text) for samples, _ in rendered for sample in samples]
+        encodings = iter(tokenize_starts(self._tokenizer, texts, self._seq_len))
+        results: list[EncodedRow | DroppedRow] = []
+        for chat, (samples, skipped) in zip(chats, rendered, strict=True):
+            tokenized = [(sample, next(encodings)) for sample in samples]
+            labeled = [each for sample, tokens in tokenized if (each := self._label(sample, tokens))]
+            cut = skipped or any(len(tokens) > self._seq_len for _, tokens in tokenized)
+            notes = tuple(dict.fromkeys(chat.notes))
+            if labeled:
+                results.append(EncodedRow(labeled[0], cut, more=labeled[1:], notes=notes))
+            else:
+                reason = f"no answer within the first {self._seq_len} tokens" if cut else "no answer"
+                results.append(DroppedRow(reason, notes=notes))
+        return results
+
+    def _read(self, row: Row) -> Conversation:
+        row = plain_row(row)
+        layout = (None if self._named else detect_layout(row)) or self._layout
+        try:
+            chat = read_conversation(row, layout, named=self._named)
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
+        unread = [name for name in chat.variables if name not in self.template.source(chat)]
+        chat.notes += [f"The chat template ignores {name[:40]!r} in chat_template_kwargs." for name in unread[:1]]
+        chat.variables = self._variables | chat.variables
+        return self.template.adapt(chat)
+
+    def _samples(self, chat: Conversation) -> tuple[list[TextSample], bool]:
+        """Return the samples of a conversation in order, and whether answers were skipped for their position."""
+        located: list[tuple[Answer, list[Span]]] = []
+        fitting_chars, cut, overflows, last = CHARS_PER_TOKEN * self._seq_len, False, False, 0
+        for index, message in enumerate(chat.messages):
+            # Templates remove earlier reasoning after a question, so only there can a prompt become shorter.
+            overflows = overflows and message["role"] != "user"
+            if overflows or not is_answer(message):
+                continue
+            answer = locate_answer(self.template, chat, index)
+            if len(answer.prompt) > fitting_chars:
+                (tokens,) = tokenize_starts(self._tokenizer, [valid_unicode(answer.prompt)], self._seq_len)
+                if len(tokens) >= self._seq_len:
+                    cut = overflows = True
+                    if chat.messages[index - 1]["role"] == "user":
+                        break
+                    continue
+                fitting_chars = 2 * len(answer.prompt)
+            if spans := self._taught_spans(chat, index, answer):
+                located.append((answer, spans))
+                last = index
+        if located:
+            chat.notes += map(_discards, self._lost_context(chat, last))
+        return _merge(located), cut
+
+    def _taught_spans(self, chat: Conversation, index: int, answer: Answer) -> list[Span]:
+        """Return the ranges of an answer that are in the loss, and note what the template left out of it."""
+        message, completion = chat.messages[index], answer.completion
+        content, calls = message["content"].strip(), message.get("tool_calls", ())
+        inline, text = split_reasoning(content, opened=True)
+        if (message.get("reasoning_content") or inline or "").strip() not in completion:
+            chat.notes.append(_discards("the reasoning of an answer"))
+        names = Counter(call.get("function", call)["name"] for call in calls)
+        if any(completion.count(name) < count for name, count in names.items()):
+            chat.notes.append(_discards("tool calls"))
+            if not content and not any(name in completion for name in names):
+                return []
+        if text not in completion:  # The template may only have changed it, for example its line breaks.
+            messages = [*chat.messages[:index], {**message, "content": content + MARK}]
+            if (
+                MARK
+                not in locate_answer(
+                    self.template, replace(chat, messages=messages + chat.messages[index + 1 :]), index
+                ).completion
+            ):
+                chat.notes.append(_discards("the text of an answer"))
+        start, end = len(answer.prompt), len(answer.prompt) + len(completion)
+        if "untaught" not in message:
+            return [(start, end)]
+        if content not in completion:
+            chat.notes.append("An answer with masked parts is not taught, because the chat template changes its text.")
+            return []
+        first = start + completion.rindex(content)
+        origin = first - message["content"].index(content)
+        edges = [min(max(origin + edge, first), first + len(content)) for span in message["untaught"] for edge in span]
+        edges = [start, *np.maximum.accumulate(edges).tolist(), end]
+        return [span for span in zip(edges[::2], edges[1::2], strict=True) if span[0] < span[1]]
+
+    def _lost_context(self, chat: Conversation, index: int) -> list[str]:
+        """Name what the prompt of an answer lacks. That depends only on the shape of the chat, and is remembered."""
+        context = chat.messages[:index]
+        roles = tuple((message["role"], bool(message["content"]), "tool_calls" in message) for message in context)
+        shape = roles, bool(chat.tools), json.dumps(chat.variables, default=str) if chat.variables else ""
+        if shape not in self._lost_by_shape:
+            marks = {
+                n: f"{MARK}{n}x" for n, each in enumerate(context) if each["role"] != "assistant" and each["content"]
+            }
+            messages = [{**each, "content": each["content"] + marks.get(n, "")} for n, each in enumerate(chat.messages)]
+            marked = replace(chat, messages=messages, notes=[])
+            prompt = locate_answer(self.template, marked, index).prompt
+            lost = [_CONTEXT.get(context[n]["role"], "tool results") for n, mark in marks.items() if mark not in prompt]
+            with contextlib.suppress(ValueError):
+                if chat.tools and locate_answer(self.template, replace(marked, tools=None), index).prompt == prompt:
+                    lost.append("the definitions of the tools")
+            if len(self._lost_by_shape) >= _SHAPES_KEPT:
+                self._lost_by_shape.clear()
+            self._lost_by_shape[shape] = lost
+        return self._lost_by_shape[shape]
+
+    def _label(self, sample: TextSample, tokens: Any) -> dict[str, np.ndarray] | None:
+        """Label the tokens that overlap an answer, or return None if truncation leaves none."""
+        ids, offsets = np.array(tokens.ids[: self._seq_len], np.int32), tokens.offsets
+        labels = np.full_like(ids, IGNORED)
+        for start, end in sample.spans:
+            first = max(1, bisect_right(offsets, start, key=itemgetter(1)))  # No position predicts the first token.
+            last = bisect_left(offsets, end, key=itemgetter(0))
+            labels[first:last] = ids[first:last]
+        return {"input_ids": ids, "labels": labels} if (labels != IGNORED).any() else None
+
+
+def locate_answer(template: ChatTemplate, chat: Conversation, index: int) -> Answer:
+    """Return the prompt and the completion of `chat.messages[index]`.
+
+    Raises:
+        ValueError: If the template rejects the whole conversation.
+    """
+    message = chat.messages[index]
+    try:
+        prompt, completion, agrees = _continue_prompt(template, chat, index)
+    except ValueError:
+        return _find_in_whole(template, chat, index)
+    inline, text = split_reasoning(message["content"], opened=True)
+    reasoning = (message.get("reasoning_content") or inline or "").strip()
+    if (not agrees or reasoning not in completion) and THINKING in template.source(chat):
+        if THINKING not in chat.variables:
+            # The template's default mode does not fit this answer, and the user has not chosen one.
+            other = _continue_prompt(
+                template, replace(chat, variables={**chat.variables, THINKING: bool(reasoning)}), index
+            )
+            if other[2] and reasoning in other[1]:
+                prompt, completion, agrees = other
+                chat.notes.append(
+                    f"Answers {'with' if reasoning else 'without'} reasoning are trained with {THINKING} = "
+                    f"{str(bool(reasoning)).lower()}, which is not the template's default. Use that value at inference."
+                )
+        elif reasoning and not chat.variables[THINKING]:
+            bare = {key: value for key, value in message.items() if key not in REASONING_KEYS} | {"content": text}
+            return locate_answer(template, replace(chat, messages=[*chat.messages[:index], bare]), index)
+    if prompt.rstrip().endswith("<think>") and (
+        reasoning not in completion or not (agrees or "</think>" in completion)
+    ):
+        # The generation prompt opens a reasoning block, but the template does not print the rest of it.
+        closing = "\n</think>\n\n" if prompt.endswith("\n") else "</think>"
+        completion = reasoning + closing + split_reasoning(completion, opened=True)[1].lstrip()
+    elif inline and inline not in completion and "</think>" not in prompt[-20:] + completion:
+        completion = message["content"].removesuffix(text).lstrip() + completion.lstrip()
+    return Answer(prompt, *template.end_last_answer(completion, calls="tool_calls" in message))
+
+
+def _continue_prompt(template: ChatTemplate, chat: Conversation, index: int) -> tuple[str, str, bool]:
+    """Return an answer's prompt, its text, and whether the template prints the end of the prompt before that text."""
+    context, message = chat.messages[:index], chat.messages[index]
+    prompt = template.render(chat, context, prompt=True)
+    whole = template.render(chat, [*context, message])
+    if whole.startswith(prompt):
+        return prompt, whole[len(prompt) :], True
+    # The renderings may differ anywhere, so they are compared from the end of the last message before the answer.
+    marked = _marked(context, "", MARK)
+    ending = template.render(chat, marked, prompt=True).rpartition(MARK)[2]
+    whole = template.render(chat, [*marked, message]).rpartition(MARK)[2]
+    shared = template.common_start(ending, whole)
+    return prompt, whole[len(shared) :], shared == ending
+
+
+def _find_in_whole(template: ChatTemplate, chat: Conversation, index: int) -> Answer:
+    """Locate an answer between its neighbors, for a template that rejects the conversation before or through it."""
+    message, later = chat.messages[index], chat.messages[index + 1 :]
+    through = [*_marked(chat.messages[:index], "", f"{MARK}E"), message]
+    try:
+        text = template.render(chat, through)
+    except ValueError:
+        text = template.render(chat, [*through, *_marked(later, f"{MARK}S", "")])
+    text, is_earlier, _ = text.partition(f"{MARK}S")
+    before, _, region = text.rpartition(f"{MARK}E")
+    content = message["content"].strip()
+    limit = region.rfind(content) if content and content in region else len(region)
+    starts = (region.index(each) + len(each) for each in _endings(template) if each in region[:limit])
+    start = next(starts, limit if limit < len(region) else 0)
+    prompt = before.replace(f"{MARK}E", "") + region[:start]
+    if is_earlier:
+        return Answer(prompt, template.end_earlier_answer(region[start:]))
+    return Answer(prompt, *template.end_last_answer(region[start:], calls="tool_calls" in message))
+
+
+def _endings(template: ChatTemplate) -> Iterator[str]:
+    """Yield ever shorter endings of the text that precedes an answer."""
+    pieces = template.pieces(template.header)
+    return ("".join(pieces[start:]) for start in range(len(pieces)))
+
+
+def _marked(messages: list[Message], before: str, after: str) -> list[Message]:
+    """Put marks around the text of each message, inside the whitespace that a template may trim."""
+
+    def mark(content: str) -> str:
+        text = content.strip()
+        return content.replace(text, before + text + after, 1) if text else content
+
+    return [{**message, "content": mark(message["content"])} for message in messages]
+
+
+def _merge(answers: list[tuple[Answer, list[Span]]]) -> list[TextSample]:
+    samples: list[TextSample] = []
+    for answer, spans in reversed(answers):
+        text = answer.prompt + answer.completion
+        if sample := next((each for each in reversed(samples) if each.text.startswith(text)), None):
+            sample.spans += spans
+        else:
+            samples.append(TextSample(text + answer.trailer, spans))
+    return samples[::-1]
+
+
+def _discards(part: str) -> str:
+    return f"The chat template discards {part}; to train on that, {OTHER_TEMPLATE}."
