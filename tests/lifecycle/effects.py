@@ -21,6 +21,8 @@ def check_effects(case: Case, records: list[Record], trainable: int, device: str
     degraded = _check_notices(case, records[0].screen)
     _check_matmuls(case, records, degraded)
     _check_recomputation(case, records, degraded)
+    _check_packing(case, records, device)
+    _check_fused_kernels(case, records, degraded)
     _check_sent_bytes(case, records, device)
     _check_balance(case, records)
     check_storage(case, records, trainable)
@@ -72,6 +74,35 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     for name, kept in (("activation", keeps_activations), ("attention", keeps_attention)):
         assert counts[name] >= passes
         assert counts[f"recomputed {name}"] == 0 if kept else counts[f"recomputed {name}"] >= passes, counts
+
+
+def _check_packing(case: Case, records: list[Record], device: str) -> None:
+    if case.entry != "recipe" or case.family == "vision":
+        return
+    if case.axes:
+        assert "batch.packing is not used" in records[0].screen
+        return
+    assert "Samples are packed" in records[0].screen
+    for record in records if case.family != "moe" and case.compile == "eager" else ():  # experts see some tokens
+        assert 0 < max(record.activation_rows) <= max(padded for _, padded in record.tokens)
+        assert sum(record.activation_rows[: case.blocks]) <= case.blocks * record.tokens[0][0]
+        uses_varlen = any("varlen" in name for name in record.fused_functions)
+        assert uses_varlen == (device == "cuda" and case.precision != "fp32") or case.padding == "unpadded"
+
+
+def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) -> None:
+    is_compiled = case.compile == "compiled" and F.COMPILE not in degraded
+    is_blocked = bool(case.axes) or is_compiled or case.recompute == "selective"
+    for record in records:
+        layers = {name for name in record.fused_functions if name.startswith("_Fused")}
+        if case.entry != "recipe" or is_blocked:
+            assert not layers
+        elif case.family in ("tied", "moe"):
+            assert layers >= {"_FusedNormBackward", "_FusedRotaryBackward"}
+            has_linear = case.family == "tied" or case.adapter == "lora"
+            if case.precision != "fp8" and (case.precision, case.weights) != ("fp32", "bf16_weights"):
+                assert ("_FusedLinearBackward" in layers) == has_linear
+    assert ("do not use run.fused_kernels" in records[0].screen) == (case.entry == "recipe" and is_blocked)
 
 
 def _check_sent_bytes(case: Case, records: list[Record], device: str) -> None:

@@ -29,6 +29,7 @@ from lifecycle.probe import Record, Step, counting_backend
 from lifecycle.reference import torch_optimizer
 from ranks import Context
 from trainingkit.core.logging import LOG
+from trainingkit.models.packing import attention
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.kit import Kit
@@ -48,6 +49,7 @@ class Job:
     folder: Path
     device: str = "cpu"
     resumes: bool = False
+    groups_like_a_gpu: bool = False
 
     def disk(self, rank: int) -> Path:
         return self.folder / f"disk-{2 * rank // self.case.ranks if self.case.disks == 'two_disks' else 0}"
@@ -63,6 +65,8 @@ def run_rank(context: Context, job: Job) -> Record:
     if job.case.compile == "compiled" and not job.resumes:
         torch.compiler.reset()
 
+    call_cost = attention.GPU_CALL_COST if job.groups_like_a_gpu else attention.CPU_CALL_COST
+
     def observed_step(kit: Kit, loss_fn: Any, batch: Any) -> float:
         with record.micro_batch(kit.step_number + 1, batch):
             return step(kit, loss_fn, batch)
@@ -70,6 +74,7 @@ def run_rank(context: Context, job: Job) -> Record:
     with (
         contextlib.redirect_stdout(screen),
         mock.patch.object(Kit, "step", observed_step),
+        mock.patch.object(attention, "CPU_CALL_COST", call_cost),
         mock.patch.object(session, "host_key", os.getcwd),  # ranks on one host would agree on one run folder
         mock.patch.object(session, "has_fast_bf16", lambda: True),  # fp8 layers are surrounded by bf16 on every CPU
         mock.patch.object(build, "LossScaler", functools.partial(LossScaler, LOSS_SCALE)),

@@ -27,6 +27,11 @@ REGRESSION_CASES = (
     DEFAULT.using("moe", "tensor", "adamw", "recompute", "padded", "auto_balance"),
 )
 """Pipeline stages once computed in fp32, and trained experts could not be saved. The quick subset always has these."""
+PACKED_CASES = (
+    DEFAULT.using("replicas", "lora", "ragged", "recompute"),
+    DEFAULT.using("bf16", "adamw", "padded"),
+)
+"""Packing and fused layers need a recipe, text with padding and whole replicas. The quick subset always has these."""
 _MESH_PAIRS = {pair for pair in itertools.combinations(DIMENSION_OF, 2) if DIMENSIONS["mesh"].keys() & pair}
 """The mesh has the most values, so its pairs determine the number of cases and are placed first."""
 
@@ -53,7 +58,7 @@ def cover() -> tuple[Case, ...]:
         candidates = [_improve(examples[pair], pair, missing, rng) for pair in rng.choices(urgent, k=CANDIDATES)]
         cases.append(max(candidates, key=lambda case: _score(pairs_of(case) & missing)))
         missing -= pairs_of(cases[-1])
-    return tuple(dict.fromkeys((*cases, *REGRESSION_CASES)))
+    return tuple(dict.fromkeys((*cases, *REGRESSION_CASES, *PACKED_CASES)))
 
 
 @functools.cache
@@ -67,7 +72,7 @@ def quick_subset() -> tuple[Case, ...]:
         scores = {case: len(gain) / case.ranks for case, gain in gains.items() if gain & urgent}
         cases.append(max(scores, key=scores.__getitem__))
         missing -= gains[cases[-1]]
-    return tuple(cases)
+    return tuple(dict.fromkeys((*cases, *PACKED_CASES)))
 
 
 def other_mesh(case: Case) -> Case:

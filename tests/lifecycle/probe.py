@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import traceback
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -45,6 +46,9 @@ class Record:
         matmuls: The formats of the wide linear layers' matmuls in `TRACED_STEP`, forward and backward.
         expert_matmuls: The same for the grouped matmuls of a mixture of experts.
         operators: The activation functions and attention calls in `TRACED_STEP`, first and recomputed.
+        tokens: The tokens of the micro-batches in `TRACED_STEP`, without and with padding.
+        activation_rows: The rows of each first call of an activation function in `TRACED_STEP`.
+        fused_functions: The custom autograd functions whose backward ran in `TRACED_STEP`.
         compiled_calls: How often a compiled graph ran, by step.
     """
 
@@ -53,6 +57,9 @@ class Record:
     matmuls: Counter[str] = field(default_factory=Counter)
     expert_matmuls: Counter[str] = field(default_factory=Counter)
     operators: Counter[str] = field(default_factory=Counter)
+    tokens: list[tuple[int, int]] = field(default_factory=list)
+    activation_rows: list[int] = field(default_factory=list)
+    fused_functions: set[str] = field(default_factory=set)
     compiled_calls: Counter[int] = field(default_factory=Counter)
     held: list[Held] = field(default_factory=list)
     validation_loss: float = float("nan")
@@ -62,6 +69,8 @@ class Record:
     def micro_batch(self, step: int, batch: Batch):
         """Observe a forward and backward pass."""
         self.batches.setdefault(step, []).append(indices_of(batch))
+        if step == TRACED_STEP and "attention_mask" in batch:
+            self.tokens.append((int(batch["attention_mask"].sum()), batch["attention_mask"].numel()))
         before = counting_backend.calls
         with _OperatorCounter(self) if step == TRACED_STEP else contextlib.nullcontext():
             yield
@@ -100,15 +109,23 @@ class _OperatorCounter(TorchDispatchMode):
         return True  # otherwise the mode would turn compilation off
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if operator in (_aten.mm.default, _aten.addmm.default):
+        node = torch._C._current_autograd_node()
+        if node is not None and node.name().startswith(("_Fused", "_OnePass", "GeneratedBackwardFor_torch_attn")):
+            self._record.fused_functions.add(node.name())
+        if operator in (_aten.mm.default, _aten.mm.out, _aten.addmm.default, _aten.addmm.out):
             left, right = map(_local, args[-2:])
             if {WIDE, WIDE // 2} & {*left.shape, *right.shape} and left.any() and right.any():
                 self._record.matmuls["fp8" if _fits_fp8(left) and _fits_fp8(right) else _FORMATS[left.dtype]] += 1
         elif operator is _aten._grouped_mm.default:
             self._record.expert_matmuls[_FORMATS[args[0].dtype]] += 1
         elif operator in (_aten.silu.default, _aten.gelu.default):
-            self._count("activation")
-        elif "scaled_dot_product" in operator.__name__ and "backward" not in operator.__name__:
+            if node is None:
+                self._record.activation_rows.append(args[0].shape[:-1].numel())
+            if not (node is not None and node.name() == "_FusedLinearBackward" and not _is_recomputing()):
+                self._count("activation")
+        elif operator.__name__.startswith("_varlen_attn.") or (
+            "scaled_dot_product" in operator.__name__ and "backward" not in operator.__name__
+        ):
             self._count("attention")
         return operator(*args, **(kwargs or {}))
 
@@ -117,6 +134,11 @@ class _OperatorCounter(TorchDispatchMode):
         node = torch._C._current_autograd_node()
         recomputed = node is not None and node.name() != "_LossBackward"
         self._record.operators[f"recomputed {name}" if recomputed else name] += 1
+
+
+def _is_recomputing() -> bool:
+    """Return whether activation checkpointing is rerunning a block. A fused MLP repeats its activation by itself."""
+    return any(frame.f_code.co_name == "recompute_fn" for frame, _ in traceback.walk_stack(None))
 
 
 def _fits_fp8(values: torch.Tensor) -> bool:

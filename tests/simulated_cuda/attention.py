@@ -1,6 +1,7 @@
 """Give device tensors the CPU's fused attention kernel, so that results equal the CPU's and attention is one operator.
 
-ATen would otherwise choose its unfused form, because a CPU build has no fused kernel for CUDA.
+ATen would otherwise choose its unfused form, because a CPU build has no fused kernel for CUDA. The variable-length flash
+kernel is simulated with a dense mask, and has the real one's requirements.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ _library = torch.library.Library("aten", "IMPL")
 def register_attention() -> None:
     """Replace the decomposition of `scaled_dot_product_attention` on the device."""
     _library.impl("scaled_dot_product_attention", _attention, "AutogradCUDA")
+    _library.impl("_flash_attention_forward", _varlen_forward, "CUDA")
+    _library.impl("_flash_attention_backward", _varlen_backward, "CUDA")
 
 
 def _attention(
@@ -41,3 +44,37 @@ def _attention(
     return aten._scaled_dot_product_attention_math(
         query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa
     )[0]
+
+
+def _varlen_weights(query: Tensor, key: Tensor, offsets: tuple[Tensor, Tensor], causal: bool, scale: float) -> Tensor:
+    """Return the attention weights [heads, queries, keys] for inputs of shape [tokens, heads, dim]."""
+    if torch.cuda.get_device_capability(query.device) < (8, 0) or query.element_size() != 2:
+        raise RuntimeError("FlashAttention needs compute capability 8.0 and fp16 or bf16 inputs.")
+    assert all(each.dtype == torch.int32 for each in offsets) and query.dtype == key.dtype
+    rows, columns = (torch.arange(len(each), device=query.device) for each in (query, key))
+    allowed = (rows[:, None] >= offsets[0]).sum(1)[:, None] == (columns[:, None] >= offsets[1]).sum(1)
+    if causal:
+        allowed &= rows[:, None] >= columns
+    scores = torch.einsum("qhd,khd->hqk", query.float(), key.float()) * scale
+    return scores.masked_fill(~allowed, -math.inf).softmax(-1)
+
+
+def _varlen_forward(query, key, value, query_offsets, key_offsets, _max_q, _max_k, _dropout, causal, *_, **options):
+    with torch.autocast("cuda", enabled=False):
+        scale = options.get("scale") or query.shape[-1] ** -0.5
+        weights = _varlen_weights(query, key, (query_offsets, key_offsets), causal, scale)
+        output = torch.einsum("hqk,khd->qhd", weights, value.float()).to(query.dtype).contiguous()
+    return output, weights.new_zeros(weights.shape[:2]), *(weights.new_zeros(2) for _ in range(3))
+
+
+def _varlen_backward(gradient, query, key, value, _output, _lse, *rest, **options):
+    scale = options.get("scale") or query.shape[-1] ** -0.5
+    weights = _varlen_weights(query, key, rest[:2], rest[5], scale)
+    grad_weights = torch.einsum("qhd,khd->hqk", gradient.float(), value.float())
+    grad_scores = weights * (grad_weights - (weights * grad_weights).sum(-1, keepdim=True)) * scale
+    gradients = (
+        torch.einsum("hqk,khd->qhd", grad_scores, key.float()),
+        torch.einsum("hqk,qhd->khd", grad_scores, query.float()),
+        torch.einsum("hqk,qhd->khd", weights, gradient.float()),
+    )
+    return tuple(each.to(query.dtype).contiguous() for each in gradients)

@@ -8,7 +8,7 @@ import inspect
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -85,7 +85,12 @@ def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> 
 
 def maybe_compiled(function: F, compiled: bool) -> F:
     """Return `function`, or its compiled form, which serves any number of tokens."""
-    return _compile(function) if compiled else function
+    return cast(F, functools.partial(_call_compiled, function)) if compiled else function
+
+
+def _call_compiled(function: Any, *args: Any) -> Any:
+    # Otherwise each combination of `requires_grad` would be compiled.
+    return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
 
 
 @functools.cache

@@ -17,8 +17,8 @@ from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.fused.fusion import Fusion, forward_code, group_modules, is_plain, maybe_compiled
 
 FORWARD_NAMES = frozenset(
-    ["weight", "variance_epsilon", "eps", "_norm", "torch", "dtype", "float32", "float16", "bfloat16", "to", "float", "type_as", "pow", "mean", "rsqrt", "with_scale"]
-)
+    ("weight", "variance_epsilon", "eps", "with_scale", "_norm", "pow", "mean", "rsqrt")
+) | frozenset(("torch", "dtype", "float32", "float16", "bfloat16", "to", "float", "type_as"))
 """What the forward of a plain RMSNorm may refer to. Gated and grouped norms need other names."""
 
 

@@ -105,16 +105,14 @@ class PaddingRemover:
         if lengths is None:
             return
         prefix = 0
-        if self.form is Form.SHARED and labels.shape == tokens.shape:
+        if labels.shape == tokens.shape and not self._has_encoder:
             last_labels = last_positions(labels != IGNORED)
-            if (last_labels > lengths).any():
+            if (last_labels >= lengths).any():  # The loss depends on the padding.
                 return
-            lengths = np.maximum(last_labels, 1)
-            if not (self._has_dropout and model.training):  # Dropout differs between the copies of a prefix.
+            if self.form is Form.SHARED:
+                lengths = np.maximum(last_labels, 1)
+            if self.form is Form.SHARED and not (self._has_dropout and model.training):  # Each copy has its own noise.
                 prefix = min(shared_prefix(host[name], lengths) for name in host.keys() - {"labels", "attention_mask"})
-        elif labels.shape == tokens.shape and not self._has_encoder:
-            if (last_positions(labels != IGNORED) >= lengths).any():  # The loss depends on the padding.
-                return
         self._layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
         if self._has_encoder and labels.ndim == 2:
             self._layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)

@@ -1,0 +1,130 @@
+"""A recipe packs, fuses and evaluates as its settings say, and tells the user."""
+
+import json
+
+import pytest
+import torch
+
+import trainingkit
+from support.families import tiny_checkpoint, tiny_model
+from support.pretrained import write_chats
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.evaluation import eval_batches
+from trainingkit.models.fused import COMPILED, REFERENCE, find_fusions, fusion, norm
+from trainingkit.trainer.config.recipe import read_recipe
+from trainingkit.trainer.loop.evaluate import eval_limit
+from trainingkit.trainer.setup import packing_and_fusion
+from trainingkit.trainer.setup.load_model import load_trained
+from trainingkit.trainer.setup.open_data import open_data
+
+
+class Observer(trainingkit.Callback):
+    def __init__(self):
+        self.losses, self.evaluations, self.events = [], {}, {}
+
+    def on_step_end(self, kit, metrics):
+        self.losses.append(metrics.loss)
+
+    def on_eval(self, kit, result):
+        self.evaluations[result.step] = result.metrics
+
+    def on_event(self, kit, event):
+        self.events[event.event] = event.text
+
+
+@pytest.fixture
+def train(tmp_path):
+    def run(name, *overrides, family="llama"):
+        model = tmp_path / family if (tmp_path / family).exists() else tiny_checkpoint(tmp_path / family, family)
+        settings = [f"model.path={model}", f"data.path={write_chats(tmp_path / 'chats.jsonl', 100)}", "run.steps=3"]
+        settings += [f"run.folder={tmp_path / name}", "precision.compute=fp32", "optimizer.lr=0.01", *overrides]
+        seen = Observer()
+        trainer = trainingkit.Trainer("finetune", settings, run=RunFolder(tmp_path / name), callbacks=[seen])
+        trainer.fit()
+        seen.recipe = trainer.recipe
+        return seen
+
+    return run
+
+
+def test_the_defaults_train_like_padded_batches_and_say_what_they_do(train):
+    plain = train("plain", "batch.packing=off", "run.fused_kernels=off")
+    fast, ordered = train("fast", "memory.chunked_loss=on"), train("sorted", "batch.packing=sort")
+    for run in (fast, ordered):
+        assert run.losses == pytest.approx(plain.losses, rel=1e-4)
+        assert run.evaluations[3] == pytest.approx(plain.evaluations[3], rel=1e-4)
+    assert not plain.events.keys() & {"packing", "fused_kernels"}
+    assert fast.events["packing"].startswith("Samples are packed")
+    assert fast.events["fused_kernels"] == "Fused kernels: LoRA, gated MLP, RMSNorm, rotary embeddings."
+    assert ordered.events["packing"] == "Samples are sorted by length to avoid padding."
+
+
+def test_a_model_that_cannot_be_packed_gives_the_reason(train):
+    assert "recurrent or convolutional layers" in train("run", family="lfm2").events["packing"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "steps"), [((), [1, 3]), (("eval.first_step=0",), [0, 3]), (("eval.first_step=off",), [3])]
+)
+def test_the_baseline_is_evaluated_when_the_recipe_says(train, tmp_path, setting, steps):
+    assert list(train("run", *setting).evaluations) == steps
+    assert [path.name for path in (tmp_path / "run" / "snapshots").glob("step-*")] == ["step-00000003"]
+
+
+@pytest.mark.parametrize("chunked", ["on", "off"])
+@pytest.mark.parametrize("fused", ["on", "off"])
+def test_token_accuracy_is_the_share_of_answer_tokens_with_the_top_logit(train, tmp_path, chunked, fused):
+    settings = ["lora.rank=0", "eval.samples=0", f"memory.chunked_loss={chunked}", f"run.fused_kernels={fused}"]
+    run = train("run", *settings, "run.steps=6")
+    model = tiny_model("llama").eval()
+    model.load_state_dict(load_trained(tmp_path / "run").model.state_dict())
+    batch = next(eval_batches(open_data(run.recipe).validation, 100))
+    labels = batch.pop("labels")[:, 1:]
+    hits = (model(**batch).logits[:, :-1].argmax(-1) == labels)[labels != -100]
+    assert 0 < run.evaluations[6]["token_accuracy"] == pytest.approx(hits.float().mean().item())
+
+
+@pytest.mark.parametrize("samples", [200, 1000, 100_000])
+@pytest.mark.parametrize("epochs", [1, 3])
+def test_automatic_evaluation_takes_at_most_a_twentieth_of_the_run(samples, epochs):
+    recipe = read_recipe("finetune", [f"run.epochs={epochs}"])
+    limit = eval_limit(recipe, DataInfo("chats", "language", "", "", samples, samples))
+    evaluations = 2 + samples * epochs // 4 // 50
+    assert 0.03 < limit * evaluations / 2 / (samples * epochs) <= 0.05
+
+
+def test_a_kernel_that_differs_from_the_model_is_not_used(train, monkeypatch):
+    monkeypatch.setattr(norm, "_offset", lambda _module: 0.5)
+    assert train("run").events["fused_kernels"].endswith("Not fused, as slower or inexact here: RMSNorm.")
+
+
+def test_timed_choices_are_cached_and_a_resumed_run_keeps_its_own(train, tmp_path, monkeypatch):
+    monkeypatch.setattr(packing_and_fusion, "MIN_TIMED_PARAMETERS", 0)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    train("run")
+    stored = tmp_path / "run" / "choices.json"
+    for path in (stored, tmp_path / "cache" / "trainingkit" / "tuning" / "choices.json"):
+        choices = json.loads(path.read_text())
+        assert {row["winner"]["choice"] for row in choices.values()} >= {"LoRA", "gated MLP", "RMSNorm"}
+        assert not any(row["winner"]["refused"] for row in choices.values())
+    choices = json.loads(stored.read_text())
+    for row in choices.values():
+        row["winner"]["taken"] = REFERENCE
+    stored.write_text(json.dumps(choices))
+    assert train("run", "run.steps=4").events["fused_kernels"].startswith("Not fused")
+
+
+@pytest.mark.long
+def test_the_elementwise_parts_compile_to_one_graph_each(monkeypatch):
+    def compiled(function):
+        return torch.compile(function, dynamic=True, fullgraph=True, backend="aot_eager")
+
+    monkeypatch.setattr(fusion, "_compile", compiled)
+    for layers in find_fusions(tiny_model("llama")):
+        results = []
+        for implementation in (COMPILED, REFERENCE):
+            trial = layers.trial(implementation, 8, torch.device("cpu"))
+            outputs = trial.forward()
+            results.append([*outputs, *torch.autograd.grad(outputs, trial.leaves, [each.detach() for each in outputs])])
+        torch.testing.assert_close(*results, rtol=1e-4, atol=1e-4)
