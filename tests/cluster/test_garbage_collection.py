@@ -4,7 +4,13 @@ import gc
 
 import pytest
 
-from trainingkit.cluster.garbage_collection import defer_full_collections, resume_full_collections
+from ranks.collector import usual_collector
+from trainingkit.cluster.garbage_collection import (
+    DEFAULT_YOUNG_THRESHOLD,
+    defer_full_collections,
+    freeze_imports,
+    resume_full_collections,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -18,10 +24,22 @@ def test_resuming_restores_the_default_thresholds():
     gc.set_threshold(700, 10, 10)
     before = gc.get_threshold()
     defer_full_collections()
-    assert gc.get_threshold()[:2] == before[:2]
     assert gc.get_threshold()[2] >= 100 * before[2]
     resume_full_collections()
     assert gc.get_threshold() == before
+
+
+@usual_collector()
+def test_imports_are_frozen_only_after_deferring():
+    gc.set_threshold(DEFAULT_YOUNG_THRESHOLD, 10, 10)
+    freeze_imports()
+    assert gc.get_freeze_count() == 0
+    defer_full_collections()
+    assert gc.get_threshold()[0] > 1_000_000
+    young = [[]]
+    freeze_imports()
+    assert not any(each is young for each in gc.get_objects())
+    assert gc.get_threshold()[0] == DEFAULT_YOUNG_THRESHOLD
 
 
 def test_thresholds_of_the_user_are_kept():

@@ -98,18 +98,18 @@ _servers: list[_Server] = []
 """This process's server, if it has one."""
 
 
-def start_fork_server(module: str, *, shared: Sequence[str] = (), preload: Sequence[str] = ()) -> None:
+def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
     """Prepare to fork the workers that later launches start as `python -m MODULE ARGUMENTS`.
+
+    Import what this process needs too beforehand, with `import_without_cuda`.
 
     Args:
         module: The worker's module. A forked worker calls its `main(*ARGUMENTS)`.
-        shared: Modules that this process needs too. They are imported before the server is forked.
         preload: Modules that only the workers need. The server imports them in the background.
     """
     stop_fork_server()
     if not sys.platform.startswith("linux") or os.environ.get(DISABLE):
         return
-    _import_without_cuda(shared)
     sys.stdout.flush()
     sys.stderr.flush()
     ours, theirs = Pipe()
@@ -161,7 +161,7 @@ def _serve(connection: Connection, module: str, preload: Sequence[str]) -> None:
     """Fork a worker for each request, until the launcher closes the connection or dies."""
     os.setsid()  # Ctrl-C is for the launcher
     _prctl(PR_SET_NAME, b"tk-fork-server")
-    _import_without_cuda([*preload, module])
+    import_without_cuda([*preload, module])
     if module not in sys.modules or not _fork_can_use_cuda():
         return
     while True:
@@ -215,7 +215,7 @@ def _become_worker(environment: Mapping[str, str]) -> None:
         torch.set_num_threads(int(threads))
 
 
-def _import_without_cuda(modules: Sequence[str]) -> None:
+def import_without_cuda(modules: Sequence[str]) -> None:
     """Import modules, making `torch.cuda.is_available` ask NVML instead of initializing the CUDA driver."""
     name = "PYTORCH_NVML_BASED_CUDA_CHECK"
     before = os.environ.get(name)

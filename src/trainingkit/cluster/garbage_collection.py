@@ -7,19 +7,34 @@ allocations, for example during a snapshot.
 from __future__ import annotations
 
 import gc
+import sys
 
 DEFAULT_THRESHOLD, DEFERRED_THRESHOLD = 10, 1000
 """Values of the generation-2 threshold of `gc.set_threshold`."""
+DEFAULT_YOUNG_THRESHOLD = 700 if sys.version_info < (3, 13) else 2000
+IMPORT_THRESHOLD = 2_000_000
+"""A generation-0 threshold above the number of objects that importing torch and transformers creates."""
 
 
 def defer_full_collections() -> None:
-    """Skip full collections during start-up, where they take a quarter of the time to import torch and transformers."""
-    _replace_threshold(DEFAULT_THRESHOLD, DEFERRED_THRESHOLD)
+    """Skip full collections during start-up, and all collections until `freeze_imports`.
+
+    They take a quarter of the time to import torch and transformers.
+    """
+    if _replace_threshold(2, DEFAULT_THRESHOLD, DEFERRED_THRESHOLD):
+        _replace_threshold(0, DEFAULT_YOUNG_THRESHOLD, IMPORT_THRESHOLD)
+
+
+def freeze_imports() -> None:
+    """After `defer_full_collections`, exclude the imported objects from collections, and collect new ones again."""
+    if _replace_threshold(0, IMPORT_THRESHOLD, DEFAULT_YOUNG_THRESHOLD):
+        gc.freeze()
 
 
 def resume_full_collections() -> None:
     """Undo `defer_full_collections`. A threshold that the user has set is kept."""
-    _replace_threshold(DEFERRED_THRESHOLD, DEFAULT_THRESHOLD)
+    _replace_threshold(0, IMPORT_THRESHOLD, DEFAULT_YOUNG_THRESHOLD)
+    _replace_threshold(2, DEFERRED_THRESHOLD, DEFAULT_THRESHOLD)
 
 
 def freeze_gc() -> None:
@@ -36,7 +51,10 @@ def unfreeze_gc() -> None:
     gc.unfreeze()
 
 
-def _replace_threshold(old: int, new: int) -> None:
-    young, middle, full = gc.get_threshold()
-    if full == old:
-        gc.set_threshold(young, middle, new)
+def _replace_threshold(generation: int, old: int, new: int) -> bool:
+    thresholds = list(gc.get_threshold())
+    if thresholds[generation] != old:
+        return False
+    thresholds[generation] = new
+    gc.set_threshold(*thresholds)
+    return True

@@ -191,7 +191,7 @@ def replace_worker_popen(popen: Callable[..., Any]) -> Iterator[None]:
     """Make torchrun's subprocess handler call `popen(Popen, args, **options)` instead of `Popen(args, **options)`."""
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
-    names = vars(subprocess_handler)
+    names: Any = vars(subprocess_handler)
     original = names.get("Popen", subprocess.Popen)
     names["Popen"] = functools.partial(popen, original)
     try:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
-from trainingkit.cluster.garbage_collection import defer_full_collections
+from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports
 
 if __name__ == "__main__":  # before the slow imports
     defer_full_collections()
@@ -35,6 +35,7 @@ from trainingkit.trainer.trainer import Trainer
 
 def main(run_path: str, recipe_path: str | None = None) -> None:
     """Train as one rank. The recipe defaults to the one in the run folder."""
+    freeze_imports()
     run_worker(run_path, lambda run: Trainer(recipe_path or load_run_recipe(run), run=run))
 
 

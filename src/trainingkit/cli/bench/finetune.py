@@ -31,7 +31,7 @@ def bench_finetune(
     Examples:
       trainingkit bench finetune --json finetune.json
       trainingkit bench finetune --data chats.jsonl --cases lora --rounds 3
-      trainingkit bench finetune --contenders trainingkit --json finetune.json
+      trainingkit bench finetune --json finetune.json --contenders trainingkit
 
     Exits with 0 if all checks pass, and with 1 otherwise.
 

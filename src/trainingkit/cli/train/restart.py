@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 
 from trainingkit.cli.train.elastic_job import INTERRUPT_NOTICE, WORKER_MODULE, ElasticJob, ElasticResult
 from trainingkit.cli.train.memory_kill import MemoryKills
-from trainingkit.cluster.fork_server import start_fork_server
+from trainingkit.cluster.fork_server import import_without_cuda, start_fork_server
+from trainingkit.cluster.garbage_collection import freeze_imports
 from trainingkit.cluster.interface import LOOPBACK
 from trainingkit.cluster.launch import LaunchResult, launch
 from trainingkit.cluster.membership.elastic import Elastic
@@ -58,8 +59,8 @@ class Attempt:
     step: int = 0
 
 
-def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = True) -> None:
-    """Import the workers' modules once for the launcher and all workers, if this command may start any.
+def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -> None:
+    """Import the large libraries once for this process and its workers, and start the fork server if it may need any.
 
     Call this before anything starts a thread or CUDA, which resolving a Hub name and counting GPUs do. A program that
     calls the commands as functions is never forked, because its state is unknown.
@@ -69,18 +70,15 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = True) ->
     """
     import torch
 
-    if not set(sys.argv[1:2]) & set(LAUNCHING_COMMANDS) or "--dry-run" in sys.argv or not find_place().alone:
+    if not set(sys.argv[1:2]) & set(LAUNCHING_COMMANDS):
         return
-    if recipe is not None and recipe.workers == 1 and not multi_host:
-        has_gpu_build = bool(torch.version.cuda or torch.version.hip)
-        if recipe.run.device == "cpu" or not has_gpu_build:
-            return
-    uses_transformers = recipe is None or recipe.model.get("kind") in ("hf", "llama")
-    start_fork_server(
-        WORKER_MODULE,
-        shared=TRANSFORMERS_MODULES if uses_transformers else (),
-        preload=("peft",) if recipe is None or recipe.lora.rank else (),
-    )
+    if recipe is None or recipe.model.get("kind") in ("hf", "llama"):
+        import_without_cuda(TRANSFORMERS_MODULES)
+    freeze_imports()
+    may_use_gpus = bool(torch.version.cuda or torch.version.hip) and recipe is not None and recipe.run.device != "cpu"
+    may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
+    if may_launch and find_place().alone and "--dry-run" not in sys.argv:
+        start_fork_server(WORKER_MODULE, preload=("peft",) if recipe is None or recipe.lora.rank else ())
 
 
 def train_on_workers(recipe: Recipe, run: RunFolder, *, notify: Callable[[str], None]) -> Verdict:

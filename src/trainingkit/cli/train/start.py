@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +31,7 @@ from trainingkit.trainer.config.changed_settings import SettingChange, resumed_r
 from trainingkit.trainer.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.trainer.config.next_steps import no_snapshot_error
 from trainingkit.trainer.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe
+from trainingkit.trainer.setup.open_data import open_data_once
 
 RUNS = Path("runs")
 
@@ -41,19 +43,13 @@ def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None
         return with_host_workers(load_recipe(name, overrides), overrides, keep=file_sets_workers(name))
     recipe = load_for_devices(name, overrides)
     note_idle_devices(recipe, overrides)
-    if recipe.workers == 1:  # it trains in this process
-        stop_fork_server()
     return recipe
 
 
 def start_run(recipe: Recipe, hosts: HostOptions | None) -> int:
     """Start a new run and return its exit code."""
     run = RunFolder((recipe.run.folder or new_run_path(RUNS, recipe.name)).absolute())
-    if hosts is None:
-        announce_checks()
-        show_warnings(check_start(recipe, run))
-        recipe.model_section().download()
-    return _run(recipe, run, hosts, resuming=False)
+    return _check_and_run(recipe, run, hosts, resuming=False)
 
 
 def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> int:
@@ -79,18 +75,13 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
         _note_kept_settings(given, run, ignore=(*chosen, *(["workers"] if hosts or workers_given(overrides) else [])))
         return resume_run(run, [*changes, *workers_given(overrides)], hosts)
     recipe = load_for_host(name, overrides, hosts)
-    if hosts is None:
-        announce_checks()
-        show_warnings(check_start(recipe, run, resuming=True))
-        recipe.model_section().download()
-    return _run(recipe, run, hosts, resuming=True)  # another host may have a snapshot
+    return _check_and_run(recipe, run, hosts, resuming=True)  # another host may have a snapshot
 
 
 def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None) -> int:
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
     recipe, changes = resumed_recipe(run, overrides)
-    if hosts is not None or recipe.workers > 1:
-        preload_workers(recipe)
+    preload_workers(recipe, multi_host=hosts is not None)
     if hosts is None and find_place().world_size == 1 and not has_snapshots(run):
         raise no_snapshot_error(run, [])
     if hosts is None:
@@ -112,6 +103,16 @@ def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str])
             print_line(f"Note: The resumed run keeps its stored {key} = {stored[key]!r}.")
 
 
+def _check_and_run(recipe: Recipe, run: RunFolder, hosts: HostOptions | None, *, resuming: bool) -> int:
+    trains_here = hosts is None and recipe.workers == 1
+    with open_data_once() if trains_here else contextlib.nullcontext():
+        if hosts is None:
+            announce_checks()
+            show_warnings(check_start(recipe, run, resuming=resuming))
+            recipe.model_section().download()
+        return _run(recipe, run, hosts, resuming=resuming)
+
+
 def _run(
     recipe: Recipe, run: RunFolder, hosts: HostOptions | None, *, resuming: bool, changes: Sequence[SettingChange] = ()
 ) -> int:
@@ -125,6 +126,8 @@ def _run(
 
     def train() -> int:
         if hosts is None:
+            if recipe.workers == 1:  # it trains in this process
+                stop_fork_server()
             return run_recipe(recipe, run, resuming=resuming, on_begin=begin)
         return coordinate_run(recipe, run, hosts, resuming=resuming, changes=changes)
 

@@ -2,9 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+
 from trainingkit.data.contract import Corpus
 from trainingkit.tasks import open_corpus
 from trainingkit.trainer.config.recipe import Recipe
+
+_OPENED: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
+
+
+@contextlib.contextmanager
+def open_data_once() -> Iterator[None]:
+    """Make `open_data` return the same corpus for the same settings, so that training reuses what the checks opened."""
+    token = _OPENED.set({})
+    try:
+        yield
+    finally:
+        _OPENED.reset(token)
 
 
 def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
@@ -16,4 +32,10 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     """
     # Pipeline stages allocate their buffers for one shape.
     fixed_length = fixed_length or recipe.parallel.pipeline > 1
-    return open_corpus(recipe.data_section(), recipe.model_section(), fixed_length=fixed_length)
+    data, model, opened = recipe.data_section(), recipe.model_section(), _OPENED.get()
+    if opened is None or recipe.data.get("kind") == "python":  # the user's code may depend on the process group
+        return open_corpus(data, model, fixed_length=fixed_length)
+    key = repr((data, model, fixed_length))
+    if key not in opened:
+        opened[key] = open_corpus(data, model, fixed_length=fixed_length)
+    return opened[key]

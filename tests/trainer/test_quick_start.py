@@ -1,0 +1,31 @@
+"""Nothing is opened twice or compiled in vain before the first step."""
+
+from pathlib import Path
+
+import pytest
+
+from support.pretrained import tiny_chat_model, write_chats
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.policy import FixedPolicy
+from trainingkit.trainer.config.recipe import load_recipe, source_overrides
+from trainingkit.trainer.setup.open_data import open_data, open_data_once
+
+
+def test_data_are_reused_only_for_equal_settings_and_only_on_request(tmp_path: Path) -> None:
+    model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
+    overrides = source_overrides("finetune", model=str(model), data=str(data))
+    recipe = load_recipe("finetune", overrides)
+    with open_data_once():
+        corpus = open_data(recipe)
+        assert open_data(load_recipe("finetune", [*overrides, "batch.size=2"])) is corpus
+        assert open_data(recipe, fixed_length=True) is not corpus
+        more = write_chats(tmp_path / "more.jsonl", 48)
+        other = load_recipe("finetune", source_overrides("finetune", model=str(model), data=str(more)))
+        assert len(open_data(other).train) > len(corpus.train)
+    assert open_data(recipe) is not corpus
+
+
+@pytest.mark.parametrize("warmup_steps", [0, 1, 5])
+def test_exactly_the_levels_that_steps_use_are_compiled(warmup_steps: int) -> None:
+    policy = FixedPolicy(Level("all|int4", False), Level("all|int8", False), warmup_steps)
+    assert set(policy.early) == {policy.at(step) for step in range(10)}
