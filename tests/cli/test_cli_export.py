@@ -14,7 +14,8 @@ from safetensors.torch import save_file
 from support import mock_hub as mock
 from support.exports import edit_json, finetune, read_json, tensors_in
 from support.families import tiny_checkpoint
-from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny_tokenizer, write_rows
+from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_tokenizer, write_rows
+from support.task_oracles import write_data
 from trainingkit.models import export_files
 from trainingkit.models.gguf import ollama_template
 from trainingkit.trainer.setup.load_model import load_trained
@@ -184,6 +185,48 @@ def test_a_tokenizer_whose_files_have_changed_is_saved_from_the_run(tmp_path):
     assert settings["tokenizer_class"] == "PreTrainedTokenizerFast" and "extra_special_tokens" not in settings
 
 
+def test_an_adapter_names_the_classes_that_its_base_left_to_config_json(command, tmp_path):
+    base = tiny_checkpoint(tmp_path / "text", "gpt2")
+    edit_json(base / "tokenizer_config.json", "tokenizer_class")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base)
+    (out := tmp_path / "out").mkdir()
+    export_files.save_tokenizer(tokenizer, base, out, has_config=False)
+    assert changed_files(base, out) == {"tokenizer_config.json"}
+    assert type(transformers.AutoTokenizer.from_pretrained(out)) is type(tokenizer)
+
+    base = tiny_image_model(tmp_path / "images")
+    edit_json(base / "preprocessor_config.json", "image_processor_type")
+    run = finetune(base, tmp_path, data=write_data("image_classification", tmp_path / "pictures", range(8)))
+    export(command, run, "adapter")
+    export(command, run, "merged", "--merge")
+    assert transformers.AutoImageProcessor.from_pretrained("adapter").size.height == 16
+    assert changed_files(base, tmp_path / "merged") == {"config.json", "model.safetensors"}
+
+
+def test_a_full_run_is_exported_without_the_weights_of_its_base(command, tmp_path):
+    base = tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16)
+    run, before = finetune(base, tmp_path, "lora.rank=0"), tensors_in(base)
+    dtypes = {name: tensor.dtype for name, tensor in before.items()}
+    (base / "model.safetensors").unlink()
+    printed = export(command, run, "out")
+    assert "not available" in printed and {name: each.dtype for name, each in tensors_in("out").items()} == dtypes
+
+
+def test_a_new_model_has_both_spellings_and_continues_text(command, tmp_path):
+    (tmp_path / "text.txt").write_text("abcd " * 400)
+    (tmp_path / "job.toml").write_text(
+        'workers = 1\nrun = { steps = 1, tune = false, threads = 1, folder = "run" }\n'
+        'model = { kind = "llama", layers = 1, hidden = 32, feed_forward = 32, heads = 2, kv_heads = 2 }\n'
+        'data = { kind = "text", path = "text.txt", seq_len = 16 }\neval = { samples = 2 }\n'
+    )
+    assert "Try it: trainingkit chat run" in command("train", "job.toml").stdout
+    export(command, "run", "out")
+    config = read_json(tmp_path / "out/config.json")
+    assert config["rope_theta"] == config["rope_parameters"]["rope_theta"] and config["use_cache"]
+    texts = [command("chat", name, "ab", "--temperature", 0, "--max-new-tokens", 4).stdout for name in ("run", "out")]
+    assert texts[0] == texts[1] and texts[0].startswith("ab")
+
+
 @pytest.fixture
 def hub(monkeypatch, tmp_path):
     """The mock Hub, which also takes uploads to `me/tuned`. Its `uploaded` holds the files."""
@@ -232,8 +275,7 @@ def test_an_upload_is_private_and_replaces_the_previous_one(command, lora, hub, 
     assert "Private repository: http://127.0.0.1" in export(command, run, "adapter", "--push-to-hub", "tuned")
     assert hub.private and not any(bytes(base.parent) in content for content in hub.uploaded.values())
     export(command, run, "merged", "--merge", "--push-to-hub", "me/tuned")
-    assert hub.uploaded.keys() - {"model_config.json"} == files_in(tmp_path / "merged").keys()
-    assert hub.uploaded.items() >= files_in(tmp_path / "merged").items()
+    assert hub.uploaded == files_in(tmp_path / "merged")
 
 
 def test_a_public_repository_needs_consent_and_a_failed_upload_keeps_the_export(command, lora, hub, tmp_path):

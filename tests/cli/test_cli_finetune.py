@@ -133,7 +133,8 @@ def test_a_4bit_base_matches_transformers_through_resume_and_export(command, bas
 
     tiny_chat_model(base, dtype=torch.bfloat16, tie_word_embeddings=True, **QUANTIZABLE)
     start = command if layout == "workers=1" else launch
-    printed = train(start, base, "model.quantization=nf4", "run.steps=2", "optimizer.lr=0.01", *layout.split())
+    settings = ["model.quantization=nf4", "run.steps=2", "optimizer.lr=0.01", "eval.first_step=0"]
+    printed = train(start, base, *settings, *layout.split())
     assert "Storing 57,344 of" in printed
     printed += succeed(start, "resume", "run", "--set", "run.steps=3", "--set", "model.attn_implementation=eager")
     first, *_, last = map(float, re.findall(r"validation loss ([\d.]+)", printed))

@@ -71,7 +71,7 @@ def download_other_files(name: str, commit: str, base: Path, notify: Callable[[s
     from huggingface_hub import HfApi, hf_hub_download
 
     try:
-        listed = HfApi().repo_info(name, revision=commit, timeout=hub.CACHED_TIMEOUT_S).siblings or []
+        listed = HfApi().model_info(name, revision=commit, timeout=hub.CACHED_TIMEOUT_S).siblings or []
         names = [file.rfilename for file in listed]
         for file in (*_select_other_files(names), *(file for file in names if _matches(file, TOKENIZER_FILES))):
             if not (base / file).is_file():
@@ -88,8 +88,8 @@ def _select_other_files(names: Iterable[str]) -> list[str]:
     return sorted(
         str(path)
         for path in paths
-        if len(path.parts) <= 2
-        and path.parts[0] not in (*skipped, "__pycache__")
+        if path.parts[0] not in (*skipped, "__pycache__")
+        and len(path.parts) <= 2
         and path.suffix.lower() not in _DATA_SUFFIXES
         and not _matches(path.name, _STALE)
         and not _matches(str(path), (CONFIG, GENERATION_CONFIG, *TOKENIZER_FILES))
@@ -213,10 +213,13 @@ def load_tokenizer(folder: Path, config: Any = None) -> Any:
     return AutoTokenizer.from_pretrained(folder, config=config, local_files_only=True, trust_remote_code=False)
 
 
-def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path) -> dict[str, int]:
+def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path, *, has_config: bool = True) -> dict[str, int]:
     """Write the `tokenizer` of a run as a patched copy of the files in `source`, which it was loaded from.
 
     If the copy does not tokenize alike, because those files have changed or are gone, the tokenizer is saved anew.
+
+    Args:
+        has_config: Whether the export gets the config.json of `source`, which can determine the tokenizer's class.
 
     Returns:
         Settings such as `eos_token_id` for the special tokens that differ from those in `source`.
@@ -226,13 +229,16 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path) -> dict[st
         try:
             config = read_config(source) if (source / CONFIG).is_file() else None
             original = load_tokenizer(source, config)
-            if _behavior(original) == _behavior(tokenizer):
+            if has_config and _behavior(original) == _behavior(tokenizer):
                 return {}
             _patch_added_tokens(folder, original, tokenizer)
             token_ids = _patch_special_tokens(folder, original, tokenizer)
             if original.chat_template != tokenizer.chat_template:
                 _patch_chat_template(folder, tokenizer.chat_template)
-            if _behavior(load_tokenizer(folder, config)) == _behavior(tokenizer):
+            settings = read_json(folder / TOKENIZER_CONFIG)
+            if not has_config and "tokenizer_class" not in settings:
+                update_json(folder / TOKENIZER_CONFIG, settings | {"tokenizer_class": _tokenizer_class(original)})
+            if _behavior(load_tokenizer(folder, config if has_config else None)) == _behavior(tokenizer):
                 return token_ids
         except Exception as error:  # The tokenizers library raises plain Exception.
             LOG.debug("The tokenizer in %s cannot be copied: %s", source, error)
@@ -242,11 +248,15 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path) -> dict[st
     settings = read_json(folder / TOKENIZER_CONFIG)
     if isinstance(settings.get("extra_special_tokens"), list):
         settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
-    if settings.get("tokenizer_class") == "TokenizersBackend":
-        settings["tokenizer_class"] = "PreTrainedTokenizerFast"
+    settings["tokenizer_class"] = _tokenizer_class(tokenizer)
     settings = {key: value for key, value in settings.items() if key not in ("name_or_path", "is_local")}
     update_json(folder / TOKENIZER_CONFIG, {key: v for key, v in settings.items() if not key.endswith("_file")})
     return token_ids
+
+
+def _tokenizer_class(tokenizer: Any) -> str:
+    """Return the tokenizer's class by a name that transformers 4 also knows."""
+    return type(tokenizer).__name__.replace("TokenizersBackend", "PreTrainedTokenizerFast")
 
 
 def _behavior(tokenizer: Any) -> tuple[Any, ...]:
@@ -260,24 +270,31 @@ def _special_tokens(tokenizer: Any) -> dict[str, str]:
 
 
 def _patch_added_tokens(folder: Path, original: Any, tokenizer: Any) -> None:
-    known = original.added_tokens_decoder
-    new = {
-        id_: {"content": token.content} | {flag: getattr(token, flag) for flag in _ADDED_TOKEN_FLAGS}
-        for id_, token in tokenizer.added_tokens_decoder.items()
-        if id_ not in known or known[id_].special != token.special
-    }
-    if not new:
+    """List all added tokens in each file. Some tokenizer classes add their own, and a gap would shift the later ids."""
+    known, added = original.added_tokens_decoder, tokenizer.added_tokens_decoder
+    changed = {id_ for id_, token in added.items() if id_ not in known or known[id_].special != token.special}
+    if not changed:
         return
+
+    def completed(listed: dict[int, Any]) -> dict[int, Any]:
+        new = {
+            id_: {"content": token.content} | {flag: getattr(token, flag) for flag in _ADDED_TOKEN_FLAGS}
+            for id_, token in added.items()
+            if id_ in changed or id_ not in listed
+        }
+        return dict(sorted((listed | new).items()))
+
     backend, settings = read_json(folder / "tokenizer.json"), read_json(folder / TOKENIZER_CONFIG)
     if backend:
-        tokens = {token["id"]: token for token in backend.get("added_tokens", [])}
-        tokens |= {id_: {"id": id_, **token} for id_, token in new.items()}
-        update_json(folder / "tokenizer.json", backend | {"added_tokens": [tokens[id_] for id_ in sorted(tokens)]})
+        tokens = completed({token["id"]: token for token in backend.get("added_tokens", [])})
+        backend["added_tokens"] = [{"id": id_, **token} for id_, token in tokens.items()]
+        update_json(folder / "tokenizer.json", backend)
     if "added_tokens_decoder" in settings or not backend:
-        settings.setdefault("added_tokens_decoder", {}).update({str(id_): token for id_, token in new.items()})
+        tokens = completed({int(id_): token for id_, token in settings.get("added_tokens_decoder", {}).items()})
+        settings["added_tokens_decoder"] = {str(id_): token for id_, token in tokens.items()}
         update_json(folder / TOKENIZER_CONFIG, settings)
     if (path := folder / "added_tokens.json").is_file():
-        update_json(path, read_json(path) | {token["content"]: id_ for id_, token in new.items()})
+        update_json(path, read_json(path) | {added[id_].content: id_ for id_ in sorted(changed)})
 
 
 def _patch_special_tokens(folder: Path, original: Any, tokenizer: Any) -> dict[str, int]:
@@ -315,7 +332,7 @@ def _patch_chat_template(folder: Path, template: str | dict[str, str] | None) ->
         update_json(legacy, {"chat_template": default})
 
 
-def save_image_processor(processor: Any, base: Path | None, folder: Path) -> None:
+def save_image_processor(processor: Any, base: Path | None, folder: Path, *, has_config: bool) -> None:
     """Patch the copy of the base's image processor with the settings that training replaced, such as the size."""
     path = folder / "preprocessor_config.json"
     if base is None or not path.is_file():
@@ -323,4 +340,6 @@ def save_image_processor(processor: Any, base: Path | None, folder: Path) -> Non
         return
     before = json.loads(type(processor).from_pretrained(base, local_files_only=True).to_json_string())
     after = json.loads(processor.to_json_string())
+    if not has_config and not read_json(path).keys() & {"image_processor_type", "feature_extractor_type"}:
+        before.pop("image_processor_type", None)  # Without config.json, only this key identifies the class.
     update_json(path, read_json(path) | {key: value for key, value in after.items() if value != before.get(key)})

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from trainingkit.core import hub
-from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.paths import user_path
 from trainingkit.data.batch import Batch
 from trainingkit.data.evaluation import eval_batches
@@ -19,7 +19,9 @@ from trainingkit.models import export
 from trainingkit.models import export_files as files
 from trainingkit.models.deferred import materialize, replace_data
 from trainingkit.models.export_shards import Layout, fits_one_shard, match_checkpoint, save_model, save_weights
+from trainingkit.models.hffolder import read_config
 from trainingkit.models.lora import remove_adapters
+from trainingkit.models.weights import has_weights
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.publish import write_model_card
 from trainingkit.trainer.setup.load_model import TrainedModel
@@ -68,11 +70,9 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
             else "Note: The adapters are merged into the dequantized 4-bit weights that they were trained on."
         )
     layout = Layout()
-    if base is not None and section.is_pretrained() and not is_adapter:
-        layout = match_checkpoint(model, base, files.read_json(base / files.CONFIG))
+    if base is not None and not recipe.model.get("from_scratch") and not is_adapter:
+        layout = _match_base(trained, base, notify)
         _restore_towers(model, layout, unused)
-    if layout.omitted:
-        notify(f"Note: {len(layout.omitted)} tensors of the base do not fit the export, such as {layout.omitted[0]}.")
     forced = export.DTYPES.get(dtype)
     if forced or recipe.model["kind"] != "python":
         targets = {
@@ -119,6 +119,23 @@ def _merge(trained: TrainedModel, notify: Notify) -> Any:
     else:
         notify("Note: This run has no adapters, so --merge changes nothing.")
     return model
+
+
+def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> Layout:
+    """Match the model to its base's weights. A run that trained all weights can be exported without them."""
+    try:
+        trained.recipe.model_section().download()
+        available = has_weights(base)
+    except ModelError:
+        available = False
+    if not available:
+        notify("Note: The base model's weights are not available, so the export has only the trained model's tensors.")
+        dtype = read_config(base).dtype
+        return Layout(dtype=dtype if dtype in export.DTYPES.values() else torch.float32)
+    layout = match_checkpoint(trained.model, base, files.read_json(base / files.CONFIG))
+    if layout.omitted:
+        notify(f"Note: {len(layout.omitted)} tensors of the base do not fit the export, such as {layout.omitted[0]}.")
+    return layout
 
 
 def _unused_towers(model: Any) -> set[int]:
@@ -193,7 +210,7 @@ def _save_checkpoint(
         if name in layout.dtypes and buffer.is_floating_point():
             buffer.data = buffer.data.to(layout.dtypes[name] if forced is None else buffer.dtype)
     save_weights(model, folder, layout, notify, dtype=forced)
-    dtype = forced or (None if layout.dtypes else torch.float32)
+    dtype = forced or (None if layout.dtypes else layout.dtype)
     name = dtype and str(dtype).removeprefix("torch.")
     files.save_config(
         model, base, folder / files.CONFIG, keeps_class=layout.keeps_class, dtype=name, token_ids=token_ids
@@ -221,9 +238,10 @@ def _save_other_files(
             (folder / files.CARD).replace(folder / files.BASE_CARD)
     preprocessor = run_preprocessor(trained)
     if hasattr(preprocessor, "get_vocab"):
-        return files.save_tokenizer(preprocessor, _tokenizer_folder(trained, base), folder)
+        source = _tokenizer_folder(trained, base)
+        return files.save_tokenizer(preprocessor, source, folder, has_config=complete and source == base)
     if preprocessor is not None:
-        files.save_image_processor(preprocessor, base, folder)
+        files.save_image_processor(preprocessor, base, folder, has_config=complete)
     elif base is not None and trained.info.bytes_per_token == 1.0:
         notify("Note: This run was trained on raw bytes, so the export has no tokenizer.")
     elif base is not None and hub.matching_files(base, hub.PREPROCESSING_FILES):

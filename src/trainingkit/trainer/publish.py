@@ -26,7 +26,7 @@ _PIPELINES = {
     "text_classification": "text-classification",
     "image_classification": "image-classification",
 }
-_REPLACED_FILES = ["model.safetensors*", "model-*.safetensors", "adapter_*", "config.json", "chat_template.*"]
+_REPLACED_FILES = ["model*.safetensors*", "adapter_*", "config.json", "model_config.json", "chat_template.*"]
 """Files of an earlier upload that would take precedence over the new ones."""
 
 
@@ -107,6 +107,8 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
         "precision.compute": recipe.precision.compute,
         **{f"{name}.{key}": value for name, table in tables.items() for key, value in table.items()},
     }
+    if settings.get("schedule.warmup_share") is not None:
+        settings.pop("schedule.warmup_steps", None)
     return {key: value for key, value in settings.items() if value is not None and "/" not in str(value)}
 
 
@@ -114,7 +116,7 @@ def _losses(records: list[Any], last_step: int) -> list[str]:
     """Return the section on losses up to the exported step. A repeated step counts with its latest result."""
     train = {each.step: each.loss for each in records if isinstance(each, StepRecord) and each.step <= last_step}
     evals = {each.step: each.metrics for each in records if isinstance(each, EvalRecord) and each.step <= last_step}
-    steps = sorted({*evals, *([min(train), max(train)] if train else [])})
+    steps: list[int] = sorted([*evals.keys() | ({min(train), max(train)} if train else set())])
     if len(steps) > MAX_LOSS_ROWS:
         steps = [steps[row * (len(steps) - 1) // (MAX_LOSS_ROWS - 1)] for row in range(MAX_LOSS_ROWS)]
     names = list(dict.fromkeys(name for metrics in evals.values() for name in metrics))

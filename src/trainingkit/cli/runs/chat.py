@@ -115,9 +115,11 @@ def chat(
             histories = {label: list(start) for label in models}
             continue
         try:
+            answered = {}
             for label, each in models.items():
                 _write(f"[{label}]\n" if label else "")
-                histories[label] = _answer(each, histories[label], line, max_new_tokens, temperature)
+                answered[label] = _answer(each, histories[label], line, max_new_tokens, temperature)
+            histories = answered
         except (KeyboardInterrupt, ModelError) as error:
             if not interactive:
                 raise
