@@ -2,13 +2,20 @@
 
 import json
 from itertools import pairwise
+from pathlib import Path
 
 import datasets
 import pandas as pd
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from support.pretrained import write_rows
+from support.pretrained import tiny_tokenizer, write_rows
 from trainingkit.core.errors import DataError
+from trainingkit.data.chats import pair_format
+from trainingkit.data.rows import Row
+from trainingkit.data.sample_cache import DroppedRow
+from trainingkit.tasks.chat_samples import ChatEncoder
 
 TEMPLATE = (
     "{{ tools | tojson if tools }}{% for m in messages %}<|im_start|>{{ m.role }}:"
@@ -166,3 +173,30 @@ def test_a_binary_image_column_is_refused(shown, tmp_path) -> None:
     table.cast_column("pictures", datasets.List(datasets.Image())).to_parquet(tmp_path / "rows.parquet")
     with pytest.raises(DataError, match="'pictures' holds images"):
         shown(tmp_path / "rows.parquet")
+
+
+KEYS = ["role", "from", "content", "value", "text", "type", "weight", "train_detail"]
+KEYS += ["tool_calls", "function", "name", "arguments", "id", "tool_responses"]
+LEAVES = st.sampled_from([None, True, 0, 1.5, "", "x", "user", "assistant", "tool", "function_call", "text", "[", "{}"])
+VALUES = st.recursive(
+    LEAVES, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.sampled_from(KEYS), inner, max_size=3)
+)
+FIELDS = st.dictionaries(st.sampled_from([*KEYS, "thinking", "untaught", "tool_call_id"]), VALUES, max_size=2)
+COLUMNS = st.sampled_from(["tools", "history", "system", "chat_template_kwargs", "prompt", "completion", "messages"])
+
+
+def test_a_malformed_row_never_crashes_the_encoder() -> None:
+    tokenizer = tiny_tokenizer(["<|im_start|>", "<|im_end|>"], eos_token="<|im_end|>", chat_template=TEMPLATE)
+    encode = ChatEncoder(tokenizer, pair_format("prompt", "completion"), 64, named=False, variables={})
+
+    @settings(max_examples=150)
+    @given(st.lists(FIELDS, min_size=4, max_size=4), st.dictionaries(COLUMNS, VALUES, max_size=3))
+    def check(changes, columns) -> None:
+        messages = [each | change for each, change in zip(tool_row("f", {"a": 1})["messages"], changes, strict=True)]
+        try:
+            (result,) = encode([Row({"messages": messages} | columns, Path("rows.jsonl"), 1)])
+        except ValueError:
+            return
+        assert isinstance(result, DroppedRow) or (result.sequences["labels"] != -100).any()
+
+    check()

@@ -164,8 +164,10 @@ def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     else:
         parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
         context = [{"role": "user", "content": "\n\n".join(parts)}]
-    speakers = [_speaker(turn) for turn in map(decoded, answer) if isinstance(turn, dict)]
-    if speakers[0] in ("system", "user"):  # The answer column repeats the prompt, as `chosen` often does.
+    if _speaker(decoded(answer[0])) in (
+        "system",
+        "user",
+    ):  # The answer column repeats the prompt, as `chosen` often does.
         return answer if len(context) == 1 else [*context, *answer[len(context) :]]
     return [*_history(history or []), *context, *answer]
 
@@ -215,11 +217,11 @@ def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Me
         content = json.dumps(without_nulls(content) if filled else content, ensure_ascii=False)
     text, thought, more_calls, untaught = _join_parts(content, notes)
     reasoning, calls = reasoning + thought, calls + more_calls
-    for detail in given.get("train_detail") or given.get("training_detail") or ():  # axolotl; the end is inclusive
+    for detail in _as_list(given.get("train_detail") or given.get("training_detail")):  # axolotl's end is inclusive
         if not isinstance(detail, dict) or not all(type(detail.get(k)) is int for k in ("begin_offset", "end_offset")):
             raise ValueError(f"the train_detail of message {number} has no begin_offset and end_offset")
         untaught += [] if _is_taught(detail, notes) else [(detail["begin_offset"], detail["end_offset"] + 1)]
-    used = {"role", "from", "masked", "tool_calls", "function_call", "tool_responses"}
+    used = {"role", "from", "masked", "untaught", "tool_calls", "function_call", "tool_responses"}
     used |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
     message = {"role": role, "content": text} | {key: value for key, value in given.items() if key not in used}
     optional = {"reasoning_content": reasoning.strip() and reasoning, "untaught": sorted(untaught)}
@@ -228,6 +230,8 @@ def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Me
     all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
     if role == "assistant" and (all_untaught or not _is_taught(given, notes)):
         message["weight"] = 0
+    elif role != "assistant" and (given.get("train") is True or given.get("training") is True):
+        notes.append("A message that is marked for training is not taught, because it is not the assistant's.")
     results = [
         {"role": "tool", "name": result.get("name"), "content": result.get("response")}
         for result in _as_list(given.get("tool_responses"))

@@ -8,6 +8,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+from trainingkit.core.errors import ConfigError
 from trainingkit.data import chats, conversations
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
@@ -94,7 +95,11 @@ def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
         return encoder, encoder.template.end_of_turn
     renderer = LegacyRenderer(tokenizer)
     legacy = LegacyEncoder(tokenizer, renderer, layout, not named, data.seq_len)
-    return compared_with(legacy, current([*_layouts(data.as_current()), layout][0])), renderer.end_of_turn
+    try:
+        today = current([*_layouts(data.as_current()), layout][0])
+    except ConfigError:  # A stored run resumes even if a new one would refuse its template.
+        today = None
+    return compared_with(legacy, today), renderer.end_of_turn
 
 
 def _is_named(data: TaskInput) -> bool:
