@@ -1,7 +1,9 @@
 """Hub names resolve to cached files, through the real `huggingface_hub` client and a local server."""
 
+import json
+
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, hf_hub_download
 
 from support.mock_hub import NAME, mock_hub
 from trainingkit.core import hub
@@ -79,3 +81,32 @@ def test_errors_name_their_cause(server):
     server.gated = True
     with pytest.raises(ConfigError, match=r"(?s)is gated.*hf auth login"):
         resolve()
+
+
+@pytest.mark.parametrize("pinned", [False, True])
+def test_files_that_another_program_did_not_cache_are_fetched(server, pinned):
+    files = METADATA | {"generation_config.json": b"g"}
+    commit = server.publish(files)
+    for name in METADATA:
+        hf_hub_download(NAME, name)
+    assert contents(resolve(revision=commit if pinned else None)) == files
+
+
+def test_an_unverified_commit_waits_for_the_hub_only_once(server, monkeypatch):
+    hf_hub_download(NAME, "config.json")
+    monkeypatch.setattr(hub, "CACHED_TIMEOUT_S", 0.05)
+    server.responding.clear()
+    first = resolve(revision=server.main)
+    server.responding.set()
+    assert contents(resolve(revision=server.main)) == contents(first) == {"config.json": b"{}"}
+
+
+@pytest.mark.parametrize("shard", ["model.safetensors", "pytorch_model-1-of-1.safetensors", "parts/a[0].safetensors"])
+def test_the_index_names_the_weight_files(server, shard):
+    index = json.dumps({"weight_map": {"w": shard}}).encode()
+    commit = server.publish(METADATA | UNUSED | {"model.safetensors.index.json": index, shard: b"w"})
+    resolved = resolve(files=hub.WEIGHT_FILES)
+    assert hub.matching_files(resolved.path, ["**/*.safetensors"]) == [resolved.path / shard]
+    server.requests.clear()
+    assert resolve(files=hub.WEIGHT_FILES, revision=commit) == resolved
+    assert server.requests == []

@@ -68,7 +68,7 @@ _TEXT = {
     "starcoder2": {},
     "gemma2": _SLIDING | {"attn_logit_softcapping": 0.5, "final_logit_softcapping": 3.0, "query_pre_attn_scalar": 8},
     "gemma3_text": _SLIDING,
-    "gemma4_text": _SLIDING | {"global_head_dim": 8},
+    "gemma4_text": _SLIDING | {"global_head_dim": 16},
     "cohere2": _SLIDING,
     "olmo3": _SLIDING,
     "exaone4": _SLIDING,
@@ -111,14 +111,15 @@ FAMILIES = tuple(_TEXT)
 _VIT = {"hidden_size": 8, "intermediate_size": 8, "patch_size": 4, "num_hidden_layers": 1, "num_attention_heads": 2}
 _QWEN_VIT = {"hidden_size": 8, "intermediate_size": 8, "patch_size": 4, "depth": 1, "num_heads": 2}
 _QWEN_VIT |= {"out_hidden_size": 32, "num_position_embeddings": 16}
-_PROJECTOR = {"projector_input_dim": 8, "projector_output_dim": 8}
 _VISION = {
     "qwen3_5": ("qwen3_5_text", {"vision_config": _QWEN_VIT}),
     "qwen3_vl": ("qwen3_vl_text", {"vision_config": _QWEN_VIT | {"deepstack_visual_indexes": [0]}}),
     "gemma3": ("gemma3_text", {"vision_config": _VIT | {"image_size": 16}, "mm_tokens_per_image": 4}),
-    "gemma4": ("gemma4_text", {"vision_config": _VIT | {"num_key_value_heads": 2, "head_dim": 4}}),
+    "gemma4": (
+        "gemma4_text",
+        {"vision_config": _VIT | {"num_key_value_heads": 2, "head_dim": 4, "position_embedding_size": 8}},
+    ),
     "mistral3": ("mistral", {"vision_config": _VIT | {"image_size": 16, "head_dim": 4}}),
-    "llama4": ("llama4_text", {"vision_config": _VIT | {"image_size": 16, "vision_output_dim": 8} | _PROJECTOR}),
 }
 VISION_FAMILIES = tuple(_VISION)
 """The `model_type` of vision-language models, which `AutoModelForImageTextToText` builds."""
@@ -153,7 +154,10 @@ def tiny_model(model_type: str, **overrides):
 
 def tiny_checkpoint(folder: Path, model_type: str, *, dtype=torch.float32, **overrides) -> Path:
     """Save `tiny_model` with a ChatML tokenizer."""
-    tiny_model(model_type, **overrides).to(dtype).save_pretrained(folder)
+    model = tiny_model(model_type, **overrides)
+    for parameter in model.parameters():  # Buffers keep their dtype, as in published checkpoints.
+        parameter.data = parameter.data.to(dtype)
+    model.save_pretrained(folder)
     special = ["<s>", "<|im_start|>", "<|im_end|>"]
     tiny_tokenizer(special, bos_token="<s>", eos_token="<|im_end|>", chat_template=CHATML).save_pretrained(folder)
     return Path(folder)

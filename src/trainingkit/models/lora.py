@@ -59,7 +59,7 @@ class LoraSection(Section):
         default=True, description="also train the embeddings of added tokens and of an untrained end-of-turn token"
     )
     skip_fused: bool = Field(
-        default=True, description="leave the layers that Mamba's fused kernels bypass out of the default targets"
+        default=True, description="leave fused layers, such as Mamba's output projection, out of the default targets"
     )
 
     def resolved(self) -> LoraSection:
@@ -116,6 +116,9 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
             found=repr(section.targets or "all-linear"),
             next_step="Name other layers in lora.targets, or set lora.rank = 0 to train all weights.",
         ) from error
+    for layer in _adapter_layers(model).values():
+        if getattr(layer, "tied_adapter", None):  # Pipeline stages can share a parameter, but not its container.
+            layer.trainable_tokens_delta = layer.trainable_tokens_delta.copy()
     if saved is not None:
         saved.load_adapters(model)
     for parameter in head_parameters:
@@ -263,7 +266,7 @@ def _target_layers(model: Any, section: LoraSection, *, excluded: set[int]) -> l
         head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
         linear = [name for name, m in usable.items() if isinstance(m, (nn.Linear, Conv1D)) and m is not head]
         if section.skip_fused:
-            linear = [name for name in linear if not _is_bypassed(model, name)]
+            linear = [name for name in linear if not _is_fused(model, name)]
         convolutions = [name for name, m in usable.items() if isinstance(m, nn.Conv2d) and m.groups == 1]
         selected = {"all-linear": linear or convolutions}
     else:
@@ -277,8 +280,11 @@ def _target_layers(model: Any, section: LoraSection, *, excluded: set[int]) -> l
     return sorted({name for names in selected.values() for name in names})
 
 
-def _is_bypassed(model: nn.Module, name: str) -> bool:
-    """Return whether the model may use a layer's weight without calling the layer."""
+def _is_fused(model: nn.Module, name: str) -> bool:
+    """Return whether an adapter would be bypassed, get no gradient, or wrap more than a matmul."""
+    kind = type(model.get_submodule(name)).__name__
+    if "Router" in kind or "Grouped" in kind or ".indexer." in name:  # A sparse-attention indexer has no gradient.
+        return True
     parent, _, leaf = name.rpartition(".")
     owner = type(model.get_submodule(parent)).__name__
     return leaf in MAMBA_KERNEL_LAYERS and ("Mamba" in owner or owner.endswith("Mixer"))

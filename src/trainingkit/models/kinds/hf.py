@@ -192,11 +192,14 @@ class HfSection(ModelSection):
             yield
         except (ValueError, OSError, RuntimeError, ImportError, KeyError) as error:
             settings = "config.json and model.attn_implementation" if self.attn_implementation else "config.json"
+            next_step = f"Check {settings}, or name the class with model.architecture."
+            if "quantiz" in str(error).lower():
+                next_step = "Use the unquantized model. To save memory, set model.quantization = 'nf4'."
             raise ModelError(
                 f"transformers cannot build this model: {error}",
                 field="model.path",
                 found=str(self.path),
-                next_step=f"Check {settings}, or name the class with model.architecture.",
+                next_step=next_step,
             ) from error
 
     def _check_quantization(self) -> None:
@@ -252,6 +255,8 @@ class HfSection(ModelSection):
         for each in (config, text):
             if hasattr(each, "use_cache"):
                 each.use_cache = False
+        if config.model_type == "rwkv":  # Evaluation would rescale the weights in place, but not their adapters.
+            config.rescale_every = 0
         quantization = getattr(config, "quantization_config", None)
         if bitsandbytes_format(self.pretrained_folder()) is not None:
             del config.quantization_config  # `models.prequantized` reads these weights.
@@ -337,6 +342,8 @@ def _multimodal_class(config: Any) -> str | None:
     """Return the class that loads all of a vision-language checkpoint, or None for any other checkpoint."""
     from transformers.models.auto import modeling_auto as auto
 
+    if config.model_type == "llama4":  # The forward pass of its own class fails in transformers 5.24.
+        return None
     own = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
     text_only = auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.model_type)
     saved_as_text_only = text_only in (config.architectures or ())
