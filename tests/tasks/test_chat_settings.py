@@ -2,11 +2,14 @@
 
 import json
 import os
+import shutil
 import tomllib
+from pathlib import Path
 
 import pytest
 from transformers import AutoTokenizer
 
+from ranks.cli import run_cli
 from support.mock_hub import NAME, mock_hub
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_tokenizer, write_chats, write_rows
 from support.task_oracles import chat_labels
@@ -178,3 +181,10 @@ def test_a_stored_run_keeps_its_samples_and_counts_the_wrong_rows(rows, differin
     assert [f"This affects {differing} rows" in each and "started with" in each for each in info.warnings] == [
         True
     ] * bool(differing)
+
+
+def test_resuming_a_released_run_says_that_its_masks_are_wrong(tmp_path) -> None:
+    saved = shutil.copytree(Path(__file__).parents[1] / "released/saved-2ec2c02", tmp_path / "saved")
+    rows = len((saved / "tools.jsonl").read_text().splitlines())
+    ended = run_cli(["resume", "lora-reasoning", "--set", "run.steps=5"], cwd=saved, deadline_s=200)
+    assert ended.code == 0 and f"This affects {rows} rows (first: tools.jsonl, line 1)" in ended.stdout + ended.stderr

@@ -6,6 +6,12 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
+OUTDATED_ROWS = (
+    "This run keeps the tokens and loss masks that it started with, but some are wrong. To correct them, start a new "
+    "run, without data.preparation = 1."
+)
+"""The start of the warning about rows that a stored run prepares differently than a new one. A resume repeats it."""
+
 
 @dataclass(frozen=True)
 class DataInfo:

@@ -33,6 +33,7 @@ ROLES = chats.ROLES | dict.fromkeys(("ipython", "tool_response", "function_respo
 _CALL_ROLES = ("function_call", "tool_call")
 _CONTENT_KEYS = ("content", "value", "text")
 _WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "learn", "label")
+_OFF, _ON = ("0", "0.0", "false", "no"), ("1", "1.0", "true", "yes")
 _TAGGED_CALL = re.compile(r"</?tool_call>")
 
 
@@ -261,11 +262,11 @@ def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], li
 
 def _is_taught(marked: Mapping[str, Any], notes: list[str]) -> bool:
     """Read the marks by which the various tools exclude a message, or a part of one, from the loss."""
-    marks = [str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None]
-    if any(mark.replace(".", "", 1).isdecimal() and float(mark) not in (0, 1) for mark in marks):
+    marks = {key: str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None}
+    if any(key != "label" and mark not in (*_OFF, *_ON) for key, mark in marks.items()):
         notes.append("An answer's weight is neither 0 nor 1, and counts as 1.")
-    masked = str(marked.get("masked")).lower() in ("true", "1")
-    return not masked and not any(mark in ("0", "0.0", "false", "no") for mark in marks)
+    masked = str(marked.get("masked")).lower() in _ON
+    return not masked and not any(mark in _OFF for mark in marks.values())
 
 
 def _has_parts(content: Any) -> bool:

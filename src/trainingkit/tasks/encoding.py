@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import DataError
 from trainingkit.data import split
 from trainingkit.data.dataset_files import DatasetFiles, cell
@@ -32,10 +33,6 @@ CHARS_PER_TOKEN = 6
 """More than in most text. It only decides when the tokens of a text are counted."""
 BATCH_CHARS = 1 << 20
 PROGRESS_EVERY_S = 3.0
-LEGACY_NOTE = (
-    "This run keeps the tokens and loss masks that it started with (data.preparation = 1), but some were wrong: a new "
-    "run prepares them differently. Start a new run to correct them."
-)
 
 
 @dataclass(frozen=True, eq=False)
@@ -126,7 +123,7 @@ def compared_with(legacy: Encode, current: Encode | None) -> Encode:
 
     def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         pairs = zip(rows, legacy(rows), strict=True)
-        return [replace(old, notes=(LEGACY_NOTE,)) if differs(row, old) else old for row, old in pairs]
+        return [replace(old, notes=(OUTDATED_ROWS,)) if differs(row, old) else old for row, old in pairs]
 
     return encode
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.datainfo import OUTDATED_ROWS, DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.writing import explained_write_errors
@@ -70,6 +70,9 @@ def begin_or_resume(
     other = changed_data_warning(state, data)
     if other is not None:
         notify("data", other)
+    for warning in data.warnings if data else ():
+        if warning.startswith(OUTDATED_ROWS):
+            notify("data", warning)
     restored_steps(state)
     replayed = replay(session, loop, step, state, notify)
     if replayed is None:

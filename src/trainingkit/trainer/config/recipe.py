@@ -366,6 +366,8 @@ def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
             section = None if kind is None else REGISTRIES[name].get(kind, field=f"{name}.kind")
         if older := getattr(section, "OLDER_DEFAULTS", None):
             settings[name] = {key: table.get(key, value) for key, value in older.items()}
+            if name not in stored and isinstance(field.default, Section):  # A missing [lora] means a rank of 0.
+                settings[name] |= field.default.model_dump(exclude_unset=True)
     return settings
 
 
