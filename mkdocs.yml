@@ -28,7 +28,7 @@ plugins:
             show_root_full_path: false
             show_source: false
             members_order: source
-            filters: ["!^_"]
+            filters: ["!^_", "!^(parts|install)$"]  # Two members of Kit are internal.
             docstring_options: {warn_unknown_params: false, warn_missing_types: false}
 nav:
   - Home: README.md
@@ -40,6 +40,9 @@ nav:
       - Examples: examples/README.md
   - How-to guides:
       - Fine-tuning: finetuning.md
+      - Chats: chats.md
+      - LoRA: lora.md
+      - Chat and export: export.md
       - Data: data.md
       - Using compress: compress.md
       - Choosing compression: choosing-compression.md

@@ -103,7 +103,7 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         overrides = [word for setting in SHORT_RUN for word in ("--set", setting)]
         train = ("train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *overrides)
         first, second = start_both("train", "2", *train)
-        first.expect(r"step +0\b.*loss")
+        first.expect(r"Training [\d,]+ of")
         before_training = link_bytes()
         first.expect(rf"step +{STOP_AFTER}/")
         first.process.send_signal(signal.SIGTERM)

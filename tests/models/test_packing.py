@@ -8,7 +8,7 @@ import torch
 import transformers
 from hypothesis import given
 from hypothesis import strategies as st
-from peft import LoraConfig, inject_adapter_in_model
+from peft import LoraConfig, get_peft_model, inject_adapter_in_model
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -99,6 +99,18 @@ def test_adapters_get_the_gradients_of_peft(family):
     speed_up(model, batch)
     assert "LoRA" in [fusion.name for fusion in find_fusions(model)]
     assert_same_step(model, reference, batch)
+
+
+@pytest.mark.parametrize("tied", [False, True])
+def test_trained_rows_of_the_head_get_their_gradient_without_the_full_logits(tied):
+    reference, batch = tiny_model("llama", tie_word_embeddings=tied), chat_batch()
+    rows = batch["labels"][0, 5:7].tolist()
+    tokens = {"embed_tokens": rows} | ({} if tied else {"lm_head": rows})
+    get_peft_model(reference, LoraConfig(r=4, target_modules=["q_proj"], trainable_token_indices=tokens))
+    model = copy.deepcopy(reference)
+    assert speed_up(model, batch).form is Form.SHARED
+    assert_same_step(model, reference, batch)
+    assert model(**batch).logits.call.full is None
 
 
 @pytest.mark.long

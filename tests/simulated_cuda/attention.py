@@ -1,7 +1,7 @@
 """Give device tensors the CPU's fused attention kernel, so that results equal the CPU's and attention is one operator.
 
-ATen would otherwise choose its unfused form, because a CPU build has no fused kernel for CUDA. The variable-length flash
-kernel is simulated with a dense mask, and has the real one's requirements.
+ATen would otherwise choose its unfused form, because a CPU build has no fused kernel for CUDA. The variable-length
+flash kernel is simulated with a dense mask, and has the real one's requirements.
 """
 
 from __future__ import annotations

@@ -89,7 +89,9 @@ def test_token_accuracy_is_the_share_of_answer_tokens_with_the_top_logit(train, 
 @pytest.mark.parametrize("epochs", [1, 3])
 def test_automatic_evaluation_takes_at_most_a_twentieth_of_the_run(samples, epochs):
     recipe = read_recipe("finetune", [f"run.epochs={epochs}"])
-    limit = eval_limit(recipe, DataInfo("chats", "language", "", "", samples, samples))
+    info = DataInfo("chats", "language", "", "", samples, samples, seq_len=700)
+    limit = eval_limit(recipe, info, torch.nn.Linear(10_000, 13_500, device="meta"))
+    assert eval_limit(recipe, info, torch.nn.Linear(100, 100)) == 128
     evaluations = 2 + samples * epochs // 4 // 50
     assert 0.03 < limit * evaluations / 2 / (samples * epochs) <= 0.05
 

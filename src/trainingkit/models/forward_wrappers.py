@@ -86,4 +86,4 @@ def wrapped_slots(module: nn.Module) -> set[Slot | None]:
     chain, forward = module.__dict__.get(_ATTRIBUTE), module.__dict__.get("forward")
     if forward is None:
         return set()
-    return {*chain.wrappers} if forward is chain and not chain.was_patched else {None}
+    return {*chain.wrappers} if chain is not None and forward is chain and not chain.was_patched else {None}

@@ -177,7 +177,7 @@ def _cast(trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], notif
         if before is not None:
             after, count = trained.evaluate(batches, fp32=True)
             available = trained.info.validation_samples
-            total = min(available, eval_limit(trained.recipe, trained.info) or available)
+            total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
             samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
             losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
             notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
@@ -189,7 +189,7 @@ def _timed_batches(trained: TrainedModel, seen: list[Batch]) -> Iterator[Batch]:
     """Yield validation samples until `ROUNDING_CHECK_S` has passed, and append them to `seen`."""
     validation = open_data(trained.recipe).validation
     deadline = time.monotonic() + ROUNDING_CHECK_S
-    for batch in eval_batches(validation, 1, limit=eval_limit(trained.recipe, trained.info)):
+    for batch in eval_batches(validation, 1, limit=eval_limit(trained.recipe, trained.info, trained.model)):
         seen.append(batch)
         yield batch
         if time.monotonic() > deadline:

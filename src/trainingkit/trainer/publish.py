@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Any
 
-from trainingkit import __version__
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.records import EvalRecord, StartRecord, StepRecord, read_records
+from trainingkit.core.version import __version__
 from trainingkit.models.export import ADAPTER_CONFIG, patched_view
 from trainingkit.models.export_files import BASE_CARD, CARD, read_json
 from trainingkit.trainer.setup.load_model import TrainedModel

@@ -93,6 +93,7 @@ class Trainer:
         self.recipe = resolve_recipe(with_stored_defaults(given, run))
         self._run = run
         self._place: Place | None = None
+        self._eval_samples: int | None = None
         self._callbacks = check_callbacks(callbacks)
 
     def fit(self, *, capture: bool = False, joins: bool = False) -> FitResult:
@@ -121,7 +122,7 @@ class Trainer:
         kit, corpus = self.begin(capture=capture, joins=joins, stop=stop, callbacks=[early_stopping])
         kit.may_begin_anew(time.monotonic() - began_s)
         with kit:
-            metrics = _train(kit, corpus, self.recipe, early_stopping)
+            metrics = _train(kit, corpus, self.recipe, early_stopping, self._eval_samples)
         if kit.begins_anew:
             self._run = kit.session.run
             self._place = kit.session.place if kit.session.is_elastic else None
@@ -185,6 +186,7 @@ class Trainer:
         recipe = with_total_steps(recipe, corpus.info, session)
         model = _build_model(recipe, corpus, session.run)
         finetuning = _describe_finetuning(recipe, model)
+        self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         prepared = prepare_model(model, recipe, session, corpus)
         model, placed, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
@@ -243,11 +245,10 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
         return recipe.build_model(corpus.info, weights=False, deferred=True)
 
 
-def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping) -> dict[str, float]:
+def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping, samples: int | None) -> dict[str, float]:
     """Train, evaluating at `eval.first_step`, every `eval.every` steps and at the end. Return the last metrics."""
 
     def evaluate() -> None:
-        samples = eval_limit(recipe, corpus.info)
         kit.evaluate(lambda: eval_batches(corpus.validation, recipe.batch.size, *kit.session.data_shard, samples))
 
     def evaluation_due() -> bool:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from trainingkit.tuning.turns import BUDGET_S
+
 Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
 
@@ -21,6 +23,7 @@ class Choice:
         reference: Computes the expected result. By default, the `usual` candidate does.
         tolerance: The allowed error relative to the reference's norm. 0 requires bitwise equality.
         sources: Packages or modules whose source code is part of the cache key.
+        budget_s: The time after which no further round starts, once the fewest rounds are done.
     """
 
     name: str
@@ -31,6 +34,7 @@ class Choice:
     reference: Candidate | None = None
     tolerance: float = 0.0
     sources: tuple[str, ...] = ()
+    budget_s: float = BUDGET_S
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,9 @@ def measure(choice: Choice) -> Winner | None:
         LOG.warning("%s: %s is not used because %s", choice.name, name, reason)
     if not valid:
         return None
-    seconds = time_interleaved(valid, wait=wait) if len(valid) > 1 else {name: [first[name]] for name in valid}
+    seconds = {name: [first[name]] for name in valid}
+    if len(valid) > 1:
+        seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s)
     taken = select_fastest(seconds, choice.usual)
     others = sorted(seconds.keys() - {taken}, key=lambda name: median(seconds[name]))
     baseline = choice.usual if choice.usual in others else next(iter(others), "")

@@ -34,13 +34,15 @@ class ChunkedHead:
     def __call__(self, forward: Forward, hidden: torch.Tensor) -> Any:
         """Return the head's logits, lazily if possible."""
         head, device = self._head, hidden.device.type
-        shape = torch.Size((*hidden.shape[:-1], head.out_features))
+        shape = torch.Size((*hidden.shape[:-1], _linear(head).out_features))
         if self._calls is None or self._needed_by or shape.numel() < self._min_logits:
             return forward(hidden)
         if head._forward_hooks or head._backward_hooks or hidden.dtype == torch.float64:  # hooks expect a tensor
             return forward(hidden)
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
         stored: Any = head._parameters  # bf16 weights are upcast slice by slice
+        if _linear(head) is not head:
+            stored = {"weight": head.weight, "bias": _linear(head).bias}
         generation = self._generation
         self._calls.append(
             HeadCall(
@@ -77,11 +79,11 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
         fused: Compute logits only for labeled tokens, together with their gradient.
     """
     head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
-    if mode == "off" or (mode == "auto" and getattr(head, "out_features", 0) < LARGE_VOCABULARY):
+    if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
         return None
     if head is None:
         return _notice("the model does not return an output head from `get_output_embeddings`")
-    if type(head) is not nn.Linear or "weight" not in head._parameters:
+    if type(_linear(head)) is not nn.Linear or "weight" not in _linear(head)._parameters:
         return _notice("the output head has an adapter or is not a plain linear layer")
     if tensor_parallel:
         return _notice("it does not support parallel.tensor")
@@ -94,6 +96,11 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
 def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
     """Return the wrappers that `chunk_loss` has installed in a model."""
     return [vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)]
+
+
+def _linear(head: Any) -> Any:
+    """Return the layer inside peft's wrapper for trained rows, whose own `weight` is the merged matrix, or `head`."""
+    return head.original_module if type(head).__name__ == "TrainableTokensWrapper" else head
 
 
 def _notice(reason: str) -> str:

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.core.logging import LOG
-from trainingkit.data.padding import IGNORED
 from trainingkit.device import is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
+from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import NotPackableError, verified_varlen_dtypes
 from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
 

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from trainingkit.data.padding import IGNORED
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
+from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import Segments, register_packed_attention
 from trainingkit.models.packing.layout import (
     Layout,

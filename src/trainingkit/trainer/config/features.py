@@ -41,6 +41,8 @@ class Feature(enum.Enum):
     TUNE = "run.tune"
     COMPILE = "run.compile = 'on'"
     AUTO_COMPILE = "run.compile = 'auto'"
+    PACKING = "batch.packing"
+    FUSED = "run.fused_kernels"
     RESTARTS = "run.restarts"
     MIN_WORKERS = "run.min_workers"
     GRACE = "run.grace_s"
@@ -89,6 +91,7 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
         Feature.TUNE: run.tune,
         Feature.COMPILE: run.compile == "on",
         Feature.AUTO_COMPILE: run.compile == "auto" and run.tune,
+        Feature.FUSED: run.fused_kernels != "off",
         Feature.RESTARTS: run.restarts > 0,
         Feature.MIN_WORKERS: run.min_workers is not None,
         Feature.MIN_HOSTS: config.membership.min_hosts > 0,
@@ -120,6 +123,7 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.SMALL_STATES: getattr(recipe.optimizer_section(), "states", None) == "8bit",
         Feature.MUON: recipe.optimizer.get("kind") == "muon",
         Feature.PER_HOST_DATA: recipe.data_section().per_host,
+        Feature.PACKING: recipe.batch.packing != "off",
         Feature.LORA: recipe.lora.rank > 0,
         Feature.QUANTIZED: recipe.quantization is not None,
     }

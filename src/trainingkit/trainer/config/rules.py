@@ -205,6 +205,22 @@ RULES: tuple[Rule, ...] = (
     NO_COMPILE,
     Rule(
         Status.DEGRADED,
+        F.PACKING,
+        MESH,
+        "Padding is computed.",
+        "Use whole replicas, or batch.size = 1 with step.accumulate.",
+        at_run_time=True,
+    ),
+    Rule(
+        Status.DEGRADED,
+        F.FUSED,
+        (*MESH, F.SELECTIVE, F.COMPILE),
+        "The layers run their own code. The loss stays fused, except with tensor or pipeline parallelism.",
+        "Use whole replicas, with full checkpointing if any.",
+        at_run_time=True,
+    ),
+    Rule(
+        Status.DEGRADED,
         F.FP8,
         (F.TENSOR,),
         "Tensor-parallel layers do not compute in fp8.",

@@ -89,7 +89,7 @@ class MemorySection(Section):
     chunked_loss: Literal["auto", "on", "off"] = Field(
         default="auto",
         description="compute the loss without the full logits; 'auto' does so for vocabularies of at least 16,384 "
-        "tokens in batches with at least 64 MiB of logits; default in `attach`: 'off'",
+        "tokens; default in `attach`: 'off'",
     )
 
     @field_validator("budget")
@@ -124,7 +124,7 @@ class EvalSection(Section):
     )
     samples: NonNegativeInt | Literal["auto"] = Field(
         default=256,
-        description="validation samples, evenly spread; 0: all; 'auto': 4 to 128, as many as take about 5% of the run",
+        description="validation samples, evenly spread; 0: all; 'auto': as many as take about 5% of the run, up to 128",
     )
     patience: int = Field(default=0, ge=0, description="stop after this many evaluations without improvement; 0: never")
     prompt: str | None = Field(

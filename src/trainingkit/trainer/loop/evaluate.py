@@ -20,6 +20,7 @@ from torch.nn.functional import cross_entropy
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.chunked_loss import LazyLogits
+from trainingkit.models.facts import describe_model
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.uneven_batches import repeat_last_batch
@@ -37,8 +38,10 @@ from trainingkit.trainer.loop.batch import (
 )
 from trainingkit.trainer.loop.loss import call_model, find_loss
 
-AUTO_SHARE, AUTO_SAMPLES = 0.05, (4, 128)
-"""With `eval.samples = "auto"`: the share of a run's time for evaluation, and the fewest and the most samples."""
+AUTO_SHARE, AUTO_MAX_SAMPLES = 0.05, 128
+"""With `eval.samples = "auto"`: the share of a run's time for evaluation, and the most samples."""
+NEGLIGIBLE_FLOPS = 10**11
+"""An evaluation of this size takes about a second on one CPU core, so "auto" allows it in a run of any length."""
 FORWARD_COST = 0.5
 """The time to evaluate a sample, relative to training on it with LoRA. With all weights it is a third."""
 
@@ -66,7 +69,7 @@ class _Sums(NamedTuple):
     scored: float = 0.0
 
 
-def eval_limit(recipe: Recipe, info: DataInfo) -> int | None:
+def eval_limit(recipe: Recipe, info: DataInfo, model: nn.Module) -> int | None:
     """Return the number of samples that each evaluation of a run uses, or None for all.
 
     "auto" is worked out for one worker, so the samples do not change with the workers. More workers only lower the
@@ -77,7 +80,8 @@ def eval_limit(recipe: Recipe, info: DataInfo) -> int | None:
     steps = recipe.total_steps(info, 1)
     evaluations = 2 + (steps // recipe.eval.every if recipe.eval.every else 0)
     affordable = int(AUTO_SHARE * steps * recipe.batch.size * recipe.step.accumulate / (FORWARD_COST * evaluations))
-    return min(max(affordable, AUTO_SAMPLES[0]), AUTO_SAMPLES[1])
+    sample_flops = 2 * describe_model(model)["parameters"] * (info.seq_len or 256)
+    return min(max(affordable, NEGLIGIBLE_FLOPS // max(1, sample_flops), 1), AUTO_MAX_SAMPLES)
 
 
 def evaluate(

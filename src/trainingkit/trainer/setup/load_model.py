@@ -65,6 +65,8 @@ def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
     """
     seed_all(recipe.run.seed)
     model: Any = recipe.build_model(info, deferred=True)
+    for key in recipe.lora.ignored_keys():
+        LOG.warning("%s has no effect without %s.", key, "lora.adapter" if "adapter" in key else "lora.rank")
     if added_tokens(model) and not recipe.lora.rank and not model.get_input_embeddings().weight.requires_grad:
         LOG.warning("The embeddings of the added tokens are not trained, because model.freeze names them.")
     if recipe.freezes_weights and recipe.model_section().is_pretrained():

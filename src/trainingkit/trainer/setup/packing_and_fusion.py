@@ -169,6 +169,7 @@ class _KernelChooser:
             reference=candidates[REFERENCE],
             tolerance=self._tolerance(fusion),
             sources=("trainingkit.models.fused",),
+            budget_s=0.05,  # The first step is waiting.
         )
 
     def _tolerance(self, fusion: Fusion) -> float:
@@ -187,7 +188,7 @@ class _Candidate:
     implementation: str
     tokens: int
     session: Session
-    weights: str
+    weights: str | None
     _trial: Any = None
     _upstream: Any = None
 

@@ -221,7 +221,7 @@ class Runtime:
             notify=notify,
             placed=state.parallel,
             budgeted=config.memory.budget is not None,
-            validation=f"{state.data.sha256}:{eval_limit(config, state.data) or 0}"
+            validation=f"{state.data.sha256}:{eval_limit(config, state.data, state.model) or 0}"
             if state.data and isinstance(config, Recipe)
             else "",
         )
