@@ -62,6 +62,18 @@ def test_dora_on_a_4_bit_base_computes_what_it_exports(tmp_path, family):
     assert_same_logits(load_trained(tmp_path / "run").model, AUTO.from_pretrained(export(tmp_path, merge=True)))
 
 
+@pytest.mark.parametrize(
+    ("setting", "warning"),
+    [
+        ("lora.dora=true", "lora.dora has no effect without lora.rank"),
+        ("model.freeze=embed_tokens", "added tokens are not trained"),
+    ],
+)
+def test_a_setting_that_cannot_take_effect_is_reported(tmp_path, base, caplog, setting, warning):
+    initial_model(tmp_path, base, "lora.rank=0", setting, vocab_size=301, added_token_ids=(300,))
+    assert warning in caplog.text
+
+
 def test_older_runs_keep_their_adapters_on_mamba_projections():
     names = {}
     for skip in (False, True):

@@ -194,3 +194,11 @@ def test_the_trainer_keeps_a_t4_in_fp16_with_packing_and_fused_kernels(tmp_path,
     with formats_of_a_t4(), no_bf16, matmuls:
         Trainer("finetune", run_settings(tmp_path, base, *settings), callbacks=[Observer()]).fit()
     assert shares[-1] > 0.9
+
+
+@pytest.mark.gpu(1, simulated=True)
+@pytest.mark.parametrize(("capability", "extra"), [("8.0", "data.added_tokens=parcel"), ("7.5", "run.steps=4")])
+def test_a_gpu_keeps_the_base_in_bf16_by_default(tmp_path, base, monkeypatch, capability, extra):
+    monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
+    settings = run_settings(tmp_path, base, "precision.compute=auto", "run.device=auto", extra)
+    assert dtypes_in_training(settings) == {"torch.bfloat16"}

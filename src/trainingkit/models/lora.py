@@ -62,6 +62,11 @@ class LoraSection(Section):
         default=True, description="leave fused layers, such as Mamba's output projection, out of the default targets"
     )
 
+    def ignored_keys(self) -> list[str]:
+        """Return the keys that are set but have no effect, because LoRA or `adapter` is off."""
+        keys = [] if self.rank else ["dropout", "rslora", "dora"]
+        return [f"lora.{key}" for key in [*keys, *([] if self.adapter else ["adapter_revision"])] if getattr(self, key)]
+
     def resolved(self) -> LoraSection:
         """Return these settings with the shape of `adapter`, and its absolute path or its commit.
 

@@ -35,7 +35,8 @@ class Autocast:
         """Compute the layer's output."""
         with torch.autocast(self.device, dtype=self.dtype):
             stored: Any = layer._parameters
-            if isinstance(layer, nn.Linear) and not any(each.requires_grad for each in layer.parameters()):
+            is_linear = issubclass(type(layer), nn.Linear)
+            if is_linear and not any(each.requires_grad for each in layer.parameters()):
                 output: Any = _FrozenLinear.apply(x.to(self.dtype), stored["weight"], stored["bias"])
                 return output.to(x.dtype)
             return type(layer).forward(layer, x).to(x.dtype)
