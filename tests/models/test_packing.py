@@ -259,7 +259,7 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
 
     reference = tiny_model(family, initializer_range=0.05).cuda()
     model, batch = copy.deepcopy(reference), {name: value.cuda() for name, value in chat_batch().items()}
-    if torch.bfloat16 not in speed_up(model, batch).remover.varlen_dtypes:
+    if not speed_up(model, batch).remover.varlen.allows(torch.bfloat16, 8) and family != "gpt_oss":
         assert torch.cuda.get_device_capability() < (8, 0)
         return
     seen, kernel = [], varlen.varlen_attn

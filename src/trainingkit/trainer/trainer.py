@@ -229,6 +229,8 @@ def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:
     text = (
         f"Training {counts['trainable']:,} of {counts['parameters']:,} parameters{method}, peak learning rate {lr:g}."
     )
+    if any("trainable_tokens" in name for name, _ in model.named_parameters()):
+        text += " The embeddings of tokens that the model does not know yet are trained too."
     if pretrained and not recipe.freezes_weights and recipe.optimizer["kind"] != "sgd" and lr > 1e-3:
         text += " A rate this high usually damages pretrained weights; try optimizer.lr=2e-5."
     return text

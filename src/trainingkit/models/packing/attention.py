@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -37,17 +38,35 @@ class NotPackableError(Exception):
     """The model's attention cannot run on a packed row. The message says why."""
 
 
+class VarlenSupport:
+    """The dtypes and head sizes for which the variable-length kernel has been verified on this device."""
+
+    def __init__(self) -> None:
+        self._requested: set[int] = set()
+        self._verified: set[tuple[torch.dtype, int]] = set()
+
+    def allows(self, dtype: torch.dtype, head_dim: int) -> bool:
+        """Return whether the kernel may be used, and note the head size for `verify`."""
+        self._requested.add(head_dim)
+        return (dtype, head_dim) in self._verified
+
+    def verify(self, device: torch.device) -> None:
+        """Compare the kernel with separate samples, for each head size that the model has used so far."""
+        for dtype, head_dim in product((torch.bfloat16, torch.float16), self._requested if is_gpu(device) else ()):
+            try:
+                if all(_varlen_matches(device, dtype, head_dim, causal=causal) for causal in (True, False)):
+                    self._verified.add((dtype, head_dim))
+            except (RuntimeError, TypeError, ImportError) as error:  # Flash attention needs compute capability 8.0.
+                LOG.info("Variable-length attention is not available in %s: %s", dtype, error)
+
+
 @dataclass(frozen=True)
 class Segments:
-    """Which keys the queries of a packed row may attend to. The two layouts differ in cross-attention.
-
-    Attributes:
-        varlen_dtypes: The dtypes in which the variable-length kernel has been verified.
-    """
+    """Which keys the queries of a packed row may attend to. The two layouts differ in cross-attention."""
 
     queries: Layout
     keys: Layout
-    varlen_dtypes: frozenset[torch.dtype] = frozenset()
+    varlen: VarlenSupport = field(default_factory=VarlenSupport)
 
     def as_mask(self) -> Tensor:
         """Return an `attention_mask` without padding that carries these segments to the model's mask function."""
@@ -136,20 +155,6 @@ def register_packed_attention(base: str) -> str:
     return name
 
 
-def verified_varlen_dtypes(device: torch.device, head_dim: int) -> frozenset[torch.dtype]:
-    """Return the dtypes in which the variable-length kernel runs on this device and matches separate samples."""
-    if not is_gpu(device):
-        return frozenset()
-    verified: set[torch.dtype] = set()
-    for dtype in (torch.bfloat16, torch.float16):
-        try:
-            if all(_varlen_matches(device, dtype, head_dim, causal=causal) for causal in (True, False)):
-                verified.add(dtype)
-        except (RuntimeError, TypeError, ImportError) as error:  # Flash attention needs compute capability 8.0.
-            LOG.info("Variable-length attention is not available in %s: %s", dtype, error)
-    return frozenset(verified)
-
-
 def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:
     viewed = getattr(attention_mask, "_base", None)  # GPT-2 passes a view of the mask.
     segments = getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
@@ -192,10 +197,8 @@ def _attend(
 def _suits_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
     dim = rows[0].shape[-1]
     return (
-        _compute_dtype(rows[0]) in mask.segments.varlen_dtypes
+        mask.segments.varlen.allows(_compute_dtype(rows[0]), dim)
         and all(row.shape[-1] == dim for row in rows)
-        and dim % 8 == 0
-        and dim <= 256
         and not options.get("dropout")
         and options.get("softcap") is None
         and mask.is_plain

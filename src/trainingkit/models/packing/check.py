@@ -14,7 +14,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.masking import IGNORED
-from trainingkit.models.packing.attention import NotPackableError, verified_varlen_dtypes
+from trainingkit.models.packing.attention import NotPackableError
 from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
 
 TOLERANCE = 1e-4
@@ -77,9 +77,7 @@ def remove_padding(
         return PackingResult(form, failure)
     if form is Form.SORTED:
         return PackingResult(form, reason or failure, remover)
-    config = model.config.get_text_config()
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    remover.varlen_dtypes = verified_varlen_dtypes(device, head_dim)
+    remover.varlen.verify(device)
     return PackingResult(form, "", remover)
 
 

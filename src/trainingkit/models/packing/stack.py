@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.masking import IGNORED
-from trainingkit.models.packing.attention import Segments, register_packed_attention
+from trainingkit.models.packing.attention import Segments, VarlenSupport, register_packed_attention
 from trainingkit.models.packing.layout import (
     Layout,
     group_by_length,
@@ -50,14 +50,14 @@ class PaddingRemover:
     """Installs itself on a model, whose stacks then compute batches in the given `form`.
 
     Attributes:
-        varlen_dtypes: The dtypes in which attention may use the variable-length kernel.
+        varlen: Where attention may use the variable-length kernel.
         call_cost: The number of padding tokens that are worth another call of a stack in the `SORTED` form.
         computed_tokens: The number of tokens that the stacks have computed in a form other than `PADDED`.
     """
 
     def __init__(self, model: Any) -> None:
         self.form = Form.PADDED
-        self.varlen_dtypes: frozenset[torch.dtype] = frozenset()
+        self.varlen = VarlenSupport()
         self.call_cost = 0
         self.computed_tokens = 0
         self._has_encoder = bool(model.config.is_encoder_decoder)
@@ -152,10 +152,10 @@ class PaddingRemover:
             name: _to_row(value, layout, places) if name not in (_MEMORY, _MEMORY_MASK) else value
             for name, value in inputs.items()
         }
-        packed["attention_mask"] = Segments(layout, layout, self.varlen_dtypes).as_mask()
+        packed["attention_mask"] = Segments(layout, layout, self.varlen).as_mask()
         if memory is not None:
             packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.places))
-            packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen_dtypes).as_mask()
+            packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen).as_mask()
         self.set_packed_attention(True)
         output = _to_padded([forward(**packed)], layout, layout.sources)
         self.computed_tokens += len(layout.places)

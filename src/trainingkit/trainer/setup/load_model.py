@@ -30,6 +30,7 @@ from trainingkit.trainer.config.recipe import Recipe, load_run_recipe
 from trainingkit.trainer.loop.evaluate import evaluate
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.packing_and_fusion import apply_packing
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
 from trainingkit.trainer.setup.preprocessing import saved_data_info
 
@@ -133,8 +134,9 @@ def evaluate_run(
 
 
 def _evaluate_trained(trained: TrainedModel, samples: int | None) -> dict[str, Any]:
-    validation = open_data(trained.recipe).validation
-    metrics, count = trained.evaluate(eval_batches(validation, trained.recipe.batch.size, limit=samples))
+    corpus = open_data(trained.recipe)
+    apply_packing(trained.model, trained.recipe, corpus, trained.device)
+    metrics, count = trained.evaluate(eval_batches(corpus.validation, trained.recipe.batch.size, limit=samples))
     return {"step": trained.step, "metrics": metrics, "samples": count}
 
 
