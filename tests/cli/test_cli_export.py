@@ -278,6 +278,14 @@ def test_an_upload_is_private_and_replaces_the_previous_one(command, lora, hub, 
     assert hub.uploaded == files_in(tmp_path / "merged")
 
 
+def test_private_files_beside_a_local_base_are_not_uploaded(command, hub, tmp_path):
+    base = published_model(tmp_path / "base")
+    (base / "token[1].txt").write_text("secret")
+    output = export(command, finetune(base, tmp_path), "merged", "--merge", "--push-to-hub", "tuned")
+    assert "are not uploaded: ['token[1].txt']" in output
+    assert files_in(tmp_path / "merged").keys() - hub.uploaded.keys() == {"token[1].txt"}
+
+
 def test_a_public_repository_needs_consent_and_a_failed_upload_keeps_the_export(command, lora, hub, tmp_path):
     hub.private, hub.gated = False, True
     refused = command("export", lora[1], "out", "--push-to-hub", "me/tuned")

@@ -65,7 +65,7 @@ def run_rank(context: Context, job: Job) -> Record:
     if job.case.compile == "compiled" and not job.resumes:
         torch.compiler.reset()
 
-    call_cost = attention.GPU_CALL_COST if job.groups_like_a_gpu else attention.CPU_CALL_COST
+    call_cost = attention.GPU_ATTENTION_COST if job.groups_like_a_gpu else attention.CPU_ATTENTION_COST
 
     def observed_step(kit: Kit, loss_fn: Any, batch: Any) -> float:
         with record.micro_batch(kit.step_number + 1, batch):
@@ -74,7 +74,7 @@ def run_rank(context: Context, job: Job) -> Record:
     with (
         contextlib.redirect_stdout(screen),
         mock.patch.object(Kit, "step", observed_step),
-        mock.patch.object(attention, "CPU_CALL_COST", call_cost),
+        mock.patch.object(attention, "CPU_ATTENTION_COST", call_cost),
         mock.patch.object(session, "host_key", os.getcwd),  # ranks on one host would agree on one run folder
         mock.patch.object(session, "has_fast_bf16", lambda: True),  # fp8 layers are surrounded by bf16 on every CPU
         mock.patch.object(build, "LossScaler", functools.partial(LossScaler, LOSS_SCALE)),

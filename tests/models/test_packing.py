@@ -214,6 +214,29 @@ def test_generation_and_unusual_batches_run_as_before():
     assert remover.computed_tokens == 0
 
 
+def test_an_unpacked_call_may_come_between_forward_and_recomputation():
+    reference, batch = tiny_model("llama"), chat_batch()
+    model = copy.deepcopy(reference)
+    checkpoint_blocks(model, model.model.layers, "full")
+    speed_up(model, batch)
+    loss = model(**batch).loss
+    twin = transformers.AutoModelForCausalLM.from_config(copy.deepcopy(model.config))
+    twin.load_state_dict(reference.state_dict())
+    for each in (model, twin):
+        torch.testing.assert_close(each(batch["input_ids"]).logits, reference(batch["input_ids"]).logits)
+    loss.backward()
+
+
+@pytest.mark.parametrize("limit", [89, 90])
+def test_longrope_keeps_the_frequencies_of_the_padded_length(limit):
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    reference = tiny_model("phi3", original_max_position_embeddings=limit, rope_parameters=rope)
+    model, batch = copy.deepcopy(reference), chat_batch()
+    remover = speed_up(model, batch).remover
+    assert_same_step(model, reference, batch)
+    assert bool(remover.computed_tokens) == (limit == 90)
+
+
 def test_a_model_that_mixes_its_samples_keeps_its_padding():
     model = tiny_model("llama")
     model.model.norm.register_forward_hook(lambda _module, _args, output: output - output.mean((0, 1)))

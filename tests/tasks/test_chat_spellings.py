@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from support.pretrained import tiny_tokenizer, write_rows
 from trainingkit.core.errors import DataError
 from trainingkit.data.chats import pair_format
+from trainingkit.data.conversations import detect_layout, read_conversation
 from trainingkit.data.rows import Row
 from trainingkit.data.sample_cache import DroppedRow
 from trainingkit.tasks.chat_samples import ChatEncoder
@@ -200,3 +201,26 @@ def test_a_malformed_row_never_crashes_the_encoder() -> None:
         assert isinstance(result, DroppedRow) or (result.sequences["labels"] != -100).any()
 
     check()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"name": "Bob", "role": "user"}',
+        '{"from": "system", "text": "disk full"}',
+        '{"role": "assistant", "content": "hi"}',
+        json.dumps([Q, YES]),
+    ],
+)
+def test_text_that_looks_like_messages_stays_text(text):
+    for prompt, answer in ((text, "Done."), ("Write it as JSON.", text)):
+        row = Row({"prompt": prompt, "completion": answer}, Path("chats.jsonl"), 1)
+        messages = read_conversation(row, detect_layout(row)).messages
+        assert messages == [say("user", prompt), say("assistant", answer)]
+
+
+@pytest.mark.parametrize("column", [{"history": "asthma since 2010"}, {"tools": "hammer, saw"}, {"video": "Lecture 3"}])
+def test_a_description_in_a_reserved_column_is_reported(column):
+    row = Row({"prompt": "Saws?", "completion": "Yes.", **column}, Path("chats.jsonl"), 1)
+    conversation = read_conversation(row, detect_layout(row))
+    assert conversation.messages == [Q, YES] and "plain text" in conversation.notes[0]

@@ -11,7 +11,7 @@ from support.pretrained import write_chats
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.evaluation import eval_batches
-from trainingkit.models.fused import COMPILED, REFERENCE, find_fusions, fusion, norm
+from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
 from trainingkit.trainer.config.recipe import read_recipe
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.setup import packing_and_fusion
@@ -58,6 +58,27 @@ def test_the_defaults_train_like_padded_batches_and_say_what_they_do(train):
     assert fast.events["packing"].startswith("Samples are packed")
     assert fast.events["fused_kernels"] == "Fused kernels: LoRA, gated MLP, RMSNorm, rotary embeddings."
     assert ordered.events["packing"] == "Samples are sorted by length to avoid padding."
+
+
+def test_adapters_that_cannot_be_fused_are_reported(train):
+    assert "LoRA is not fused" in train("run", "lora.dropout=0.1").events["fused_kernels"]
+
+
+def test_partial_rotary_embeddings_are_fused():
+    (layers,) = [each for each in find_fusions(tiny_model("glm4_moe")) if each.name == "rotary embeddings"]
+    fused, reference = (layers.trial(name, 8, torch.device("cpu")).forward() for name in (FUSED, REFERENCE))
+    torch.testing.assert_close(fused, reference)
+    assert fused[0].grad_fn.next_functions[0][0].name() == "_FusedRotaryBackward"
+
+
+def test_the_check_upcasts_the_experts_of_one_layer_at_a_time():
+    model, seen = tiny_model("qwen3_moe").bfloat16(), []
+    experts = [layer.mlp.experts for layer in model.model.layers]
+    with torch.no_grad(), packing_and_fusion._in_fp32(model):
+        for each in experts:
+            each.register_forward_pre_hook(lambda *_: seen.append([own.down_proj.dtype for own in experts]))
+        model(torch.tensor([[1, 2, 3]]))
+    assert seen == [[torch.float32, torch.bfloat16], [torch.bfloat16, torch.float32]]
 
 
 def test_a_model_that_cannot_be_packed_gives_the_reason(train):

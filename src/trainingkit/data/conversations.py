@@ -15,6 +15,7 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from trainingkit.data import chats
@@ -34,6 +35,7 @@ _CALL_ROLES = ("function_call", "tool_call")
 _CONTENT_KEYS = ("content", "value", "text")
 _WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "learn", "label")
 _OFF, _ON = ("0", "0.0", "false", "no"), ("1", "1.0", "true", "yes")
+_NOT_PROSE = re.compile(r"""^(?:[\[{"]|(?:https?|s3|gs|data|file):|\S{256}|(?:null|None|nan)$)|\.\w{3,4}$""")
 _TAGGED_CALL = re.compile(r"</?tool_call>")
 
 
@@ -94,7 +96,8 @@ def as_turns(value: Any) -> list[Any] | None:
     if not isinstance(first, dict) or not {"role", "from"} & first.keys():
         return None
     # An answer that is written in JSON may have a key called "role" too.
-    return turns if not isinstance(value, str) or _speaker(first) in ROLES else None
+    is_message = _speaker(first) in ROLES and {*_CONTENT_KEYS, "tool_calls", "function_call"} & first.keys()
+    return turns if not isinstance(value, str) or is_message else None
 
 
 def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> Conversation:
@@ -109,7 +112,10 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
         raise ValueError(f"it has no column {layout.body[0]!r}")
     columns = {name.strip().lower(): value for name, value in row.values.items()}
-    notes = _check_columns(columns, named=named)
+    prose = [name for name in ("history", "tools", "functions", *MEDIA_COLUMNS) if _is_prose(columns.get(name))]
+    columns = {name: value for name, value in columns.items() if name not in prose}
+    notes = [f"The column {name!r} holds plain text, and is not shown to the model." for name in prose]
+    notes += _check_columns(columns, named=named)
     turns = [decoded(turn) for turn in _turns(row, layout, decoded(columns.get("history")))]
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
     filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
@@ -125,6 +131,11 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     variables = without_nulls(variables)
     tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), filled)
     return Conversation(messages, tools, variables, notes)
+
+
+def _is_prose(value: Any) -> bool:
+    """Return whether a cell is a description, as opposed to JSON, a URL or the name of a file."""
+    return isinstance(value, str) and bool(value.strip()) and not _NOT_PROSE.search(value.strip()[:4096])
 
 
 def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
@@ -159,18 +170,29 @@ def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
         if not isinstance(turns, list):
             raise ValueError(f"the conversation is of type {type(turns).__name__}, not a list of messages")
         return turns if not history else [*_history(history), *turns]
-    answer = as_turns(last) or [{"role": "assistant", "content": last}]
-    if context := as_turns(prompts[0]):
+    context, answer = as_turns(prompts[0]), as_turns(last)
+    # Text that looks like messages is what the user wrote, unless both cells do or a CSV file holds a list.
+    if isinstance(prompts[0], str) and not (_is_list_text(prompts[0]) and (answer or _is_csv(row))):
+        context = None
+    if isinstance(last, str) and not (context or (_is_list_text(last) and _is_csv(row))):
+        answer = None
+    answer = answer or [{"role": "assistant", "content": last}]
+    if context:
         context = [{**turn, "weight": 0} if isinstance(turn, dict) else turn for turn in map(decoded, context)]
     else:
         parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
         context = [{"role": "user", "content": "\n\n".join(parts)}]
-    if _speaker(decoded(answer[0])) in (
-        "system",
-        "user",
-    ):  # The answer column repeats the prompt, as `chosen` often does.
+    if _speaker(decoded(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
         return answer if len(context) == 1 else [*context, *answer[len(context) :]]
     return [*_history(history or []), *context, *answer]
+
+
+def _is_list_text(text: str) -> bool:
+    return isinstance(_transposed(decoded(text)), list)
+
+
+def _is_csv(row: Row) -> bool:
+    return bool({".csv", ".tsv"} & {suffix.lower() for suffix in Path(row.path).suffixes})
 
 
 def _history(history: Any) -> list[Any]:

@@ -387,8 +387,9 @@ class Kit:
 
     def _after_evaluation(self, loss: float) -> None:
         state, runtime = self._state, self._runtime
-        config = state.config
-        is_baseline = isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps
+        config, is_baseline = state.config, False
+        if isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps:
+            is_baseline = not config.eval.every or state.step % config.eval.every != 0
         if runtime.engine.between_steps and not (state.restarting or self._closed or is_baseline):
             runtime.saving.save_if_best(state.step, loss)
         self._agree_on_finish()

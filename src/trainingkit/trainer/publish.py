@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import re
 import shlex
 from collections.abc import Iterator
@@ -28,6 +29,12 @@ _PIPELINES = {
 }
 _REPLACED_FILES = ["model*.safetensors*", "adapter_*", "config.json", "model_config.json", "chat_template.*"]
 """Files of an earlier upload that would take precedence over the new ones."""
+_MODEL_FILES = re.compile(
+    r"\.(safetensors(\.index\.json)?|gguf|py|jinja|model|spm|tiktoken)$|(^|_)config(_\w+)?\.json$"
+    r"|^(readme|licen[cs]e|notice|use_policy|tokenizer|vocab\.|chat_template\.)"
+    r"|^(modelfile|merges\.txt|bpe\.codes|(special_tokens_map|added_tokens|tekken|params|modules)\.json)$"
+)
+"""The lowercase names of files that are uploaded. A local base's folder may also hold private notes or data."""
 
 
 def write_model_card(trained: TrainedModel, folder: Path, *, is_adapter: bool) -> None:
@@ -184,6 +191,12 @@ def create_repository(name: str, *, public: bool) -> str:
     return name
 
 
+def withheld_files(folder: Path) -> list[str]:
+    """Return the files of an export that are not known parts of a model, and are therefore not uploaded."""
+    files = (path for path in folder.rglob("*") if path.is_file() and not _MODEL_FILES.search(path.name.lower()))
+    return sorted(path.relative_to(folder).as_posix() for path in files)
+
+
 def upload(folder: Path, name: str, *, message: str) -> str:
     """Upload an export to an existing repository, and return its URL. An adapter's local base is named without a path.
 
@@ -199,7 +212,13 @@ def upload(folder: Path, name: str, *, message: str) -> str:
         patches[ADAPTER_CONFIG] = adapter | {"base_model_name_or_path": base.name}
     api, retry = HfApi(), f"The export is complete. Upload it with: {shlex.join(['hf', 'upload', name, str(folder)])}"
     with _hub_errors(name, retry), patched_view(folder, patches) as view:
-        api.upload_folder(repo_id=name, folder_path=view, commit_message=message, delete_patterns=_REPLACED_FILES)
+        api.upload_folder(
+            repo_id=name,
+            folder_path=view,
+            commit_message=message,
+            delete_patterns=_REPLACED_FILES,
+            ignore_patterns=[glob.escape(file) for file in withheld_files(folder)],
+        )
     return f"{api.endpoint}/{name}"
 
 

@@ -71,7 +71,7 @@ def export(
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
     from trainingkit.models.gguf import find_llama_cpp, write_gguf
     from trainingkit.trainer.export import export_model
-    from trainingkit.trainer.publish import create_repository, upload
+    from trainingkit.trainer.publish import create_repository, upload, withheld_files
     from trainingkit.trainer.setup.load_model import load_trained
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
@@ -94,7 +94,9 @@ def export(
     if repository is not None:
         if is_adapter and trained.recipe.model_section().hub_commit() is None:
             _print("Note: The adapter's base model is a local folder, which those who download the adapter also need.")
-        _print(f"Uploading {sum(path.is_file() for path in target.rglob('*'))} files to {repository}")
+        if withheld := withheld_files(target):
+            _print(f"Note: These files from the base's folder may be private, and are not uploaded: {withheld}")
+        _print(f"Uploading {sum(path.is_file() for path in target.rglob('*')) - len(withheld)} files to {repository}")
         url = upload(target, repository, message=f"Upload step {trained.step} with TrainingKit")
         _print(f"{'Public' if public else 'Private'} repository: {url}")
     return 0

@@ -19,6 +19,7 @@ from torch.nn.functional import gelu, linear, silu
 from trainingkit.models.forward_wrappers import Forward, Slot, wrapped_slots
 from trainingkit.models.fused.fusion import Fusion, forward_code, group_modules, is_plain, maybe_compiled
 
+LORA, GATED_MLP = "LoRA", "gated MLP"
 ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu", "NewGELUActivation": "gelu"}
 """The activation of a gated MLP, by class name. "gelu" is the tanh approximation."""
 MLP_NAMES = frozenset(("gate_proj", "up_proj", "down_proj", "act_fn"))
@@ -38,7 +39,7 @@ def find_lora_layers(model: nn.Module) -> list[Fusion]:
     """Return the plain LoRA layers. Those with dropout, DoRA or a 4-bit base keep peft's code."""
     layers = [module for module in model.modules() if hasattr(module, "lora_A") and _operands(module) is not None]
     return [
-        Fusion("LoRA", group, _lora_forward, group[0].in_features, can_compile=False) for group in group_modules(layers)
+        Fusion(LORA, group, _lora_forward, group[0].in_features, can_compile=False) for group in group_modules(layers)
     ]
 
 
@@ -47,7 +48,7 @@ def find_gated_mlps(model: nn.Module) -> list[Fusion]:
     mlps: list[Any] = [module for module in model.modules() if set(forward_code(module).co_names) == MLP_NAMES]
     mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and _operands(mlp.down_proj) is not None]
     groups = group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
-    return [Fusion("gated MLP", group, _mlp_forward, group[0].gate_proj.in_features) for group in groups]
+    return [Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features) for group in groups]
 
 
 def _lora_forward(layer: Any, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:

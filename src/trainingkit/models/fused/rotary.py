@@ -43,7 +43,8 @@ class _RotaryFusion(Fusion):
         if implementation != REFERENCE:
             apply = partial(_apply_rotary, apply, implementation == COMPILED)
         inputs = [random_tensor((1, tokens, heads, self.width), device).requires_grad_() for heads in TRIAL_HEADS]
-        angles = random_tensor((1, tokens, self.width), device, seed=1)
+        rotated = self.width // 4 * 2 if _rotates_a_part(_own_function(self.modules[0])) else self.width
+        angles = random_tensor((1, tokens, rotated), device, seed=1)
         cos, sin = angles.cos(), angles.sin()
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
 
@@ -81,9 +82,19 @@ def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /
 def _apply_rotary(own: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
     if len(args) == 4 and not kwargs and all(map(is_plain, args)):
         query, key, cos, sin = args
-        if query.dim() == 4 and cos.shape[1:] == query.shape[2:] == key.shape[2:] and not cos.requires_grad:
-            return tuple(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled) for x in (query, key))
+        if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
+            if cos.shape[1:] == query.shape[2:]:
+                return tuple(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled) for x in (query, key))
+            if cos.shape[1] == query.shape[2] and _rotates_a_part(own):
+                parts = (x.tensor_split([cos.shape[-1]], -1) for x in (query, key))
+                rotated = [(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled), rest) for x, rest in parts]
+                return tuple(torch.cat(each, -1) for each in rotated)
     return own(*args, **kwargs)
+
+
+def _rotates_a_part(function: Any) -> bool:
+    """Return whether the function rotates as many features as there are angles, and appends the others."""
+    return "cat" in inspect.unwrap(function).__code__.co_names
 
 
 def _rotate(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign: int) -> Tensor:

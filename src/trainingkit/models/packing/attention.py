@@ -26,7 +26,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length
 
-CPU_CALL_COST, GPU_CALL_COST = 8, 1024
+CPU_ATTENTION_COST, GPU_ATTENTION_COST = 8, 1024
 """The cost of another call of the attention function, in padded tokens."""
 VARLEN_TOLERANCE = 0.03
 """The relative error of the variable-length kernel that rounding to 16 bits can explain."""
@@ -77,7 +77,7 @@ class Segments:
     @cached_property
     def padded_groups(self) -> _Groups:
         """Groups of samples of similar length."""
-        cost = GPU_CALL_COST if is_gpu(self.queries.device) else CPU_CALL_COST
+        cost = GPU_ATTENTION_COST if is_gpu(self.queries.device) else CPU_ATTENTION_COST
         return _Groups(self, group_by_length(np.maximum(self.queries.lengths, self.keys.lengths), cost))
 
     @cached_property
@@ -146,7 +146,10 @@ class _PackedMask:
 
 
 def register_packed_attention(base: str) -> str:
-    """Register the packed form of the attention implementation "sdpa" or "eager", and return its name."""
+    """Register the packed form of the attention implementation "sdpa" or "eager", and return its name.
+
+    Without a packed row, it acts like the implementation that it wraps.
+    """
     from transformers import AttentionInterface, AttentionMaskInterface
 
     name = f"trainingkit_packed_{base}"
@@ -159,7 +162,7 @@ def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None
     viewed = getattr(attention_mask, "_base", None)  # GPT-2 passes a view of the mask.
     segments = getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
     if segments is None:
-        raise NotPackableError("it builds its own attention mask")
+        return base(attention_mask=attention_mask, **options)
     from transformers.masking_utils import causal_mask_function
 
     is_causal = options.get("mask_function") is causal_mask_function
@@ -178,8 +181,9 @@ def _attend(
 ) -> tuple[Tensor, None]:
     """Return the attention output [1, tokens, heads, dim] for inputs of shape [1, heads, tokens, dim]."""
     mask, *rest = args or (options.pop("attention_mask", None),)
+    attend = base or sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, _PackedMask):
-        raise NotPackableError("it builds its own attention mask")
+        return attend(module, query, key, value, mask, *rest, **options)
     if options.get("position_bias") is not None:
         raise NotPackableError("its relative position bias would grow with the square of the row's length")
     rows = [tensor.squeeze(0).transpose(0, 1) for tensor in (query, key, value)]
@@ -187,7 +191,6 @@ def _attend(
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
         return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None
-    attend = base or sys.modules[type(module).__module__].eager_attention_forward
     groups = mask.segments.padded_groups
     inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
     outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]

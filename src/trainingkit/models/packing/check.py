@@ -21,7 +21,7 @@ TOLERANCE = 1e-4
 """The allowed relative error of the loss and of each token's logits, in fp32."""
 LENGTHS, TARGET_LENGTHS, PREFIX = (7, 10, 5), (4, 2, 5), 2
 """The samples of the check: their lengths, those of an encoder-decoder model's labels, and their common prefix."""
-CPU_CALL_COST, GPU_CALL_COST = 48, 2048
+CPU_STACK_COST, GPU_STACK_COST = 48, 2048
 """The cost of another call of a stack, in tokens: reading all weights on a CPU, and launching all kernels on a GPU."""
 RECURRENT_LAYERS = ("Mamba", "Rwkv", "Recurrent", "DeltaNet", "LinearAttention", "LightningAttention", "LSTM")
 
@@ -67,11 +67,10 @@ def remove_padding(
                 model, remover, trial, [f for f in forms if _is_candidate(f, model, trial)]
             )
     finally:
-        remover.set_packed_attention(False)
         for module in training:
             module.training = True
-    remover.form, remover.computed_tokens = form, 0
-    remover.call_cost = GPU_CALL_COST if is_gpu(device) else CPU_CALL_COST
+    remover.set_form(form)
+    remover.call_cost = GPU_STACK_COST if is_gpu(device) else CPU_STACK_COST
     if form is Form.PADDED:
         remover.remove()
         return PackingResult(form, failure)
@@ -112,7 +111,7 @@ def _first_exact_form(
         return Form.PADDED, f"the check raised {type(error).__name__}"
     failure = ""
     for form in forms:
-        remover.form, remover.computed_tokens = form, 0
+        remover.set_form(form)
         try:
             actual = _loss_and_logits(model, trial)
         except NotPackableError as error:

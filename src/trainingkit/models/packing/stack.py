@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import inspect
+import math
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -66,7 +67,7 @@ class PaddingRemover:
         self._base_attention: str = model.config.get_text_config()._attn_implementation
         configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
         self._configs = [c for c in configs.values() if getattr(c, "_attn_implementation", "") == self._base_attention]
-        self._uses_packed_attention = False
+        self._max_width = min(map(_rotary_limit, model.modules()))
         self._running = False
         self._stacks = _find_stacks(model)
         for stack, reads_labels in self._stacks:
@@ -77,27 +78,28 @@ class PaddingRemover:
             model.register_forward_hook(self._end, always_call=True),
         )
 
+    def set_form(self, form: Form) -> None:
+        """Select the form, and the attention implementation that it needs."""
+        self.form, self.computed_tokens = form, 0
+        packs = form in (Form.SHARED, Form.PACKED)
+        name = register_packed_attention(self._base_attention) if packs else self._base_attention
+        for config in self._configs:
+            config._attn_implementation = {"": name}  # This form leaves nested configurations alone.
+
     def remove(self) -> None:
         """Restore the model."""
-        self.set_packed_attention(False)
+        self.set_form(Form.PADDED)
         for stack, _ in self._stacks:
             unwrap_forward(stack, Slot.PACKING)
         for hook in self._hooks:
             hook.remove()
 
-    def set_packed_attention(self, on: bool) -> None:
-        """Select the attention implementation. It stays selected after a call, for blocks that backward recomputes."""
-        if on != self._uses_packed_attention:
-            name = register_packed_attention(self._base_attention) if on else self._base_attention
-            for config in self._configs:
-                config._attn_implementation = {"": name}  # This form leaves nested configurations alone.
-            self._uses_packed_attention = on
-
     def _begin(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         """Compute the layouts of a call: `_layouts[False]` of the inputs and, for a decoder, `[True]` of the labels."""
-        self.set_packed_attention(False)
         given = {name: value for name, value in kwargs.items() if value is not None}
         if self.form is Form.PADDED or args or not is_token_batch(given):
+            return
+        if given["input_ids"].shape[1] > self._max_width:
             return
         host, device = _copy_to_host(given), given["input_ids"].device
         tokens, labels = host["input_ids"], host["labels"]
@@ -129,7 +131,6 @@ class PaddingRemover:
             return forward(*args, **kwargs)
         layout, inputs = self._layouts.get(reads_labels), {**dict(zip(names, args, strict=False)), **kwargs}
         if layout is None or _wants_layer_outputs(stack, inputs):
-            self.set_packed_attention(False)
             return forward(*args, **kwargs)
         memory = self._layouts[False] if inputs.get(_MEMORY) is not None else None
         if "use_cache" in names:
@@ -156,7 +157,6 @@ class PaddingRemover:
         if memory is not None:
             packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.places))
             packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen).as_mask()
-        self.set_packed_attention(True)
         output = _to_padded([forward(**packed)], layout, layout.sources)
         self.computed_tokens += len(layout.places)
         if getattr(stack, "pooler", None) is not None:
@@ -204,8 +204,22 @@ def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
 
 def _has_dropout(module: nn.Module) -> bool:
     rates = [module.p] if isinstance(module, nn.Dropout) else []
-    rates += [value for name, value in vars(module).items() if "dropout" in name and isinstance(value, float)]
+    rates += [
+        value
+        for name, value in vars(module).items()
+        if ("dropout" in name or "jitter" in name) and isinstance(value, float)
+    ]
     return any(rates)
+
+
+def _rotary_limit(module: Any) -> float:
+    """Return the length beyond which LongRoPE and dynamic scaling choose their frequencies by the padded length."""
+    kinds = str(vars(module).get("rope_type"))
+    if "longrope" not in kinds and "dynamic" not in kinds:
+        return math.inf
+    parameters = module.config.rope_parameters
+    tables = [parameters, *(each for each in parameters.values() if isinstance(each, dict))]
+    return min(each.get("original_max_position_embeddings", module.config.max_position_embeddings) for each in tables)
 
 
 def _copy_to_host(batch: Mapping[str, Tensor]) -> dict[str, np.ndarray]:

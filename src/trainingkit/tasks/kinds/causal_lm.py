@@ -69,8 +69,8 @@ def _is_chat_today(data: TaskInput) -> bool:
 def _is_preformatted(data: TaskInput) -> bool:
     """Return whether most rows are complete samples, such as chats to which a template was already applied.
 
-    They contain a token of the chat template, or are short and have BOS or EOS. Long documents that merely have BOS
-    and EOS around them are still cut into windows, so that none of their text is lost.
+    They contain a token of the chat template, or are short and have BOS or EOS. A file of long documents that merely
+    have BOS and EOS around them is still cut into windows. The first rows decide for the whole file.
     """
     tokenizer = data.model.tokenizer
     if data.files.layout != "tables" or not tokenizer.is_fast:

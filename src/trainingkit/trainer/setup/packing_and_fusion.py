@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib.util
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -22,14 +23,16 @@ from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions
 from trainingkit.models.fused.fusion import random_tensor
+from trainingkit.models.fused.linear import GATED_MLP, LORA
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.config.compatibility import checkpointing_mode
+from trainingkit.trainer.config.features import Feature, features_of
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.batch import to_device
 from trainingkit.trainer.setup.session import Session
-from trainingkit.trainer.tuning.compiling import missing_compiler
+from trainingkit.trainer.tuning.compiling import format_features, missing_compiler
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 from trainingkit.tuning.comparing import max_relative_error
 from trainingkit.tuning.surroundings import describe_environment
@@ -56,7 +59,7 @@ def apply_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, on_mesh: bool = False
 ) -> str | None:
     """Make the model skip padding if its data has any, and return a line for the user."""
-    if recipe.batch.packing == "off" or not hasattr(model, "get_decoder"):
+    if recipe.batch.packing == "off" or not _is_transformers_model(model):
         return None
     batch = next(eval_batches(corpus.train, 2, limit=2))
     if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
@@ -67,9 +70,7 @@ def apply_packing(
     attention = getattr(recipe.model_section(), "attn_implementation", None)
     reason = "" if attention in (None, *PORTABLE_ATTENTION) else f"model.attn_implementation is {attention}"
     sort_only = recipe.batch.packing == "sort" or bool(reason)
-    result = remove_padding(
-        model, to_device(batch, device), sort_only=sort_only, in_fp32=partial(weights_in_fp32, model)
-    )
+    result = remove_padding(model, to_device(batch, device), sort_only=sort_only, in_fp32=partial(_in_fp32, model))
     if result.form is Form.PADDED:
         return f"Note: batch.packing is not used, so this model computes padding: {result.reason}."
     if result.form is Form.SORTED:
@@ -86,14 +87,22 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
         return None
     if obstacle := _fusion_obstacle(model, config, on_mesh=session.mesh is not None):
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
-    chooser = _KernelChooser(model, config, session)
+    chooser, fusions = _KernelChooser(model, config, session), find_fusions(model)
+    has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
+    has_layer_formats |= Feature.FP8 in features_of(config, 1)
+    if has_layer_formats:  # Those layers replace the matmuls.
+        fusions = [fusion for fusion in fusions if fusion.name not in (LORA, GATED_MLP)]
     used: dict[str, list[str]] = {}
-    for fusion in find_fusions(model):
+    for fusion in fusions:
         implementation = chooser.choose(fusion)
         fusion.install(implementation)
         used.setdefault(implementation, []).append(fusion.name)
     labels = {FUSED: "Fused kernels", COMPILED: "Compiled kernels", REFERENCE: "Not fused, as slower or inexact here"}
     lines = [f"{label}: {', '.join(dict.fromkeys(used[name]))}." for name, label in labels.items() if name in used]
+    if has_layer_formats and lines:
+        lines.append("Linear layers are not fused, because each has its own number format.")
+    elif any(hasattr(each, "lora_A") for each in model.modules()) and all(each.name != LORA for each in fusions):
+        lines.append("LoRA is not fused, which needs linear layers without dropout, DoRA or quantization.")
     if not lines and config.run.fused_kernels == "on":
         return "Note: run.fused_kernels finds no layer in this model that has a fused form."
     return " ".join(lines) or None
@@ -109,6 +118,27 @@ def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
     ):
         for fusion in find_fusions(model):
             fusion.install(FUSED)
+
+
+def _is_transformers_model(model: nn.Module) -> bool:
+    return any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)  # Importing it takes seconds.
+
+
+@contextlib.contextmanager
+def _in_fp32(model: nn.Module) -> Iterator[None]:
+    """Upcast the weights for passes without gradients. Stacked experts are upcast only while their layer runs."""
+    experts = [
+        module
+        for module in model.modules()
+        if "Experts" in type(module).__name__ and any(p.dim() == 3 for p in module.parameters(recurse=False))
+    ]
+    with contextlib.ExitStack() as installed, contextlib.ExitStack() as running:
+        installed.enter_context(weights_in_fp32(model, skip=experts))
+        for module in experts:
+            enter = module.register_forward_pre_hook(lambda own, _: running.enter_context(weights_in_fp32(own)))
+            installed.enter_context(enter)
+            installed.enter_context(module.register_forward_hook(lambda *_: running.close()))
+        yield
 
 
 def _fusion_obstacle(model: nn.Module, config: KitConfig, *, on_mesh: bool) -> str | None:
