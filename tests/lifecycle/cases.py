@@ -16,7 +16,7 @@ PIPELINE_MICRO_BATCHES = 2
 MAX_RANKS = 4
 
 DIMENSIONS: dict[str, dict[str, tuple[F, ...]]] = {
-    "entry": {"recipe": (), "attach": (F.ATTACH,), "compress": (F.COMPRESS,)},
+    "entry": {"recipe": (F.PACKING, F.FUSED), "attach": (F.ATTACH,), "compress": (F.COMPRESS,)},
     "family": {"tied": (F.TIED,), "vision": (F.NO_TENSOR_PLAN,), "encoder": (F.TIED, F.NO_TENSOR_PLAN), "moe": ()},
     "mesh": {
         "single": (),

@@ -44,6 +44,7 @@ def test_every_setting_has_one_rule_and_every_rule_a_setting() -> None:
     rules = [*NEUTRAL, *REPORTED, *LOCKED]
     assert len(rules) == len(set(rules))
     assert {rule for rule in rules if not any(name == rule or name.startswith(f"{rule}.") for name in names)} == {
+        "data.extra_paths",
         "data.path",
         "data.validation_path",
         "data.validation_revision",

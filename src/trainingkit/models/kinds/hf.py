@@ -164,7 +164,10 @@ class HfSection(ModelSection):
 
     def stored_quantization(self) -> str | None:
         """Return "nf4" or "fp4" if bitsandbytes saved the checkpoint in that format."""
-        stored = None if self.from_scratch else bitsandbytes_format(self.pretrained_folder())
+        try:
+            stored = None if self.from_scratch else bitsandbytes_format(self.pretrained_folder())
+        except ModelError:  # A recipe can be read before its model exists. Building the model reports this.
+            return None
         return stored if stored in ("nf4", "fp4") else None
 
     def download(self) -> None:
