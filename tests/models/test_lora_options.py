@@ -21,7 +21,7 @@ from trainingkit.models.export import save_adapter
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.trainer.config.recipe import load_recipe
-from trainingkit.trainer.setup.load_model import build_initial_model, load_trained
+from trainingkit.trainer.setup.load_model import build_initial_model, ineffective_settings, load_trained
 from trainingkit.trainer.trainer import Trainer
 
 AUTO = transformers.AutoModelForCausalLM
@@ -69,9 +69,10 @@ def test_dora_on_a_4_bit_base_computes_what_it_exports(tmp_path, family):
         ("model.freeze=embed_tokens", "added tokens are not trained"),
     ],
 )
-def test_a_setting_that_cannot_take_effect_is_reported(tmp_path, base, caplog, setting, warning):
-    initial_model(tmp_path, base, "lora.rank=0", setting, vocab_size=301, added_token_ids=(300,))
-    assert warning in caplog.text
+def test_a_setting_that_cannot_take_effect_is_reported(tmp_path, base, setting, warning):
+    model = initial_model(tmp_path, base, "lora.rank=0", setting, vocab_size=301, added_token_ids=(300,))
+    (note,) = ineffective_settings(load_recipe("finetune", run_settings(tmp_path, base, "lora.rank=0", setting)), model)
+    assert warning in note
 
 
 def test_older_runs_keep_their_adapters_on_mamba_projections():

@@ -9,10 +9,12 @@ import trainingkit
 from support.families import tiny_checkpoint, tiny_model
 from support.pretrained import write_chats
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
 from trainingkit.trainer.config.recipe import read_recipe
+from trainingkit.trainer.export import export_model
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.setup import packing_and_fusion
 from trainingkit.trainer.setup.load_model import load_trained
@@ -62,6 +64,24 @@ def test_the_defaults_train_like_padded_batches_and_say_what_they_do(train):
 
 def test_adapters_that_cannot_be_fused_are_reported(train):
     assert "LoRA is not fused" in train("run", "lora.dropout=0.1").events["fused_kernels"]
+
+
+def test_settings_without_effect_are_reported_on_screen(train, capsys):
+    train("full", "lora.rank=0", "lora.dropout=0.1")
+    assert "lora.dropout has no effect without lora.rank" in capsys.readouterr().out
+    train("lora", "lora.train_tokens=false", "data.added_tokens=<order>")
+    assert "added tokens are not trained, because lora.train_tokens is false" in capsys.readouterr().out
+
+
+def test_an_adapter_needs_the_tokens_that_it_was_trained_with(train, tmp_path):
+    train("first", "data.added_tokens=<order>")
+    (tmp_path / "adapter").mkdir()
+    trained = load_trained(tmp_path / "first", deferred=True)
+    export_model(trained, tmp_path / "adapter", merge=False, dtype="auto", notify=print)
+    assert train("same", f"lora.adapter={tmp_path / 'adapter'}", "data.added_tokens=<order>").losses
+    for name, settings in (("none", ()), ("other", ("data.added_tokens=<new>",))):
+        with pytest.raises(ModelError, match="<order>"):
+            train(name, f"lora.adapter={tmp_path / 'adapter'}", *settings)
 
 
 def test_partial_rotary_embeddings_are_fused():

@@ -110,7 +110,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
         ValueError: If the row is malformed, or holds media or preference data.
     """
     if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
-        raise ValueError(f"it has no column {layout.body[0]!r}")
+        raise ValueError(f"it has no column {layout.body[0]!r}, only {excerpt(', '.join(row.values), 80)}")
     columns = {name.strip().lower(): value for name, value in row.values.items()}
     prose = [name for name in ("history", "tools", "functions", *MEDIA_COLUMNS) if _is_prose(columns.get(name))]
     columns = {name: value for name, value in columns.items() if name not in prose}
@@ -321,6 +321,9 @@ def _text(content: Any) -> str:
         return str(content)
     if _has_parts(content):
         return "".join(map(_part_text, content))
+    kinds = [part.get("type") for part in content if isinstance(part, dict)] if isinstance(content, list) else []
+    if kind := next((each for each in kinds if each not in (None, "text")), None):
+        raise ValueError(f"content has a part of the unknown type {excerpt(str(kind), 40)}")
     raise ValueError(f"content of type {type(content).__name__} is not text or a list of text parts")
 
 

@@ -238,8 +238,6 @@ def _add_token_rows(model: Any, config: Any, section: LoraSection, in_heads: set
     from trainingkit.models.token_rows import added_tokens, rows_to_train
 
     if not section.train_tokens:
-        if added_tokens(model):
-            LOG.warning("The embeddings of the added tokens are not trained, because lora.train_tokens is false.")
         return
     if own := config.trainable_token_indices:
         known = {token for tokens in (own.values() if isinstance(own, dict) else [own]) for token in tokens}

@@ -63,6 +63,22 @@ class SavedAdapter:
         flags = {key: bool(self.settings.get(f"use_{key}")) for key in ("rslora", "dora")}
         return {"rank": self.settings["r"], "alpha": float(self.settings["lora_alpha"]), **flags}
 
+    def check_tokenizer(self, tokenizer: Any) -> None:
+        """Raise ModelError if the adapter's folder has a tokenizer whose added tokens `tokenizer` lacks."""
+        try:
+            entries = json.loads((self.folder / "tokenizer.json").read_bytes())["added_tokens"]
+            own = {entry["content"]: entry["id"] for entry in entries}
+        except (OSError, ValueError, LookupError, TypeError, RecursionError):
+            return
+        vocabulary = tokenizer.get_vocab()
+        if missing := [token for token, number in own.items() if vocabulary.get(token) != number]:
+            raise ModelError(
+                "The adapter was trained with tokens that this run lacks or numbers differently.",
+                field="lora.adapter",
+                found=repr(missing[:10]),
+                next_step="Set data.added_tokens and data.special_tokens as in the adapter's run.",
+            )
+
     def peft_config(self) -> Any:
         """Return the configuration to train with. It omits the modules that `load_modules` handles."""
         from peft import LoraConfig

@@ -332,8 +332,10 @@ def template_error(cause: str) -> ConfigError:
 
 def _read_template(path: Path) -> str:
     try:
-        if not path.is_file() or path.stat().st_size > TEMPLATE_BYTES:
-            raise template_error(f"{str(path)[:200]} is not a file of at most 1 MB")
+        if not path.is_file():
+            raise template_error(f"{str(path)[:200]} is neither a known name nor a file")
+        if path.stat().st_size > TEMPLATE_BYTES:
+            raise template_error(f"{str(path)[:200]} is larger than 1 MB")
         return path.read_text(encoding="utf-8-sig")
     except (OSError, ValueError) as error:
         raise template_error(str(error)[:200]) from error

@@ -32,6 +32,8 @@ ROUNDING_CHECK_S = 5.0
 """The rounding check takes no further validation samples after this many seconds."""
 
 Notify = Callable[[str], object]
+NOTABLE_LOSS_RATIO = 1.02
+"""A warning is printed if rounding the weights raises the validation loss by more than this factor."""
 
 
 def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify) -> bool:
@@ -181,6 +183,8 @@ def _cast(trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], notif
             samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
             losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
             notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
+            if after["loss"] > NOTABLE_LOSS_RATIO * before["loss"]:
+                notify("Warning: Rounding has undone a notable part of the training. Export with --dtype fp32.")
     for parameter, dtype in targets.items():
         parameter.data = parameter.data.to(dtype)
 

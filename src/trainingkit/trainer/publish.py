@@ -102,6 +102,8 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
     tables["optimizer"] = {"kind": recipe.optimizer["kind"], **tables["optimizer"]}
     if recipe.lora.rank:
         tables["lora"] = recipe.lora.model_dump() | {"alpha": recipe.lora.alpha or 2 * recipe.lora.rank}
+        if recipe.lora.adapter:
+            tables["lora"]["adapter"] = PurePath(recipe.lora.adapter).name
     settings = {
         "workers": next((each.world_size for each in reversed(records) if isinstance(each, StartRecord)), None),
         "run.epochs": recipe.run.epochs,
@@ -111,6 +113,7 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
         "step.accumulate": recipe.step.accumulate,
         "model.freeze": recipe.model.get("freeze"),
         "model.quantization": recipe.quantization,
+        "added tokens": len(trained.info.added_token_ids) or None,
         "precision.compute": recipe.precision.compute,
         **{f"{name}.{key}": value for name, table in tables.items() for key, value in table.items()},
     }
@@ -132,7 +135,7 @@ def _losses(records: list[Any], last_step: int) -> list[str]:
         for step in steps
     ]
     header = ["Step", "Training loss", *("Validation " + re.sub(r"[\W_]+", " ", name) for name in names)]
-    note = "The training loss is that of the step's own batch."
+    note = "The training loss is that of one worker's batch. All losses were measured before rounding for export."
     return ["## Losses", _table(header, rows), note] if rows else []
 
 

@@ -43,7 +43,7 @@ from trainingkit.trainer.setup.agreement import check_ranks_agree, inputs_finger
 from trainingkit.trainer.setup.auto_parallel import choose_layout
 from trainingkit.trainer.setup.build import make_sync
 from trainingkit.trainer.setup.epochs import with_total_steps
-from trainingkit.trainer.setup.load_model import build_initial_model
+from trainingkit.trainer.setup.load_model import build_initial_model, ineffective_settings
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import prepare_model
 from trainingkit.trainer.setup.preprocessing import save_preprocessing
@@ -185,7 +185,7 @@ class Trainer:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
         recipe = with_total_steps(recipe, corpus.info, session)
         model = _build_model(recipe, corpus, session.run)
-        finetuning = _describe_finetuning(recipe, model)
+        finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         prepared = prepare_model(model, recipe, session, corpus)
         model, placed, session = prepared.module, prepared.parallel, prepared.session
@@ -213,6 +213,8 @@ class Trainer:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", finetuning)
+        for note in ineffective:
+            kit.event("compatibility", note)
         tuned = summary(session.tuner) if session.rank == 0 else None
         if tuned is not None:
             kit.event("tuning", tuned)

@@ -194,7 +194,8 @@ def _answer(
     text, stopped = model.generate(ids, max_new_tokens=max_new_tokens, temperature=temperature, on_text=_write)
     _write("\n")
     if model.is_chat and not stopped:
-        _note("The answer was cut off by --max-new-tokens or by the end of the context.")
+        is_full = model.context and len(ids) + max_new_tokens > model.context
+        _note(f"The answer was cut off by {'the end of the context' if is_full else '--max-new-tokens'}.")
     return [*messages, {"role": "assistant", "content": text}]
 
 

@@ -66,15 +66,21 @@ def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
     """
     seed_all(recipe.run.seed)
     model: Any = recipe.build_model(info, deferred=True)
-    for key in recipe.lora.ignored_keys():
-        LOG.warning("%s has no effect without %s.", key, "lora.adapter" if "adapter" in key else "lora.rank")
-    if added_tokens(model) and not recipe.lora.rank and not model.get_input_embeddings().weight.requires_grad:
-        LOG.warning("The embeddings of the added tokens are not trained, because model.freeze names them.")
     if recipe.freezes_weights and recipe.model_section().is_pretrained():
         heads = tuple(f"{name}." for name in getattr(model, TASK_MODULES, ()))
         frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
         mark_pretrained(model, [name for name in frozen if not name.startswith(heads)])
     return model
+
+
+def ineffective_settings(recipe: Recipe, model: Any) -> list[str]:
+    """Return a note for each setting of LoRA or added tokens that has no effect on the initial model."""
+    keys = recipe.lora.ignored_keys()
+    notes = [f"Note: {key} has no effect without lora.{'adapter' if 'adapter' in key else 'rank'}." for key in keys]
+    if added_tokens(model) and not any(p.requires_grad for p in model.get_input_embeddings().parameters()):
+        cause = "lora.train_tokens is false" if recipe.lora.rank else "model.freeze names them"
+        notes.append(f"Note: The embeddings of the added tokens are not trained, because {cause}.")
+    return notes
 
 
 def load_trained(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from trainingkit.data.contract import Corpus
+from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
 from trainingkit.trainer.config.recipe import Recipe
 
@@ -34,8 +35,11 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     fixed_length = fixed_length or recipe.parallel.pipeline > 1
     data, model, opened = recipe.data_section(), recipe.model_section(), _OPENED.get()
     if opened is None or recipe.data.get("kind") == "python":  # the user's code may depend on the process group
-        return open_corpus(data, model, fixed_length=fixed_length)
+        opened = {}
     key = repr((data, model, fixed_length))
     if key not in opened:
         opened[key] = open_corpus(data, model, fixed_length=fixed_length)
+    tokenizer = opened[key].preprocessor
+    if recipe.lora.adapter and hasattr(tokenizer, "get_vocab"):
+        SavedAdapter.open(recipe.lora.adapter, recipe.lora.adapter_revision).check_tokenizer(tokenizer)
     return opened[key]
