@@ -41,7 +41,7 @@ TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
 """The relative error of a fused layer's output and gradients that rounding can explain."""
 MIN_TIMED_PARAMETERS = 10_000_000
 """The layers of smaller models are too quick to time, so their kernels are only verified."""
-CHECKED_TOKENS, CPU_TIMED_TOKENS, GPU_TIMED_TOKENS = 8, 128, 4096
+CHECKED_TOKENS, CPU_TIMED_TOKENS, GPU_TIMED_TOKENS = 8, 96, 4096
 
 
 def wants_fused_kernels(config: KitConfig) -> bool:
