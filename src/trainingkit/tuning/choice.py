@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from trainingkit.tuning.turns import BUDGET_S
+from trainingkit.tuning.turns import BUDGET_S, MIN_GAIN
 
 Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
@@ -24,6 +24,7 @@ class Choice:
         tolerance: The allowed error relative to the reference's norm. 0 requires bitwise equality.
         sources: Packages or modules whose source code is part of the cache key.
         budget_s: The time after which no further round starts, once the fewest rounds are done.
+        min_gain: The relative speedup that another candidate needs to replace `usual`.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Choice:
     tolerance: float = 0.0
     sources: tuple[str, ...] = ()
     budget_s: float = BUDGET_S
+    min_gain: float = MIN_GAIN
 
 
 @dataclass(frozen=True)

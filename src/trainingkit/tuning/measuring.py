@@ -28,7 +28,7 @@ def measure(choice: Choice) -> Winner | None:
     seconds = {name: [first[name]] for name in valid}
     if len(valid) > 1:
         seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s)
-    taken = select_fastest(seconds, choice.usual)
+    taken = select_fastest(seconds, choice.usual, choice.min_gain)
     others = sorted(seconds.keys() - {taken}, key=lambda name: median(seconds[name]))
     baseline = choice.usual if choice.usual in others else next(iter(others), "")
     return Winner(

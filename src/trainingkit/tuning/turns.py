@@ -56,19 +56,20 @@ def time_interleaved(
     return seconds
 
 
-def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str) -> str:
-    """Return the fastest candidate that beats `usual` by `MIN_GAIN` in 75% of the rounds, otherwise `usual`."""
+def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str, min_gain: float = MIN_GAIN) -> str:
+    """Return the fastest candidate that beats `usual` by `min_gain` in 75% of the rounds, otherwise `usual`."""
     ranking = sorted(seconds, key=lambda name: median(seconds[name]))
     if usual not in seconds:
         return ranking[0]
     return next(
-        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual])), usual
+        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual], min_gain)),
+        usual,
     )
 
 
-def _is_reliably_faster(own: Sequence[float], usual: Sequence[float]) -> bool:
+def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: float) -> bool:
     ratios = sorted(before / now for now, before in zip(own, usual, strict=False))
-    return ratios[len(ratios) // 4] > 1.0 + MIN_GAIN
+    return ratios[len(ratios) // 4] > 1.0 + min_gain
 
 
 def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:

@@ -42,6 +42,11 @@ TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
 MIN_TIMED_PARAMETERS = 10_000_000
 """The layers of smaller models are too quick to time, so their kernels are only verified."""
 CHECKED_TOKENS, CPU_TIMED_TOKENS, GPU_TIMED_TOKENS = 8, 96, 4096
+CPU_MIN_GAIN, GPU_MIN_GAIN = 0.5, 0.1
+"""How much faster another implementation must be to replace the fused one, which saves memory.
+
+A CPU's trial is short so that training starts soon. It fits in the cache, where fewer passes over memory gain nothing.
+"""
 
 
 def wants_fused_kernels(config: KitConfig) -> bool:
@@ -193,7 +198,8 @@ class _KernelChooser:
         return Choice(
             fusion.name,
             candidates,
-            usual=FUSED,  # It saves memory, so the reference must be clearly faster.
+            usual=FUSED,
+            min_gain=GPU_MIN_GAIN if is_gpu(device) else CPU_MIN_GAIN,
             device=str(device),
             case=f"{fusion.case}, {self._session.compute}, {describe_versions(('transformers', 'peft'))}",
             reference=candidates[REFERENCE],
