@@ -34,7 +34,7 @@ from trainingkit.device.memory import (
     unreserved_bytes,
 )
 from trainingkit.device.streams import Event, SideStream, is_gpu, record_stream, synchronize
-from trainingkit.device.transfers import HostCopy, host_buffer, to_device
+from trainingkit.device.transfers import HostCopy, host_buffer, host_values, keep_host_values, to_device
 
 __all__ = [
     "Clock",
@@ -55,7 +55,9 @@ __all__ = [
     "gpu_supports",
     "gpu_uuid",
     "host_buffer",
+    "host_values",
     "is_gpu",
+    "keep_host_values",
     "peak_allocated_bytes",
     "record_stream",
     "reserved_bytes",

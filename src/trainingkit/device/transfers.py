@@ -9,6 +9,8 @@ from torch import Tensor
 
 from trainingkit.device.streams import Event, is_gpu
 
+_HOST_VALUES = "_trainingkit_host_values"
+
 
 def host_buffer(shape: int | Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return an uninitialized CPU tensor for copies from or to `device`. It is pinned if that is a GPU."""
@@ -23,6 +25,18 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor.to(device)
     # PyTorch's pinned allocator does not reuse the staging buffer until the copy has finished.
     return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor).to(device, non_blocking=True)
+
+
+def keep_host_values(copy: Tensor, source: Tensor) -> None:
+    """Note that the GPU tensor `copy` has the values of `source`, so that `host_values` need not wait for them."""
+    if is_gpu(copy.device) and source.is_cpu and not copy.is_inference():
+        setattr(copy, _HOST_VALUES, (source.clone(), copy._version))
+
+
+def host_values(tensor: Tensor) -> Tensor:
+    """Return a tensor's values on the host. This waits for a GPU unless they were kept and are unchanged."""
+    values, version = getattr(tensor, _HOST_VALUES, (None, None))
+    return tensor.cpu() if values is None or version != tensor._version else values
 
 
 class HostCopy:

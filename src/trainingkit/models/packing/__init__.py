@@ -6,6 +6,6 @@ runs on one packed row, or on groups of samples of similar length (`stack.py`). 
 """
 
 from trainingkit.models.packing.check import PackingResult, remove_padding
-from trainingkit.models.packing.stack import Form
+from trainingkit.models.packing.stack import Form, is_token_batch
 
-__all__ = ["Form", "PackingResult", "remove_padding"]
+__all__ = ["Form", "PackingResult", "is_token_batch", "remove_padding"]

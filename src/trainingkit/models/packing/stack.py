@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from trainingkit.device import host_values
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import Segments, VarlenSupport, register_packed_attention
@@ -101,7 +102,8 @@ class PaddingRemover:
             return
         if given["input_ids"].shape[1] > self._max_width:
             return
-        host, device = _copy_to_host(given), given["input_ids"].device
+        host = {name: host_values(value).numpy() for name, value in given.items()}
+        device = given["input_ids"].device
         tokens, labels = host["input_ids"], host["labels"]
         lengths = right_padded_lengths(host.get("attention_mask", np.ones_like(tokens)))
         if lengths is None:
@@ -220,16 +222,6 @@ def _rotary_limit(module: Any) -> float:
     parameters = module.config.rope_parameters
     tables = [parameters, *(each for each in parameters.values() if isinstance(each, dict))]
     return min(each.get("original_max_position_embeddings", module.config.max_position_embeddings) for each in tables)
-
-
-def _copy_to_host(batch: Mapping[str, Tensor]) -> dict[str, np.ndarray]:
-    """Copy a batch in one transfer. On a GPU, this wait replaces the one in transformers' check of the mask."""
-    parts = (
-        torch.cat([value.flatten().long() for value in batch.values()])
-        .cpu()
-        .split([*map(Tensor.numel, batch.values())])
-    )
-    return {name: part.view(value.shape).numpy() for (name, value), part in zip(batch.items(), parts, strict=True)}
 
 
 def _wants_layer_outputs(stack: Any, inputs: Mapping[str, Any]) -> bool:

@@ -17,7 +17,8 @@ from typing import Any
 import torch
 
 from trainingkit.cluster.default_device import script_default_device
-from trainingkit.device import is_gpu
+from trainingkit.device import is_gpu, keep_host_values
+from trainingkit.models.packing import is_token_batch
 from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.loop_checks import check_weight
@@ -122,6 +123,9 @@ class StepEngine:
     def load_batch(self, batch: Any) -> Any:
         """Return the next micro-batch on the device, without waiting for the copy."""
         on_device = to_device(batch, self._session.device)
+        if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
+            for name, tensor in batch.items():
+                keep_host_values(on_device[name], tensor)
         if self._on_gpu and self._infers_weights and self.keeps_inputs:  # a mesh could not repeat a mispredicted step
             self._denominators.count_on_host(batch, on_device)
         return on_device
