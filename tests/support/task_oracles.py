@@ -118,6 +118,7 @@ def compare_with_transformers(task: str, model: Path, tmp: Path, *settings: str)
         f"run.folder={tmp / 'run'}",
         *([f"data.seq_len={WINDOW}"] if task.endswith("_lm") else []),
         *("run.steps=1", "run.device=cpu", "run.threads=1", "precision.compute=fp32", "schedule.kind=constant"),
+        "eval.samples=0",
         *settings,
     ]
     corpus = open_data(Trainer("finetune", overrides).recipe)
