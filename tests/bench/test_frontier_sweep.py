@@ -23,7 +23,7 @@ from trainingkit.bench.frontier.kept import (
     CachedRun,
     default_cache,
     path_of,
-    read_kept,
+    read_run,
     settings_to_json,
     task_of,
     write_kept,
@@ -117,18 +117,18 @@ def test_a_scheme_without_a_revision_keeps_its_key_and_functions_are_told_by_nam
 
 def test_a_kept_run_is_read_back_and_a_damaged_one_counts_as_none(tmp_path):
     path = tmp_path / "runs" / "a.json"
-    assert read_kept(path) is None
+    assert read_run(path) is None
     write_kept(path, kept("decoder", "dense", 0, None, 32.0))
-    assert read_kept(path) == kept("decoder", "dense", 0, None, 32.0)
+    assert read_run(path) == kept("decoder", "dense", 0, None, 32.0)
     old = json.loads(path.read_text())
     del old["torch"]
     path.write_text(json.dumps(old))
-    assert read_kept(path) == kept("decoder", "dense", 0, None, 32.0)
+    assert read_run(path) == kept("decoder", "dense", 0, None, 32.0)
     path.write_text(path.read_text()[:-20])
-    assert read_kept(path) is None
+    assert read_run(path) is None
     for other in ({"task": "decoder"}, None, 5, [1]):
         path.write_text(json.dumps(other))
-        assert read_kept(path) is None
+        assert read_run(path) is None
 
 
 def test_a_cache_that_cannot_be_written_is_refused(tmp_path):
@@ -238,8 +238,8 @@ def test_real_runs_in_processes_are_kept_and_make_a_result(tmp_path):
     assert "decoder" in told[-1].text
     files = list((tmp_path / "runs").iterdir())
     assert len(files) == 2
-    assert {read_kept(path).torch for path in files} == {torch.__version__}
-    assert all(len(read_kept(path).facts["sha256"]) == 64 for path in files)
+    assert {read_run(path).torch for path in files} == {torch.__version__}
+    assert all(len(read_run(path).facts["sha256"]) == 64 for path in files)
     again = run(tasks=["decoder"], schemes=["int4"], jobs=1, show=told.append, **more)
     assert again.rows == found.rows
     assert len(told) == 3

@@ -7,6 +7,7 @@ from the same values.
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -20,6 +21,8 @@ FEWEST = 5
 """The minimum sample size. With fewer values, even their full range covers the true median less than 90 % of the
 time.
 """
+T_95 = (6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833, 1.812)
+"""The 0.95 quantile of Student's t for 1, 2, ... degrees of freedom. Larger samples conservatively use the last."""
 
 
 @dataclass(frozen=True)
@@ -69,3 +72,17 @@ def figure_interval(
     tail = (1.0 - CONFIDENCE) / 2
     low, high = np.quantile(estimates, [tail, 1.0 - tail])
     return Interval(value, float(low), float(high))
+
+
+def mean_interval(samples: Sequence[float]) -> Interval:
+    """Return the mean with its 90 % interval. The bounds are NaN with fewer than two samples.
+
+    This is for samples that are too few for a bootstrap. The interval is Student's, mean +- t(0.95, n - 1) s / sqrt(n),
+    which assumes a normal distribution.
+    """
+    value = statistics.fmean(samples) if samples else math.nan
+    if len(samples) < 2:
+        return Interval(value, math.nan, math.nan)
+    t = T_95[min(len(samples) - 1, len(T_95)) - 1]
+    half = t * statistics.stdev(samples) / math.sqrt(len(samples))
+    return Interval(value, value - half, value + half)

@@ -11,7 +11,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-FP32_BITS = 32
+from trainingkit.bench.frontier.coders.form import FP32_BITS
 
 
 @dataclass(frozen=True)

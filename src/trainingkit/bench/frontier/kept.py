@@ -15,12 +15,11 @@ from typing import Any
 
 from pydantic import Field
 
-from trainingkit.bench.cache import keep
-from trainingkit.bench.cache import read_kept as read_file
+from trainingkit.bench.cache import keep, read_kept
 from trainingkit.bench.frontier.scheme import Scheme
-from trainingkit.bench.frontier.task import TASKS, Task
+from trainingkit.bench.frontier.task import Task
 from trainingkit.core.cachefolder import cache_folder
-from trainingkit.core.section import Section, check
+from trainingkit.core.section import Section
 
 VERSION = 1
 NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
@@ -67,19 +66,14 @@ def path_of(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: int, 
     return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{digest[:16]}.json"
 
 
-def read_kept(path: Path) -> CachedRun | None:
+def read_run(path: Path) -> CachedRun | None:
     """Return the cached run, or None if the file is missing or corrupt."""
-    return read_file(path, CachedRun)
+    return read_kept(path, CachedRun)
 
 
 def write_kept(path: Path, run: CachedRun) -> None:
     """Write a run to the cache atomically. Raise ConfigError if that fails."""
     keep(path, json.dumps(run.model_dump(), allow_nan=False) + "\n")
-
-
-def task_of(name: str, steps: int | None = None) -> Task:
-    """Return the named task with its defaults, optionally overriding `steps`. Raise ConfigError for invalid input."""
-    return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})
 
 
 def settings_to_json(setting: Any) -> Any:

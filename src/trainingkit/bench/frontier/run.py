@@ -10,10 +10,9 @@ from trainingkit.bench.frontier.kept import default_cache
 from trainingkit.bench.frontier.simulate import WORKERS
 from trainingkit.bench.frontier.summary import summarise
 from trainingkit.bench.frontier.sweep import chosen_pairs, sweep
-from trainingkit.bench.network.run import Show
 from trainingkit.bench.result import Result
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.status import ignore
+from trainingkit.core.status import Show, ignore
 
 
 def run(

@@ -20,7 +20,7 @@ from pathlib import Path
 from trainingkit.bench.cache import require_writable
 from trainingkit.bench.frontier.catalogue import catalogue, scheme_of
 from trainingkit.bench.frontier.gaps import gap
-from trainingkit.bench.frontier.kept import CachedRun, path_of, read_kept, task_of, write_kept
+from trainingkit.bench.frontier.kept import CachedRun, path_of, read_run, task_of, write_kept
 from trainingkit.bench.frontier.pareto import Point, near
 from trainingkit.bench.frontier.reference import reference_of
 from trainingkit.bench.frontier.simulate import simulate
@@ -120,7 +120,7 @@ def run_one(spec: RunSpec) -> CachedRun:
 
 def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: Show) -> list[CachedRun]:
     """Return the results in order, computing uncached ones. Data is downloaded before the workers start."""
-    results = {run: cached for run in runs if (cached := read_kept(run.path)) is not None}
+    results = {run: cached for run in runs if (cached := read_run(run.path)) is not None}
     remaining = [run for run in runs if run not in results]
     for task in dict.fromkeys(run.task for run in remaining):
         task_of(task).open(runs[0].cache)

@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from trainingkit.core.registry import Registry
-from trainingkit.core.section import Section
+from trainingkit.core.section import Section, check
 from trainingkit.data.batch import Batch
 
 Metric = Literal["loss", "accuracy"]
@@ -59,3 +59,8 @@ class Task(Section):
 
 
 TASKS: Registry[Any] = Registry("frontier task", "trainingkit.bench.frontier.tasks")
+
+
+def task_of(name: str, steps: int | None = None) -> Task:
+    """Return the named task with its defaults, optionally overriding `steps`. Raise ConfigError for invalid input."""
+    return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})

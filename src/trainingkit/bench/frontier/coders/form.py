@@ -13,8 +13,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from trainingkit.bench.frontier.coder import FP32_BITS
-
+FP32_BITS = 32
 SCALE_BITS = 16
 """The size of a block's bf16 scale."""
 
