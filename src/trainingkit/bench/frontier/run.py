@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from trainingkit.bench.frontier.catalogue import catalogue
-from trainingkit.bench.frontier.kept import default_cache
+from trainingkit.bench.frontier.schemes import catalogue
 from trainingkit.bench.frontier.simulate import WORKERS
 from trainingkit.bench.frontier.summary import summarise
-from trainingkit.bench.frontier.sweep import chosen_pairs, sweep
+from trainingkit.bench.frontier.sweep import chosen_pairs, default_cache, sweep
 from trainingkit.bench.result import Result
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Show, ignore

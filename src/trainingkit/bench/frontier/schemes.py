@@ -1,4 +1,4 @@
-"""The candidate schemes of the frontier benchmark, including those that perform badly. Baselines are in `reference.py`.
+"""The compression schemes of the frontier benchmark, including the baselines and those that perform badly.
 
 Most combine a number format with two-sided error feedback. Presets follow published methods, but use four workers,
 short runs and bf16 for exempt tensors. They also differ as follows:
@@ -7,14 +7,19 @@ short runs and bf16 for exempt tensors. They also differ as follows:
     SparseLoCo, MuLoCo, DGC    the owner re-encodes the mean, whereas the papers all-gather
     DiLoCo                     syncs every 20 steps instead of 500; the outer step covers only compressed tensors
     1-bit Adam                 the second moment is not frozen
+
+Each scheme is compared with the uncompressed baseline of the same optimizer and seed, to isolate the effect of
+compression.
 """
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
-from trainingkit.bench.frontier.coder import Coder, Exact
 from trainingkit.bench.frontier.coders import (
     FOUR,
     SIGN,
@@ -24,6 +29,8 @@ from trainingkit.bench.frontier.coders import (
     AdaptiveForm,
     Bf16,
     Centroids,
+    Coder,
+    Exact,
     FewLevels,
     Form,
     Fp8,
@@ -37,7 +44,63 @@ from trainingkit.bench.frontier.coders import (
     TopK,
     TwoSided,
 )
-from trainingkit.bench.frontier.scheme import Scheme
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.nearest import nearest
+
+Side = Literal["gradient", "update"]
+OptimizerName = Literal["adamw", "muon"]
+ResidualName = Literal["fp32", "bf16", "int8"]
+
+
+@dataclass(frozen=True)
+class Scheme:
+    """A coder together with the way in which training uses it.
+
+    Attributes:
+        name: The unique name for `--schemes`.
+        label: The name in tables and plots.
+        side: Whether workers average gradients (before the optimizer) or updates (after it).
+        coder: Creates the coder for one run.
+        optimizer: The kind of optimizer. When updates are averaged, each worker has its own.
+        every: The number of local steps between exchanges of updates.
+        decay: The factor applied to the residual when it is stored.
+        residual: The storage format of the residual.
+        warmup: Ordered (fraction of the run, coder) pairs. Each coder is used until its fraction has elapsed.
+        momentum_correction: The momentum that workers apply before compression (DGC), or 0.
+        preset: Whether it follows a published method. The summary's notes list the differences.
+        in_package: Whether it uses a real TrainingKit codec.
+        spec: That codec's string.
+        tasks: The tasks on which it runs by default.
+        revision: Increase it to invalidate this scheme's cached runs.
+    """
+
+    name: str
+    label: str
+    side: Side
+    coder: Callable[[], Coder]
+    optimizer: OptimizerName = "adamw"
+    every: int = 1
+    decay: float = 1.0
+    residual: ResidualName = "fp32"
+    warmup: tuple[tuple[float, Callable[[], Coder]], ...] = ()
+    momentum_correction: float = 0.0
+    preset: bool = False
+    in_package: bool = False
+    spec: str = ""
+    tasks: tuple[str, ...] = ("decoder", "resnet", "bert")
+    revision: int = 0
+
+
+REFERENCES: dict[OptimizerName, Scheme] = {
+    "adamw": Scheme("dense", "dense fp32", "gradient", Exact, tasks=()),
+    "muon": Scheme("dense-muon", "dense fp32, Muon", "gradient", Exact, optimizer="muon", tasks=()),
+}
+
+
+def reference_of(scheme: Scheme) -> Scheme:
+    """Return the uncompressed baseline with the same optimizer."""
+    return REFERENCES[scheme.optimizer]
+
 
 DECODER = ("decoder",)
 TWO = ("decoder", "resnet")
@@ -105,7 +168,7 @@ GRADIENT = (
     Scheme("acp-4", "ACP-SGD rank 4", "gradient", partial(AcpSGD, 4), preset=True, tasks=DECODER),
 )
 
-NORMALISED = (
+NORMALIZED = (
     make_normalized_scheme("level-int4", "int4", INT4, tasks=DECODER),
     make_normalized_scheme("level-int3", "int3", Integers(3), tasks=DECODER),
     make_normalized_scheme("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
@@ -224,5 +287,28 @@ PRESETS = (
     ),
 )
 
-SCHEMES: tuple[Scheme, ...] = (*GRADIENT, *NORMALISED, *ADAPTIVE, *UPDATE, *CORRECTED, *PRESETS)
+SCHEMES: tuple[Scheme, ...] = (*GRADIENT, *NORMALIZED, *ADAPTIVE, *UPDATE, *CORRECTED, *PRESETS)
 """Every candidate, in the order of the tables. Names are unique."""
+
+
+@functools.cache
+def catalogue() -> dict[str, Scheme]:
+    """Return all schemes by name, references first."""
+
+    references = {scheme.name: scheme for scheme in REFERENCES.values()}
+    return references | {scheme.name: scheme for scheme in SCHEMES if scheme.name not in references}
+
+
+def scheme_of(name: str) -> Scheme:
+    """Return the named scheme, or raise a ConfigError that suggests the closest name."""
+    schemes = catalogue()
+    if name not in schemes:
+        close = nearest(name, schemes)
+        raise ConfigError(
+            f"There is no scheme called {name!r}.",
+            field="--schemes",
+            found=repr(name),
+            expected="one of " + ", ".join(schemes),
+            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
+        )
+    return schemes[name]

@@ -9,17 +9,235 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.optim import AdamW, Muon, Optimizer
 
-from trainingkit.bench.frontier.optimizing import make_scheduled_optimizers
-from trainingkit.bench.frontier.scheme import Scheme, Side
-from trainingkit.bench.frontier.task import Job, Task
-from trainingkit.bench.frontier.wire import Named, Wire
+from trainingkit.bench.frontier.coders import Coder, Exact, Exchanged, TwoSided, mean_of
+from trainingkit.bench.frontier.forms import as_bf16
+from trainingkit.bench.frontier.schemes import OptimizerName, ResidualName, Scheme, Side
+from trainingkit.bench.frontier.tasks import Job, Task
+from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
+
+INT8_BLOCK = 64
+INT8_MAX = 127
+
+
+def round_to_storage(residual: Tensor, kind: ResidualName) -> Tensor:
+    """Return an fp32 residual after a round trip through the storage format. For "fp32", it is not copied."""
+    return _FORMATS[kind](residual)
+
+
+def as_int8(values: Tensor) -> Tensor:
+    """Round fp32 values to block-scaled int8 and return them as fp32."""
+    flat = values.flatten()
+    blocks = F.pad(flat, (0, -len(flat) % INT8_BLOCK)).view(-1, INT8_BLOCK)
+    scale = blocks.abs().amax(dim=1, keepdim=True) / INT8_MAX
+    whole = torch.round(blocks / scale.clamp_min(torch.finfo(torch.float32).tiny))
+    return (whole * scale).flatten()[: len(flat)].view(values.shape)
+
+
+def _as_is(values: Tensor) -> Tensor:
+    return values
+
+
+_FORMATS = {"fp32": _as_is, "bf16": as_bf16, "int8": as_int8}
+
+BF16_BITS = 16
+
+Named = dict[str, Tensor]
+
+
+class ExemptCoder:
+    """Sends exempt tensors in bf16 in both directions, with error feedback at the owner."""
+
+    def __init__(self) -> None:
+        self._answers: Named = {}
+
+    def bits(self, shape: tuple[int, ...]) -> float:
+        """Return 16 bits per value."""
+        return float(BF16_BITS * math.prod(shape))
+
+    def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
+        """See `Coder.exchange`."""
+        decoded = [as_bf16(y) for y in ys]
+        exact = mean_of(decoded)
+        exact = exact + self._answers[name] if name in self._answers else exact
+        mean = as_bf16(exact)
+        self._answers[name] = exact - mean
+        return Exchanged(mean, decoded)
+
+
+class SimulatedExchange:
+    """Holds the communication state of all simulated workers.
+
+    Args:
+        shapes: The shape of each trainable parameter.
+        carried: The names of the parameters that the scheme compresses.
+        steps: The length of the run, which determines the warm-up.
+
+    Attributes:
+        residuals: Each worker's fp32 error-feedback residuals by parameter name.
+        bits, carried_bits: The bits that one worker has sent, for all tensors and for the compressed ones.
+    """
+
+    def __init__(
+        self, shapes: Mapping[str, torch.Size], carried: set[str], scheme: Scheme, *, workers: int, steps: int
+    ) -> None:
+        self._shapes = shapes
+        self._carried = carried
+        self._scheme = scheme
+        self._stages = [(share * steps, make()) for share, make in scheme.warmup] + [(math.inf, scheme.coder())]
+        self._coder = self._stages[0][1]
+        self.residuals: list[Named] = [_zeros(shapes) for _ in range(workers)]
+        momenta = carried if scheme.momentum_correction else set()
+        self._momenta: list[Named] = [_zeros({n: shapes[n] for n in sorted(momenta)}) for _ in range(workers)]
+        self._exempt_coder = ExemptCoder()
+        self._rounds = 0
+        self.bits = 0.0
+        self.carried_bits = 0.0
+
+    def exchange(self, step: int, own: Sequence[Named]) -> Named:
+        """Exchange all tensors, and return their means by name.
+
+        Args:
+            step: The zero-based step, which selects the coder during the warm-up.
+            own: Each worker's fp32 gradients or updates by name.
+        """
+        self._switch_coder(next(coder for until, coder in self._stages if step < until))
+        means = {
+            name: self._exchange_tensor(name, self._coder, [values[name] for values in own]) for name in self._shapes
+        }
+        self._rounds += 1
+        return means
+
+    def _switch_coder(self, coder: Coder) -> None:
+        """Switch to a coder, which inherits the owner's residuals from the previous one."""
+        before, self._coder = self._coder, coder
+        if coder is before or isinstance(before, Exact):
+            return
+        assert isinstance(before, TwoSided) and isinstance(coder, TwoSided), "cannot pass on the owner's residuals"
+        coder.take_over(before)
+
+    def _exchange_tensor(self, name: str, coder: Coder, values: list[Tensor]) -> Tensor:
+        is_carried = name in self._carried
+        chosen: Coder = coder if is_carried or isinstance(coder, Exact) else self._exempt_coder
+        ys = [self._to_send(worker, name, value) for worker, value in enumerate(values)]
+        exchanged = chosen.exchange(ys, name, self._rounds)
+        for worker, (y, decoded) in enumerate(zip(ys, exchanged.decoded, strict=True)):
+            self._store_residual(worker, name, y, decoded)
+        bits = chosen.bits(tuple(self._shapes[name]))
+        self.bits += bits
+        self.carried_bits += bits if is_carried else 0.0
+        return exchanged.mean
+
+    def _to_send(self, worker: int, name: str, value: Tensor) -> Tensor:
+        """Return the worker's value, or its updated momentum, plus the residual."""
+        momentum = self._momenta[worker].get(name)
+        if momentum is not None:
+            value = momentum.mul_(self._scheme.momentum_correction).add_(value)
+        return value + self.residuals[worker][name]
+
+    def _store_residual(self, worker: int, name: str, y: Tensor, decoded: Tensor) -> None:
+        """Store the new residual. The scheme's decay and format apply only to compressed tensors."""
+        residual = y - decoded
+        if name in self._carried:
+            residual = round_to_storage(residual.mul_(self._scheme.decay), self._scheme.residual)
+        self.residuals[worker][name] = residual
+        momentum = self._momenta[worker].get(name)
+        if momentum is not None:
+            momentum[decoded != 0] = 0.0
+
+
+def _zeros(shapes: Mapping[str, torch.Size]) -> Named:
+    return {name: torch.zeros(shape) for name, shape in shapes.items()}
+
+
+BETA1 = 0.9
+MUON_MOMENTUM = 0.95
+
+
+class ScheduledOptimizers:
+    """Steps several optimizers under one learning-rate schedule.
+
+    Args:
+        optimizers: The initial `lr` of each group is its peak rate.
+        factor: Maps a step to a fraction of the peak rate.
+        matrix_views: Pairs of a 2-D view held by an optimizer and the underlying parameter.
+    """
+
+    def __init__(
+        self,
+        optimizers: list[Optimizer],
+        factor: Callable[[int], float],
+        matrix_views: list[tuple[nn.Parameter, nn.Parameter]],
+    ) -> None:
+        self._groups = [(group, float(group["lr"])) for optimizer in optimizers for group in optimizer.param_groups]
+        self._optimizers = optimizers
+        self._factor = factor
+        self._matrix_views = matrix_views
+
+    def step(self, step: int) -> None:
+        """Update the parameters from their gradients at the rate of that step."""
+        for matrix, parameter in self._matrix_views:
+            matrix.grad = None if parameter.grad is None else parameter.grad.flatten(1)
+        factor = self._factor(step)
+        for group, peak in self._groups:
+            group["lr"] = peak * factor
+        for optimizer in self._optimizers:
+            optimizer.step()
+
+
+def make_scheduled_optimizers(model: nn.Module, carried: set[str], task: Task, scheme: Scheme) -> ScheduledOptimizers:
+    """Build the scheme's optimizer for the model's trainable parameters.
+
+    With momentum correction, the workers keep the momentum of the compressed (`carried`) tensors, so the optimizer uses
+    momentum only for the others.
+    """
+    schedule = SCHEDULES.get("cosine")(warmup_steps=task.warmup_steps, final=0.0)
+    optimizers, matrix_views = _BUILDERS[scheme.optimizer](model, carried, task, scheme.momentum_correction == 0)
+    return ScheduledOptimizers(optimizers, lambda step: schedule.factor(step, task.steps), matrix_views)
+
+
+OptimizersAndViews = tuple[list[Optimizer], list[tuple[nn.Parameter, nn.Parameter]]]
+
+
+def _adamw(model: nn.Module, carried: set[str], task: Task, has_momentum: bool) -> OptimizersAndViews:
+    settings = {"lr": task.lr, "weight_decay": task.weight_decay, "beta2": task.beta2}
+    optimizer = OPTIMIZERS.get("adamw")(beta1=BETA1, **settings).build(model)
+    if not has_momentum:
+        _stop_momentum(optimizer, {p for name, p in model.named_parameters() if name in carried}, task)
+    return [optimizer], []
+
+
+def _stop_momentum(optimizer: Optimizer, without: set[nn.Parameter], task: Task) -> None:
+    """Move the parameters in `without` to separate groups with beta1 = 0."""
+    for group in list(optimizer.param_groups):
+        moved = [p for p in group["params"] if p in without]
+        group["params"] = [p for p in group["params"] if p not in without]
+        if moved:
+            optimizer.add_param_group({**group, "params": moved, "betas": (0.0, task.beta2)})
+
+
+def _muon(model: nn.Module, carried: set[str], task: Task, has_momentum: bool) -> OptimizersAndViews:
+    named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+    matrix_views = [(nn.Parameter(p.data.flatten(1)), p) for name, p in named if name in carried]
+    momentum = MUON_MOMENTUM if has_momentum else 0.0
+    matrices = [matrix for matrix, _ in matrix_views]
+    muon = Muon(matrices, lr=task.muon_lr, momentum=momentum, weight_decay=task.weight_decay)
+    rest = [p for name, p in named if name not in carried]
+    return [muon, AdamW(rest, lr=task.lr, betas=(BETA1, task.beta2), weight_decay=0.0, fused=True)], matrix_views
+
+
+_BUILDERS: dict[OptimizerName, Callable[[nn.Module, set[str], Task, bool], OptimizersAndViews]] = {
+    "adamw": _adamw,
+    "muon": _muon,
+}
 
 WORKERS = 4
 
@@ -53,7 +271,7 @@ class Setup:
     task: Task
     job: Job
     scheme: Scheme
-    wire: Wire
+    wire: SimulatedExchange
     model: nn.Module
     carried: set[str]
     workers: int
@@ -75,7 +293,7 @@ def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = 
     model.train()
     carried = compressed_names(model) & trainable_parameters(model).keys()
     shapes = {name: p.shape for name, p in trainable_parameters(model).items()}
-    wire = Wire(shapes, carried, scheme, workers=workers, steps=task.steps)
+    wire = SimulatedExchange(shapes, carried, scheme, workers=workers, steps=task.steps)
     run = _SIDES[scheme.side](Setup(task, job, scheme, wire, model, carried, workers, seed))
     losses: list[float] = []
     for loss in run:
@@ -128,7 +346,10 @@ def _train_averaging_updates(run: Setup) -> Iterator[float]:
 
 @torch.no_grad()
 def _average_models(
-    wire: Wire, step: int, global_parameters: dict[str, nn.Parameter], replicas: list[dict[str, nn.Parameter]]
+    wire: SimulatedExchange,
+    step: int,
+    global_parameters: dict[str, nn.Parameter],
+    replicas: list[dict[str, nn.Parameter]],
 ) -> None:
     """Add the workers' mean parameter change to the global model, and reset all workers to it."""
     updates: list[Named] = [
@@ -141,7 +362,7 @@ def _average_models(
 
 
 def _outcome(
-    job: Job, model: nn.Module, wire: Wire, losses: list[float], sizes: dict[str, int], carried: set[str]
+    job: Job, model: nn.Module, wire: SimulatedExchange, losses: list[float], sizes: dict[str, int], carried: set[str]
 ) -> Outcome:
     model.eval()
     value = job.evaluate(model) if math.isfinite(losses[-1]) else math.nan

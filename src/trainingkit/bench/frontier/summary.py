@@ -8,14 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.bench.frontier.coder import FP32_BITS
-from trainingkit.bench.frontier.gaps import UNITS, gap, mean_interval
-from trainingkit.bench.frontier.kept import CachedRun, task_of
-from trainingkit.bench.frontier.pareto import Point, frontier
-from trainingkit.bench.frontier.reference import reference_of
-from trainingkit.bench.frontier.scheme import Scheme
+from trainingkit.bench.frontier.forms import FP32_BITS
+from trainingkit.bench.frontier.schemes import Scheme, reference_of
+from trainingkit.bench.frontier.sweep import UNITS, CachedRun, Point, frontier, gap
+from trainingkit.bench.frontier.tasks import task_of
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
-from trainingkit.bench.stats import Interval
+from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.core.errors import ConfigError
 
 NOTES = [

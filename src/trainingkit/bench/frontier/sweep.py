@@ -1,12 +1,15 @@
-"""Execute the uncached runs of a sweep in single-threaded processes.
+"""Execute the uncached runs of a sweep in single-threaded processes, and find their Pareto frontier.
 
 All schemes run with the first seed. The remaining seeds follow, optionally only for the baselines and the schemes near
-the frontier.
+the frontier. Each finished run is cached in a JSON file that is named by a hash of its settings.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import hashlib
+import json
 import multiprocessing
 import os
 import time
@@ -16,18 +19,151 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
+from types import FunctionType
+from typing import Any
 
-from trainingkit.bench.cache import require_writable
-from trainingkit.bench.frontier.catalogue import catalogue, scheme_of
-from trainingkit.bench.frontier.gaps import gap
-from trainingkit.bench.frontier.kept import CachedRun, path_of, read_run, task_of, write_kept
-from trainingkit.bench.frontier.pareto import Point, near
-from trainingkit.bench.frontier.reference import reference_of
+from pydantic import Field
+
+from trainingkit.bench.cache import keep, read_kept, require_writable
+from trainingkit.bench.frontier.schemes import Scheme, catalogue, reference_of, scheme_of
 from trainingkit.bench.frontier.simulate import simulate
-from trainingkit.bench.frontier.task import Job
+from trainingkit.bench.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.cluster.launch import die_with_parent
+from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import StepError
+from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status, ignore
+
+VERSION = 1
+NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
+"""Fields of a scheme that do not change what it computes."""
+
+
+class CachedRun(Section):
+    """A cached run. `simulate.Outcome` describes the measurements."""
+
+    task: str = Field(description="name of the task")
+    scheme: str = Field(description="name of the scheme")
+    seed: int = Field(description="seed of the weights and the data order")
+    value: float | None = Field(description="the task's metric; null if the run diverged")
+    bits: float = Field(description="bits per parameter and step, in one direction")
+    carried_bits: float = Field(description="bits per compressed parameter and step")
+    parameters: int = Field(description="number of trainable parameters")
+    carried_parameters: int = Field(description="number of compressed parameters")
+    diverged_at: int | None = Field(description="the first step without a finite loss")
+    losses: list[float] = Field(description="training loss per step")
+    seconds: float = Field(description="CPU time of the run")
+    settings: dict[str, Any] = Field(description="settings of the task")
+    facts: dict[str, Any] = Field(description="description of the data, with its sha256")
+    torch: str = Field(default="unknown", description="torch version; missing in older cached runs")
+
+
+def default_cache() -> Path:
+    """Return the default cache folder for runs, data and weights."""
+    return cache_folder("frontier")
+
+
+def cache_path(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: int, workers: int) -> Path:
+    """Return the path of a run's cache file."""
+    counted = {name: value for name, value in settings_to_json(scheme).items() if name not in NOT_SETTINGS}
+    if not scheme.revision:
+        del counted["revision"]
+    settings = {
+        "version": VERSION,
+        "task": [task_name, task.model_dump()],
+        "scheme": counted,
+        "seed": seed,
+        "workers": workers,
+    }
+    digest = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+    return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{digest[:16]}.json"
+
+
+def read_run(path: Path) -> CachedRun | None:
+    """Return the cached run, or None if the file is missing or corrupt."""
+    return read_kept(path, CachedRun)
+
+
+def write_run(path: Path, run: CachedRun) -> None:
+    """Write a run to the cache atomically. Raise ConfigError if that fails."""
+    keep(path, json.dumps(run.model_dump(), allow_nan=False) + "\n")
+
+
+def settings_to_json(setting: Any) -> Any:
+    """Convert settings to JSON for the cache key.
+
+    A function is represented by its name, and an object by its type and initial attributes, so coders with equal
+    settings have equal keys. A scheme's factories are replaced by the coders that they create.
+    """
+    if setting is None or isinstance(setting, (bool, int, float, str)):
+        return setting
+    if isinstance(setting, dict):
+        return {str(key): settings_to_json(value) for key, value in setting.items()}
+    if isinstance(setting, (list, tuple, set, frozenset)):
+        return [settings_to_json(value) for value in setting]
+    if isinstance(setting, FunctionType):
+        return {"type": "function", "name": setting.__qualname__}
+    if isinstance(setting, Scheme):
+        values = {field.name: getattr(setting, field.name) for field in dataclasses.fields(setting)}
+        values["coder"] = setting.coder()
+        values["warmup"] = [(share, make()) for share, make in setting.warmup]
+        return settings_to_json(values)
+    return {
+        "type": type(setting).__qualname__,
+        **settings_to_json(getattr(setting, "__dict__", {"text": repr(setting)})),
+    }
+
+
+UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
+
+
+def gap(metric: Metric, value: float | None, dense: float | None) -> float | None:
+    """Return the loss increase in percent or the accuracy drop in points, or None if either run diverged.
+
+    >>> gap("loss", 2.02, 2.0), gap("accuracy", 89.5, 90.0), gap("loss", None, 2.0)
+    (1.0, 0.5, None)
+    """
+    if value is None or dense is None:
+        return None
+    return round(100 * (value / dense - 1), 6) if metric == "loss" else round(dense - value, 6)
+
+
+RELATIVE_MARGIN = 0.2
+"""The margin of `near` grows by this fraction of the frontier's own gap."""
+
+
+@dataclass(frozen=True)
+class Point:
+    """A scheme's bits per parameter and step, and its quality gap to uncompressed training."""
+
+    scheme: str
+    bits: float
+    gap: float
+
+
+def frontier(points: Sequence[Point]) -> list[Point]:
+    """Return the Pareto-optimal points, sorted by bits.
+
+    >>> [p.scheme for p in frontier([Point("a", 1, 5.0), Point("b", 2, 6.0), Point("c", 4, 0.1), Point("d", 4, 0.3)])]
+    ['a', 'c']
+    """
+    optimal: list[Point] = []
+    for point in sorted(points, key=lambda p: (p.bits, p.gap)):
+        if not optimal or point.gap < optimal[-1].gap:
+            optimal.append(point)
+    return optimal
+
+
+def near(points: Sequence[Point], margin: float) -> set[str]:
+    """Return the names of the schemes within `margin` of the frontier."""
+    line = frontier(points)
+    return {p.scheme for p in points if p.gap <= _allowed(line, p.bits, margin)}
+
+
+def _allowed(line: Sequence[Point], bits: float, margin: float) -> float:
+    best = min(p.gap for p in line if p.bits <= bits)
+    return best + margin + RELATIVE_MARGIN * max(0.0, best)
+
 
 MARGIN = {"loss": 0.5, "accuracy": 0.5}
 """The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
@@ -52,7 +188,7 @@ class RunSpec:
     @property
     def path(self) -> Path:
         """The run's cache file."""
-        return path_of(
+        return cache_path(
             self.cache, self.task, task_of(self.task, self.steps), scheme_of(self.scheme), self.seed, self.workers
         )
 
@@ -114,7 +250,7 @@ def run_one(spec: RunSpec) -> CachedRun:
     about = {"task": spec.task, "scheme": spec.scheme, "seed": spec.seed}
     data = {"settings": task.model_dump(), "facts": job.facts, "torch": version("torch")}
     result = CachedRun(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
-    write_kept(spec.path, result)
+    write_run(spec.path, result)
     return result
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 from torch import nn
 
-from trainingkit.bench.frontier.task import Job
+from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.precision.trainings import compute_of
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.precision.section import PrecisionSection

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
-from trainingkit.bench.frontier.task import Job
+from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.precision.spec import Pair
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.by_measurement import hidden_linear_layers

@@ -13,7 +13,7 @@ from functools import partial
 
 import torch
 
-from trainingkit.bench.frontier.task import Job
+from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.paired import order
 from trainingkit.bench.precision.trainings import CPU, Training
 from trainingkit.precision.by_measurement import MeasuredPolicy, hidden_linear_layers

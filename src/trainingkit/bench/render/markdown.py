@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trainingkit.bench.render.frontier_tables import rows_by_task
+from trainingkit.bench.render.frontier import rows_by_task
 from trainingkit.bench.render.page import title_of
 from trainingkit.bench.render.pictures import picture_name
 from trainingkit.bench.render.rows import has_frontier, row_tables

@@ -8,8 +8,7 @@ from markupsafe import Markup
 
 from trainingkit.bench.network.spec import JUDGED, REFERENCE
 from trainingkit.bench.render import contender_figures
-from trainingkit.bench.render.frontier_figure import gap_against_bits
-from trainingkit.bench.render.frontier_tables import rows_by_task, task_title
+from trainingkit.bench.render.frontier import gap_against_bits, rows_by_task, task_title
 from trainingkit.bench.render.minutes_figure import loss_against_minutes
 from trainingkit.bench.render.minutes_tables import rows_by_link
 from trainingkit.bench.render.rows import has_frontier, has_minutes, row_tables

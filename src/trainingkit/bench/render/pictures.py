@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trainingkit.bench.render.frontier_svg import frontier_svg
-from trainingkit.bench.render.frontier_tables import rows_by_task, task_title
+from trainingkit.bench.render.frontier import frontier_svg, rows_by_task, task_title
 from trainingkit.bench.render.rows import has_frontier
 from trainingkit.bench.result import Result
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trainingkit.bench.render.frontier_tables import frontier_tables
+from trainingkit.bench.render.frontier import frontier_tables
 from trainingkit.bench.render.headline_tables import headline_tables
 from trainingkit.bench.render.minutes_tables import minutes_tables
 from trainingkit.bench.render.tables import rows_table

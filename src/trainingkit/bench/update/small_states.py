@@ -14,8 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.bench.frontier.gaps import mean_interval
-from trainingkit.bench.stats import Interval
+from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Pace
 from trainingkit.data.evaluation import eval_batches

@@ -16,8 +16,8 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from trainingkit.bench.frontier.packages import debian_folder
-from trainingkit.bench.frontier.task import TASKS, Metric, Task
+from trainingkit.bench.frontier.tasks import TASKS, Metric, Task
+from trainingkit.bench.frontier.tasks.downloads import debian_folder
 from trainingkit.data.batch import Batch
 from trainingkit.data.digest import digest_files
 from trainingkit.data.files import DataFile
@@ -25,7 +25,7 @@ from trainingkit.data.idx import find_idx, read_idx
 from trainingkit.data.order import SampleOrder
 
 PACKAGE, FOLDER = "dataset-fashion-mnist", "/usr/share/datasets/fashion-mnist"
-LICENCE = "MIT (Expat)"
+LICENSE = "MIT (Expat)"
 CLASSES = 10
 GROUPS = 8
 EVAL_BATCH = 500
@@ -64,7 +64,7 @@ class ResnetJob:
         self.facts: dict[str, Any] = {
             "name": "Fashion-MNIST",
             "package": PACKAGE,
-            "licence": LICENCE,
+            "licence": LICENSE,
             "sha256": digest_files(files),
             "train_samples": len(self._train[1]),
             "test_samples": len(self._test[1]),

@@ -27,8 +27,7 @@ from trainingkit.bench.frontier.coders import (
     TwoSided,
     index_bits,
 )
-from trainingkit.bench.frontier.coders.indices import elias_fano_bits, plain_bits
-from trainingkit.bench.frontier.coders.selections import kept, largest
+from trainingkit.bench.frontier.forms import elias_fano_bits, plain_bits, selected_count, top_k_mask
 from trainingkit.codec import message_bytes
 
 KEY = Key("weight", 0, "workers")
@@ -84,7 +83,7 @@ def test_exactly_k_of_the_largest_are_chosen_equals_by_lowest_index(data):
     length = data.draw(st.integers(1, 40))
     keep = data.draw(st.integers(1, length))
     size = torch.tensor(data.draw(st.lists(st.integers(0, 4), min_size=length, max_size=length))).float()
-    chosen = largest(size.expand(2, 3, length).contiguous(), keep)
+    chosen = top_k_mask(size.expand(2, 3, length).contiguous(), keep)
     order = sorted(range(length), key=lambda i: (-float(size[i]), i))[:keep]
     assert chosen[1, 2].nonzero().squeeze(1).tolist() == sorted(order)
     assert torch.equal(chosen[0, 0], chosen[1, 2])
@@ -96,7 +95,7 @@ def test_topk_is_torchs_in_each_chunk(n):
     said = TopK(0.05, Fp32()).decoded(y, KEY)
     for start in range(0, n, 4096):
         part = y[:, start : start + 4096]
-        values, places = part.abs().topk(kept(0.05, part.shape[1]), dim=1)
+        values, places = part.abs().topk(selected_count(0.05, part.shape[1]), dim=1)
         expected = torch.zeros_like(part).scatter_(1, places, part.gather(1, places))
         assert torch.equal(said[:, start : start + 4096], expected)
         assert bool((values > 0).all())

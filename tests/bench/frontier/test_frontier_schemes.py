@@ -5,11 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from trainingkit.bench.frontier.coder import Exact
-from trainingkit.bench.frontier.coders import Outer, TwoSided
-from trainingkit.bench.frontier.reference import REFERENCES
-from trainingkit.bench.frontier.schemes import SCHEMES
-from trainingkit.bench.frontier.task import TASKS
+from trainingkit.bench.frontier.coders import Exact, Outer, TwoSided
+from trainingkit.bench.frontier.schemes import REFERENCES, SCHEMES
+from trainingkit.bench.frontier.tasks import TASKS
 from trainingkit.codec import message_bytes
 
 SHAPE = (128, 96)

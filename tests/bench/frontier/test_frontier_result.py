@@ -7,12 +7,11 @@ from xml.etree import ElementTree
 import pytest
 from test_frontier_sweep import kept
 
-from trainingkit.bench.frontier.coder import Exact
-from trainingkit.bench.frontier.kept import CachedRun
-from trainingkit.bench.frontier.reference import REFERENCES
-from trainingkit.bench.frontier.scheme import Scheme
+from trainingkit.bench.frontier.coders import Exact
+from trainingkit.bench.frontier.schemes import REFERENCES, Scheme
 from trainingkit.bench.frontier.summary import summarise
-from trainingkit.bench.render.frontier_svg import frontier_svg
+from trainingkit.bench.frontier.sweep import CachedRun
+from trainingkit.bench.render.frontier import frontier_svg
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.page import plots_of, render_bench
 from trainingkit.bench.render.pictures import pictures

@@ -9,14 +9,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from trainingkit.bench.frontier.coder import Exact, Exchanged, mean_of
-from trainingkit.bench.frontier.coders import SIGN, FewLevels, Integers, Normalised, TwoSided
-from trainingkit.bench.frontier.coders.form import as_bf16
-from trainingkit.bench.frontier.optimizing import ScheduledOptimizers, make_scheduled_optimizers
-from trainingkit.bench.frontier.residual import as_int8, round_to_storage
-from trainingkit.bench.frontier.scheme import Scheme
-from trainingkit.bench.frontier.simulate import Outcome, simulate, trainable_parameters
-from trainingkit.bench.frontier.wire import Wire
+from trainingkit.bench.frontier.coders import SIGN, Exact, Exchanged, FewLevels, Integers, Normalised, TwoSided, mean_of
+from trainingkit.bench.frontier.forms import as_bf16
+from trainingkit.bench.frontier.schemes import Scheme
+from trainingkit.bench.frontier.simulate import (
+    Outcome,
+    ScheduledOptimizers,
+    SimulatedExchange,
+    as_int8,
+    make_scheduled_optimizers,
+    round_to_storage,
+    simulate,
+    trainable_parameters,
+)
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
 
@@ -126,7 +131,7 @@ def test_a_run_that_is_not_finite_says_where_it_ended():
 def test_what_was_said_and_what_is_owed_are_what_came_in(seed, rounds, decay):
     """With decay 1, all that came in is either in the means or still owed; with less, the last residual is scaled."""
     draw = torch.Generator().manual_seed(seed)
-    wire = Wire(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest, decay=decay), workers=2, steps=9)
+    wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest, decay=decay), workers=2, steps=9)
     came = heard = torch.zeros(64, 64, dtype=torch.float64)
     for step in range(rounds):
         own = [{name: torch.randn(shape, generator=draw) for name, shape in SHAPES.items()} for _ in range(2)]
@@ -139,7 +144,9 @@ def test_what_was_said_and_what_is_owed_are_what_came_in(seed, rounds, decay):
 
 def test_momentum_is_corrected_and_cleared_where_something_was_said():
     """Deep Gradient Compression, algorithm 1: u = m u + g; v += u; what is sent is cleared in both."""
-    wire = Wire(SHAPES, CARRIED, Scheme("d", "d", "gradient", Largest, momentum_correction=0.9), workers=1, steps=9)
+    wire = SimulatedExchange(
+        SHAPES, CARRIED, Scheme("d", "d", "gradient", Largest, momentum_correction=0.9), workers=1, steps=9
+    )
     ones = {"2.weight": torch.ones(64, 64), "2.bias": torch.ones(64)}
     first = wire.exchange(0, [ones])["2.weight"]
     assert torch.equal(first[:, 0], torch.ones(64))
@@ -150,7 +157,7 @@ def test_momentum_is_corrected_and_cleared_where_something_was_said():
 
 
 def test_exempt_tensors_travel_in_bf16_and_what_that_loses_comes_later():
-    wire = Wire(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest), workers=1, steps=99)
+    wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest), workers=1, steps=99)
     value = torch.full((64,), 1.001)
     own = [{"2.weight": torch.zeros(64, 64), "2.bias": value}]
     heard = [wire.exchange(step, own)["2.bias"] for step in range(50)]
@@ -167,7 +174,7 @@ def test_nothing_is_lost_where_the_warm_up_changes_its_coder(kind):
         return lambda: made.append(kind(form)) or made[-1]
 
     stages = ((0.25, maker(Integers(2))), (0.5, maker(Integers(3))))
-    wire = Wire(
+    wire = SimulatedExchange(
         SHAPES, CARRIED, Scheme("w", "w", "gradient", maker(FewLevels(SIGN)), warmup=stages), workers=2, steps=8
     )
     draw = torch.Generator().manual_seed(0)
@@ -185,7 +192,7 @@ def test_nothing_is_lost_where_the_warm_up_changes_its_coder(kind):
 def test_the_second_moment_goes_on_where_the_warm_up_ends():
     before, after = Normalised(Integers(4)), Normalised(FewLevels(SIGN))
     scheme = Scheme("w", "w", "gradient", lambda: after, warmup=((0.5, lambda: before),))
-    wire = Wire(SHAPES, CARRIED, scheme, workers=1, steps=2)
+    wire = SimulatedExchange(SHAPES, CARRIED, scheme, workers=1, steps=2)
     own = [{name: torch.ones(shape) for name, shape in SHAPES.items()}]
     wire.exchange(0, own)
     learned = before.moment["2.weight"].clone()
@@ -195,7 +202,7 @@ def test_the_second_moment_goes_on_where_the_warm_up_ends():
 
 def test_decay_and_residual_format_are_for_carried_tensors_alone():
     scheme = Scheme("l", "l", "gradient", Largest, decay=0.5, residual="int8")
-    wire = Wire(SHAPES, CARRIED, scheme, workers=1, steps=9)
+    wire = SimulatedExchange(SHAPES, CARRIED, scheme, workers=1, steps=9)
     own = [{name: torch.linspace(0.1, 1.1, shape.numel()).view(shape) for name, shape in SHAPES.items()}]
     wire.exchange(0, own)
     bias, weight = own[0]["2.bias"], own[0]["2.weight"]

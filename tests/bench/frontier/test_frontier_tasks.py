@@ -14,14 +14,13 @@ import pytest
 import torch
 
 from support.system import require_program
-from trainingkit.bench.frontier.coder import Exact
-from trainingkit.bench.frontier.glosses import PARTS, Gloss, read_glosses
-from trainingkit.bench.frontier.packages import debian_folder, pypi_folder
-from trainingkit.bench.frontier.scheme import Scheme
+from trainingkit.bench.frontier.coders import Exact
+from trainingkit.bench.frontier.schemes import Scheme
 from trainingkit.bench.frontier.simulate import simulate
-from trainingkit.bench.frontier.task import TASKS, Job, Task
-from trainingkit.bench.frontier.tasks.bert import BertJob, BertTask
+from trainingkit.bench.frontier.tasks import TASKS, Job, Task
+from trainingkit.bench.frontier.tasks.bert import PARTS, BertJob, BertTask, Gloss, read_glosses
 from trainingkit.bench.frontier.tasks.decoder import DecoderTask
+from trainingkit.bench.frontier.tasks.downloads import debian_folder, pypi_folder
 from trainingkit.bench.frontier.tasks.resnet import ResnetJob, ResnetTask
 from trainingkit.core.errors import DataError
 from trainingkit.sync.parameters import compressed_names

@@ -12,26 +12,31 @@ from pathlib import Path
 import pytest
 import torch
 
-from trainingkit.bench.frontier.catalogue import catalogue, scheme_of
-from trainingkit.bench.frontier.coder import Exact
-from trainingkit.bench.frontier.coders import SIGN, FewLevels
-from trainingkit.bench.frontier.coders.fewlevels import largest
-from trainingkit.bench.frontier.gaps import gap, mean_interval
-from trainingkit.bench.frontier.kept import (
+from trainingkit.bench.frontier.coders import SIGN, Exact, FewLevels
+from trainingkit.bench.frontier.forms import largest
+from trainingkit.bench.frontier.run import run
+from trainingkit.bench.frontier.schemes import Scheme, catalogue, scheme_of
+from trainingkit.bench.frontier.sweep import (
     NOT_SETTINGS,
     VERSION,
     CachedRun,
+    Point,
+    RunSpec,
+    _Progress,
+    _run_in_pool,
+    cache_path,
+    chosen_pairs,
     default_cache,
-    path_of,
+    frontier,
+    gap,
+    near,
     read_run,
     settings_to_json,
-    task_of,
-    write_kept,
+    sweep,
+    write_run,
 )
-from trainingkit.bench.frontier.pareto import Point, frontier, near
-from trainingkit.bench.frontier.run import run
-from trainingkit.bench.frontier.scheme import Scheme
-from trainingkit.bench.frontier.sweep import RunSpec, _Progress, _run_in_pool, chosen_pairs, sweep
+from trainingkit.bench.frontier.tasks import task_of
+from trainingkit.bench.stats import mean_interval
 from trainingkit.core.errors import ConfigError
 
 PLAIN = Scheme("s", "s", "gradient", Exact)
@@ -65,13 +70,13 @@ def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) ->
 
 
 def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
-    write_kept(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
+    write_run(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
 
 
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
     def path(scheme: Scheme = PLAIN, **task) -> Path:
         steps = task.get("steps")
-        return path_of(tmp_path, "decoder", task_of("decoder", steps), scheme, task.get("seed", 0), 4)
+        return cache_path(tmp_path, "decoder", task_of("decoder", steps), scheme, task.get("seed", 0), 4)
 
     changed = {
         "side": "update",
@@ -95,10 +100,12 @@ def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
 
 def test_keys_of_real_schemes_are_the_same_each_time_and_differ_from_each_other(tmp_path):
     schemes = list(catalogue().values())
-    paths = [[path_of(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4) for scheme in schemes] for _ in range(2)]
+    paths = [
+        [cache_path(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4) for scheme in schemes] for _ in range(2)
+    ]
     assert paths[0] == paths[1]
     unnamed = [dataclasses.replace(scheme, name="s") for scheme in schemes]
-    digests = {path_of(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4).stem for scheme in unnamed}
+    digests = {cache_path(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4).stem for scheme in unnamed}
     assert len(digests) == len(schemes)
 
 
@@ -112,13 +119,13 @@ def test_a_scheme_without_a_revision_keeps_its_key_and_functions_are_told_by_nam
     }
     told = {"version": VERSION, "task": ["decoder", task.model_dump()], "scheme": counted, "seed": 0, "workers": 4}
     digest = hashlib.sha256(json.dumps(told, sort_keys=True).encode()).hexdigest()[:16]
-    assert path_of(tmp_path, "decoder", task, PLAIN, 0, 4).name == f"decoder-s-0-{digest}.json"
+    assert cache_path(tmp_path, "decoder", task, PLAIN, 0, 4).name == f"decoder-s-0-{digest}.json"
 
 
 def test_a_kept_run_is_read_back_and_a_damaged_one_counts_as_none(tmp_path):
     path = tmp_path / "runs" / "a.json"
     assert read_run(path) is None
-    write_kept(path, kept("decoder", "dense", 0, None, 32.0))
+    write_run(path, kept("decoder", "dense", 0, None, 32.0))
     assert read_run(path) == kept("decoder", "dense", 0, None, 32.0)
     old = json.loads(path.read_text())
     del old["torch"]

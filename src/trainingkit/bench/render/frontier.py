@@ -1,0 +1,251 @@
+"""Show the frontier benchmark's result: for each task, a table and a plot of model quality against bits sent.
+
+The plot exists as a figure for the HTML report and as a static SVG file for Markdown pages.
+"""
+
+from __future__ import annotations
+
+import html
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from trainingkit.bench.result import Result
+from trainingkit.report.figures.style import TEXT_COLOUR, Figure, axes, capped_range, label, numbers
+from trainingkit.report.tables import Table
+
+Row = Mapping[str, Any]
+MEASURED = ("bits", "carried bits", "fp32 / bits", "by seed", "gap", "90 % interval")
+COLUMNS = ("scheme", "side", *MEASURED, "frontier", "codec")
+NOT_IN_PACKAGE = "-"
+CAPTION = (
+    "Rows that name a codec used TrainingKit's own implementation; normalised rows add `sync.normalise`. Presets "
+    "follow published settings, with the differences listed in the notes."
+)
+
+
+def rows_by_task(result: Result) -> dict[str, list[Row]]:
+    """Group the rows by task, keeping their order."""
+    found: dict[str, list[Row]] = {}
+    for row in result.rows:
+        found.setdefault(row["task"], []).append(row)
+    return found
+
+
+def task_title(result: Result, task: str) -> str:
+    """Return a title such as 'decoder: byte decoder on text'."""
+    title = result.facts.get(task, {}).get("title")
+    return f"{task}: {title}" if title else task
+
+
+def frontier_tables(result: Result) -> list[Table]:
+    """Build one table per task."""
+    return [_table(task_title(result, task), rows) for task, rows in rows_by_task(result).items()]
+
+
+def _table(title: str, rows: Sequence[Row]) -> Table:
+    unit = rows[0]["unit"]
+    metric = "validation loss, nats" if rows[0]["metric"] == "loss" else "accuracy, points"
+    note = f"By seed: {metric}. The gap is in {unit}; smaller is better. {CAPTION}"
+    return Table(title, COLUMNS, tuple(_cells(row) for row in rows), note)
+
+
+def _cells(row: Row) -> tuple[str, ...]:
+    return (
+        row["label"] + (" (preset)" if row["preset"] else ""),
+        row["side"],
+        f"{row['bits']:.3g}",
+        f"{row['carried_bits']:.3g}",
+        f"{row['ratio']:.3g}",
+        ", ".join(_value(row["metric"], value) for value in row["values"]),
+        "-" if row["gap"] is None else f"{row['gap']:.2f}",
+        "-" if row["gap_low"] is None else f"{row['gap_low']:.2f} to {row['gap_high']:.2f}",
+        "yes" if row["on_frontier"] else "",
+        row["spec"] or NOT_IN_PACKAGE,
+    )
+
+
+def _value(metric: str, value: float | None) -> str:
+    if value is None:
+        return "diverged"
+    return f"{value:.4f}" if metric == "loss" else f"{value:.2f}"
+
+
+SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
+PRESET_COLOUR = "#009e73"
+"""Marker outline of published presets."""
+
+
+def gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
+    """Plot the gap to dense training against bits per parameter and step, on a logarithmic axis."""
+    shown = [row for row in rows if row["gap"] is not None]
+    data = [_marker_trace(side, [row for row in shown if row["side"] == side]) for side in SIDES]
+    data = [trace for trace in data if trace["x"]]
+    line = on_frontier(shown)
+    if line:
+        data.append(_frontier_trace(line))
+    unit = rows[0]["unit"] if rows else ""
+    layout = axes("bits per parameter and step, one way", f"gap to dense, {unit}")
+    layout["xaxis"] |= {"type": "log", "dtick": "D2"}
+    caption = "Lower and further left is better. Whiskers are the 90 % interval over the seeds; a green rim is a"
+    caption += " published preset. The line joins the schemes that no other beats."
+    cut = capped_range(np.array([row["gap"] for row in shown], dtype=np.float64))
+    if cut is not None:
+        lowest = min(0.0, *(row["gap"] for row in shown))
+        layout["yaxis"]["range"] = [lowest - 0.05 * (cut[1] - lowest), cut[1]]
+        caption += f" The axis is truncated: the largest gap is {max(row['gap'] for row in shown):.1f} {unit}."
+    return Figure(f"frontier-{task}", title, caption, data, layout, height=420)
+
+
+def on_frontier(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows on the Pareto frontier, sorted by bits."""
+    return sorted((row for row in rows if row["on_frontier"]), key=lambda row: row["bits"])
+
+
+def _marker_trace(side: str, rows: Sequence[Row]) -> dict[str, Any]:
+    colour, symbol = SIDES[side]
+    has_bounds = [row["gap_low"] is not None for row in rows]
+    above = [row["gap_high"] - row["gap"] if known else 0.0 for row, known in zip(rows, has_bounds, strict=True)]
+    rims = [PRESET_COLOUR if row["preset"] else colour for row in rows]
+    return {
+        "type": "scatter",
+        "mode": "markers",
+        "name": f"{side} is coded",
+        "x": numbers(row["bits"] for row in rows),
+        "y": numbers(row["gap"] for row in rows),
+        "text": [hover(row) for row in rows],
+        "hovertemplate": "%{text}<extra></extra>",
+        "error_y": {"type": "data", "array": numbers(above), "thickness": 1, "width": 3},
+        "marker": {"color": colour, "symbol": symbol, "size": 9, "line": {"width": 2, "color": rims}},
+    }
+
+
+def hover(row: Row) -> str:
+    """Return the tooltip of a scheme."""
+    lines = [label(row["label"]), f"{row['bits']:.3g} bits, 1/{row['ratio']:.3g} of fp32"]
+    lines.append(f"gap {row['gap']:.2f} {row['unit']} over {len(row['gaps'])} seed(s)")
+    return "<br>".join(lines)
+
+
+def _frontier_trace(rows: Sequence[Row]) -> dict[str, Any]:
+    return {
+        "type": "scatter",
+        "mode": "lines",
+        "name": "frontier",
+        "x": numbers(row["bits"] for row in rows),
+        "y": numbers(row["gap"] for row in rows),
+        "line": {"color": TEXT_COLOUR, "width": 1.5, "shape": "hv"},
+        "hoverinfo": "skip",
+    }
+
+
+WIDTH, HEIGHT = 820, 440
+LEFT, RIGHT, TOP, BOTTOM = 60, 20, 40, 50
+MOST_GAPS = 3.0
+"""The axis extends to at most this multiple of the median gap. Larger gaps are drawn at the top edge."""
+TICKS_X = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 4, 8, 16, 32)
+TICKS_Y = 6
+NAME_SIZE = 10
+LETTER = 0.6
+"""Approximate upper bound of a letter's width, relative to the font size."""
+TURN = 0.8
+"""Fraction of the plot width beyond which labels go to the left of their dots."""
+Place = Callable[[float, float], tuple[float, float]]
+
+
+def frontier_svg(title: str, rows: Sequence[Row]) -> str:
+    """Render the plot, skipping rows without a gap."""
+    shown = [row for row in rows if row["gap"] is not None]
+    low, high = _gap_range([row["gap"] for row in shown])
+    bits = [row["bits"] for row in shown] or [1.0, 32.0]
+    left, right = min(bits) / 1.3, max(32.0, *bits) * 1.1
+    unit = rows[0]["unit"] if rows else ""
+
+    def place(x: float, y: float) -> tuple[float, float]:
+        across = math.log(x / left) / math.log(right / left)
+        up = (min(max(y, low), high) - low) / (high - low)
+        return LEFT + across * (WIDTH - LEFT - RIGHT), HEIGHT - BOTTOM - up * (HEIGHT - TOP - BOTTOM)
+
+    box = f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif"'
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" {box}>',
+        f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#ffffff"/>',
+        _text(LEFT, 20, f"{title}: gap to dense ({unit}) against bits per parameter and step", size=14),
+        *_grid(place, [x for x in TICKS_X if left <= x <= right], low, high, left),
+        _line(place, on_frontier(shown)),
+        *(_mark(place, row) for row in shown),
+        *(_text(LEFT + 16 + 130 * n, HEIGHT - 8, f"{side} is coded") for n, side in enumerate(SIDES)),
+        *(_dot(LEFT + 8 + 130 * n, HEIGHT - 12, colour, "") for n, (colour, _) in enumerate(SIDES.values())),
+        _text(WIDTH - RIGHT, HEIGHT - 8, "dots at the top edge are off the scale: see the table", anchor="end"),
+        "</svg>",
+    ]
+    return "\n".join(part for part in parts if part) + "\n"
+
+
+def _gap_range(gaps: Sequence[float]) -> tuple[float, float]:
+    """Return the limits of the gap axis."""
+    ordered = sorted(gaps) or [0.0]
+    most = max(1.0, MOST_GAPS * ordered[len(ordered) // 2])
+    low, high = min(0.0, ordered[0]), min(max(1.0, ordered[-1]), most)
+    return low - 0.05 * (high - low), high + 0.05 * (high - low)
+
+
+def _grid(place: Place, xs: Sequence[float], low: float, high: float, left: float) -> list[str]:
+    parts = []
+    for x in xs:
+        across, bottom = place(x, low)
+        parts += [_rule(across, TOP, across, bottom), _text(across, bottom + 16, f"{x:g}", anchor="middle")]
+    step = _nice((high - low) / TICKS_Y)
+    for number in range(math.ceil(low / step), math.floor(high / step) + 1):
+        _, up = place(left, number * step)
+        parts += [_rule(LEFT, up, WIDTH - RIGHT, up), _text(LEFT - 6, up + 4, f"{number * step:.3g}", anchor="end")]
+    return parts
+
+
+def _nice(step: float) -> float:
+    """Round `step` up to 1, 2 or 5 times a power of ten."""
+    power = 10.0 ** math.floor(math.log10(step))
+    return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= step * (1 - 1e-9))
+
+
+def _line(place: Place, rows: Sequence[Row]) -> str:
+    corners: list[str] = []
+    height: float | None = None
+    for row in rows:
+        across, up = place(row["bits"], row["gap"])
+        corners += [] if height is None else [f"{across:.1f},{height:.1f}"]
+        corners.append(f"{across:.1f},{up:.1f}")
+        height = up
+    path = f'points="{" ".join(corners)}" fill="none" stroke="#333333" stroke-width="1.5"'
+    return f"<polyline {path}/>" if corners else ""
+
+
+def _mark(place: Place, row: Row) -> str:
+    across, up = place(row["bits"], row["gap"])
+    words = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
+    dot = _dot(across, up, SIDES[row["side"]][0], words)
+    return dot + (_name(across, up - 6, row["label"]) if row["on_frontier"] else "")
+
+
+def _name(across: float, up: float, words: str) -> str:
+    """Place a label to the right of its dot, or to the left if it would be clipped."""
+    ends = across + 7 + LETTER * NAME_SIZE * len(words)
+    if across > TURN * WIDTH or ends > WIDTH:
+        return _text(across - 7, up, words, anchor="end", size=NAME_SIZE)
+    return _text(across + 7, up, words, size=NAME_SIZE)
+
+
+def _dot(across: float, up: float, colour: str, words: str) -> str:
+    title = f"<title>{html.escape(words)}</title>" if words else ""
+    return f'<circle cx="{across:.1f}" cy="{up:.1f}" r="4.5" fill="{colour}">{title}</circle>'
+
+
+def _rule(x1: float, y1: float, x2: float, y2: float) -> str:
+    return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="#dddddd"/>'
+
+
+def _text(across: float, up: float, words: str, *, anchor: str = "start", size: int = 12) -> str:
+    place = f'x="{across:.1f}" y="{up:.1f}" text-anchor="{anchor}" font-size="{size}"'
+    return f'<text {place} fill="#222222">{html.escape(words)}</text>'
