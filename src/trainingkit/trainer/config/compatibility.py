@@ -6,9 +6,16 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.features import Feature, features_of, is_fixed_layout
+from trainingkit.trainer.config.features import features_of, is_fixed_layout
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
-from trainingkit.trainer.config.rules import BUDGET_OVERRIDES_RECOMPUTE, RULES, SELECTIVE_BECOMES_FULL, Rule, Status
+from trainingkit.trainer.config.rules import (
+    BUDGET_OVERRIDES_RECOMPUTE,
+    RULES,
+    SELECTIVE_BECOMES_FULL,
+    Feature,
+    Status,
+    check_features,
+)
 
 
 def check_compatibility(config: KitConfig, *, world_size: int, observed: Collection[Feature] = ()) -> list[str]:
@@ -23,27 +30,6 @@ def check_compatibility(config: KitConfig, *, world_size: int, observed: Collect
     if isinstance(config, Recipe):
         config.degrees(world_size)
     return check_features({*features_of(config, world_size), *observed})
-
-
-def check_features(used: Collection[Feature]) -> list[str]:
-    """Return the notices for a set of features, or raise ConfigError if a rule refuses it."""
-    matched = [rule for rule in RULES if rule.matches(used)]
-    for rule in matched:
-        if rule.status is Status.REFUSED:
-            setting = next(each.value for each in (rule.feature, *rule.others) if each in used and each.is_setting)
-            raise ConfigError(
-                rule.effect,
-                field=setting.partition(" ")[0],
-                found=rule.combination(used),
-                expected="a combination that docs/compatibility.md lists as supported",
-                next_step=rule.alternative,
-            )
-    return [notice(rule, used) for rule in matched if not rule.at_run_time]
-
-
-def notice(rule: Rule, used: Collection[Feature]) -> str:
-    """Format the line that tells the user about a degraded combination."""
-    return f"Note: {rule.combination(used)}: {rule.effect} {rule.alternative}"
 
 
 def allows_layout(recipe: Recipe, layout: Mapping[str, Any], observed: Collection[Feature] = ()) -> bool:

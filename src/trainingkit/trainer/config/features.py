@@ -2,71 +2,11 @@
 
 from __future__ import annotations
 
-import enum
-
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.balance.setting import is_adaptive_split
 from trainingkit.trainer.config.recipe import KitConfig, Recipe
-
-
-class Feature(enum.Enum):
-    """A setting or circumstance of a run. The value is its label in messages and in the documentation."""
-
-    SHARD = "parallel.shard"
-    TENSOR = "parallel.tensor"
-    PIPELINE = "parallel.pipeline"
-    EXPERT = "parallel.expert"
-    ZBV = "parallel.schedule = 'zbv'"
-    BOUNDARY = "parallel.boundary"
-    RECOMPUTE = "parallel.recompute"
-    SELECTIVE = "parallel.recompute = 'selective'"
-    BUDGET = "memory.budget"
-    CODEC = "a fixed sync.codec"
-    AUTO_CODEC = "sync.codec = 'auto'"
-    LOCAL_STEPS = "sync.codec = 'every(H)'"
-    JOURNAL = "journal.steps"
-    AUTO_BALANCE = "balance = 'auto'"
-    FIXED_BALANCE = "balance = [...]"
-    BF16 = "precision.compute = 'bf16'"
-    FP16 = "precision.compute = 'fp16'"
-    FP8 = "fp8 matmuls"
-    BF16_WEIGHTS = "precision.weights = 'bf16'"
-    SMALL_STATES = "optimizer.states = '8bit'"
-    MUON = "optimizer.kind = 'muon'"
-    LORA = "lora.rank"
-    QUANTIZED = "model.quantization"
-    PER_HOST_DATA = "data.per_host"
-    SPIKES = "step.spikes = 'undo'"
-    TUNE = "run.tune"
-    COMPILE = "run.compile = 'on'"
-    AUTO_COMPILE = "run.compile = 'auto'"
-    PACKING = "batch.packing"
-    FUSED = "run.fused_kernels"
-    RESTARTS = "run.restarts"
-    MIN_WORKERS = "run.min_workers"
-    GRACE = "run.grace_s"
-    MIN_HOSTS = "membership.min_hosts"
-    RESTART_ON_FAILURE = "membership.on_failure = 'restart'"
-    FIXED_LAYOUT = "parallel.replicate or parallel.auto"
-
-    # The configuration alone does not determine these. The code that observes one passes it in.
-    ATTACH = "attach()"
-    COMPRESS = "compress()"
-    NO_OPTIMIZER = "compress() without an optimizer"
-    HOST_RANGE = "--hosts MIN:MAX"
-    OWN_LAUNCHER = "workers that TrainingKit starts"
-    ISLANDS = "sync.islands"
-    CHANGING_FORMATS = "fp16 or emulated formats that precision.compute chooses at run time"
-    NO_BLOCKS = "a model without repeated blocks"
-    NO_TENSOR_PLAN = "a model without a tensor-parallel plan"
-    TIED = "tied embeddings"
-    SIDE_LOSS = "a custom auxiliary loss"
-
-    @property
-    def is_setting(self) -> bool:
-        """Whether the label starts with a recipe key."""
-        return "." in self.value.partition(" ")[0] or " = " in self.value
+from trainingkit.trainer.config.rules import Feature
 
 
 def features_of(config: KitConfig, world_size: int) -> set[Feature]:

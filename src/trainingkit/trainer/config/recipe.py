@@ -49,7 +49,7 @@ from trainingkit.trainer.config.sections import (
 if TYPE_CHECKING:
     from torch import nn
 
-BUNDLED = (Path(__file__).parents[2] / "recipes", Path(__file__).parents[4] / "recipes")
+BUNDLED = (Path(__file__).parents[1] / "recipes", Path(__file__).parents[3] / "recipes")
 """The locations of the bundled recipes in an installed wheel and in a source checkout."""
 
 OWN_LOOP: toml.Table = {

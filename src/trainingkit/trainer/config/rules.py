@@ -1,6 +1,7 @@
-"""The table of compatibility rules. A combination of features that no rule matches is supported.
+"""The features of a run, and the table of rules that says which of them work together.
 
-`compatibility.py` applies the table. After changing it, regenerate the documentation with
+A combination that no rule matches is supported. This module imports no recipe, so that `compress` can use it, and
+`compatibility.py` applies it to recipes. After changing the table, regenerate the documentation with
 `python -m trainingkit.trainer.config.compatibility_page > docs/compatibility.md`.
 A combination that worked in a release may be degraded, but never refused.
 """
@@ -11,7 +12,70 @@ import enum
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from trainingkit.trainer.config.features import Feature as F
+from trainingkit.core.errors import ConfigError
+
+
+class Feature(enum.Enum):
+    """A setting or circumstance of a run. The value is its label in messages and in the documentation."""
+
+    SHARD = "parallel.shard"
+    TENSOR = "parallel.tensor"
+    PIPELINE = "parallel.pipeline"
+    EXPERT = "parallel.expert"
+    ZBV = "parallel.schedule = 'zbv'"
+    BOUNDARY = "parallel.boundary"
+    RECOMPUTE = "parallel.recompute"
+    SELECTIVE = "parallel.recompute = 'selective'"
+    BUDGET = "memory.budget"
+    CODEC = "a fixed sync.codec"
+    AUTO_CODEC = "sync.codec = 'auto'"
+    LOCAL_STEPS = "sync.codec = 'every(H)'"
+    JOURNAL = "journal.steps"
+    AUTO_BALANCE = "balance = 'auto'"
+    FIXED_BALANCE = "balance = [...]"
+    BF16 = "precision.compute = 'bf16'"
+    FP16 = "precision.compute = 'fp16'"
+    FP8 = "fp8 matmuls"
+    BF16_WEIGHTS = "precision.weights = 'bf16'"
+    SMALL_STATES = "optimizer.states = '8bit'"
+    MUON = "optimizer.kind = 'muon'"
+    LORA = "lora.rank"
+    QUANTIZED = "model.quantization"
+    PER_HOST_DATA = "data.per_host"
+    SPIKES = "step.spikes = 'undo'"
+    TUNE = "run.tune"
+    COMPILE = "run.compile = 'on'"
+    AUTO_COMPILE = "run.compile = 'auto'"
+    PACKING = "batch.packing"
+    FUSED = "run.fused_kernels"
+    RESTARTS = "run.restarts"
+    MIN_WORKERS = "run.min_workers"
+    GRACE = "run.grace_s"
+    MIN_HOSTS = "membership.min_hosts"
+    RESTART_ON_FAILURE = "membership.on_failure = 'restart'"
+    FIXED_LAYOUT = "parallel.replicate or parallel.auto"
+
+    # The configuration alone does not determine these. The code that observes one passes it in.
+    ATTACH = "attach()"
+    COMPRESS = "compress()"
+    NO_OPTIMIZER = "compress() without an optimizer"
+    HOST_RANGE = "--hosts MIN:MAX"
+    OWN_LAUNCHER = "workers that TrainingKit starts"
+    ISLANDS = "sync.islands"
+    CHANGING_FORMATS = "fp16 or emulated formats that precision.compute chooses at run time"
+    NO_BLOCKS = "a model without repeated blocks"
+    NO_TENSOR_PLAN = "a model without a tensor-parallel plan"
+    TIED = "tied embeddings"
+    SIDE_LOSS = "a custom auxiliary loss"
+
+    @property
+    def is_setting(self) -> bool:
+        """Whether the label starts with a recipe key."""
+        return "." in self.value.partition(" ")[0] or " = " in self.value
+
+
+F = Feature
+"""Keeps the table below short."""
 
 
 class Status(enum.Enum):
@@ -36,15 +100,15 @@ class Rule:
     """
 
     status: Status
-    feature: F
-    others: tuple[F, ...]
+    feature: Feature
+    others: tuple[Feature, ...]
     effect: str
     alternative: str
-    also: F | None = None
-    unless: F | None = None
+    also: Feature | None = None
+    unless: Feature | None = None
     at_run_time: bool = False
 
-    def matches(self, used: Collection[F]) -> bool:
+    def matches(self, used: Collection[Feature]) -> bool:
         """Return whether the rule applies to a run that uses these features."""
         return (
             self.feature in used
@@ -53,7 +117,7 @@ class Rule:
             and self.unless not in used
         )
 
-    def combination(self, used: Collection[F] | None = None) -> str:
+    def combination(self, used: Collection[Feature] | None = None) -> str:
         """Name the features that triggered the rule, or all that can if `used` is None."""
         labels = [other.value for other in self.others if used is None or other in used]
         text = self.feature.value + (f" and {self.also.value}" if self.also else "")
@@ -347,3 +411,24 @@ RULES: tuple[Rule, ...] = (
         "Set precision.compute = 'bf16'.",
     ),
 )
+
+
+def check_features(used: Collection[Feature]) -> list[str]:
+    """Return the notices for a set of features, or raise ConfigError if a rule refuses it."""
+    matched = [rule for rule in RULES if rule.matches(used)]
+    for rule in matched:
+        if rule.status is Status.REFUSED:
+            setting = next(each.value for each in (rule.feature, *rule.others) if each in used and each.is_setting)
+            raise ConfigError(
+                rule.effect,
+                field=setting.partition(" ")[0],
+                found=rule.combination(used),
+                expected="a combination that docs/compatibility.md lists as supported",
+                next_step=rule.alternative,
+            )
+    return [notice(rule, used) for rule in matched if not rule.at_run_time]
+
+
+def notice(rule: Rule, used: Collection[Feature]) -> str:
+    """Format the line that tells the user about a degraded combination."""
+    return f"Note: {rule.combination(used)}: {rule.effect} {rule.alternative}"
