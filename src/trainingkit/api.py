@@ -10,6 +10,8 @@ import torch
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.codec.flags import split_flags
+from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.config.rules import Feature, check_features
 from trainingkit.core import outcome
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
@@ -29,9 +31,6 @@ from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
 from trainingkit.trainer.callbacks.notices import unused_codec_notice
-from trainingkit.trainer.config.compatibility import check_features
-from trainingkit.trainer.config.features import Feature
-from trainingkit.trainer.config.recipe import KitConfig, load_kit_config
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.setup.prepare_model import prepare_model
 from trainingkit.trainer.setup.session import open_session

@@ -10,11 +10,11 @@ from torch import nn
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.numbers import Numbers, facts_of
 from trainingkit.advise.recipe_codec import RecipeCodec, read_recipe_codec
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START, Level, all_levels
 from trainingkit.sync.buckets import BucketShape
-from trainingkit.trainer.config.recipe import load_kit_config
 
 LADDER = all_levels()
 RANKS = 4

@@ -18,8 +18,8 @@ from trainingkit.bench.render.headline_svg import headline_svg
 from trainingkit.bench.render.headline_tables import ratio_table, rows_of
 from trainingkit.bench.render.page import render_bench
 from trainingkit.cli.bench.headline import bench_headline
+from trainingkit.config.recipe import read_recipe
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.recipe import read_recipe
 
 CASE = Case(
     name="case", title="a <case>", hosts=2, recipe="default", workload={}, target=2, eval_samples=1, evaluations=2

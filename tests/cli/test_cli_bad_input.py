@@ -12,8 +12,8 @@ from cli_inside import Command, Ended
 from cli_runs import TINY, recipe
 
 from support.ports import reserve_port
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_recipe
 
 TINY_ALONE = (TINY, "--workers", "1", "--set", "run.steps=4", "--set", "run.threads=1", "--set", "snapshot.every=2")
 
@@ -227,7 +227,7 @@ def test_extends_of_nothing_lists_what_there_is(command: Command, tmp_path: Path
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run of one process that was trained for four steps, with snapshots of step 2 and 4."""
-    from trainingkit.trainer.config.recipe import load_recipe, resolved_text
+    from trainingkit.config.recipe import load_recipe, resolved_text
     from trainingkit.trainer.trainer import Trainer
 
     folder = tmp_path_factory.mktemp("trained") / "run"

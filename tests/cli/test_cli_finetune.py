@@ -14,9 +14,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 from ranks.cli import run_cli
 from support.mock_hub import NAME, mock_hub
 from support.pretrained import CHATML, chat, tiny_chat_model, write_chats, write_rows
+from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.errors import ConfigError
 from trainingkit.models import export_shards
-from trainingkit.trainer.config.recipe import load_recipe, source_overrides
 
 GENERATION = {"eos_token_id": [0], "do_sample": True, "temperature": 0.6}
 VALIDATION = chat(100)

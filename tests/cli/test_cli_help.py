@@ -18,7 +18,7 @@ from cyclopts import App
 import trainingkit
 from support.system import require_program
 from trainingkit.cli import make_app
-from trainingkit.trainer.config.recipe import load_recipe
+from trainingkit.config.recipe import load_recipe
 
 
 def commands(app: App, words: list[str]) -> list[list[str]]:

@@ -10,10 +10,10 @@ from cli_inside import Command
 from cli_runs import losses, recipe
 
 from trainingkit.cli.train.run import conclude
+from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_run_recipe
 
 
 @pytest.fixture

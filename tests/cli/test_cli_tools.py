@@ -63,8 +63,8 @@ def exported_loss(folder: Path, run: RunFolder) -> float:
     """Mean loss of the exported model over all validation windows, weighted by their tokens."""
     from transformers import AutoModelForCausalLM
 
+    from trainingkit.config.recipe import load_run_recipe
     from trainingkit.data.evaluation import eval_batches
-    from trainingkit.trainer.config.recipe import load_run_recipe
 
     model = AutoModelForCausalLM.from_pretrained(folder)
     model.eval()

@@ -10,9 +10,9 @@ import pytest
 from trainingkit.cli.train import memory_kill
 from trainingkit.cluster.limits import OomKills
 from trainingkit.cluster.worker_memory import PROCESS_BYTES
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_recipe
 
 DIED = Verdict(1, "failed", "Rank 1 died: killed by SIGKILL.", 1)
 

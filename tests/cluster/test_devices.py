@@ -21,8 +21,8 @@ from trainingkit.cli.train.start import load_for_host
 from trainingkit.cluster import devices
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.rendezvous import find_ranks
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.recipe import load_recipe
 
 STAND_IN = """
 import torch

@@ -6,9 +6,9 @@ import pytest
 from pydantic import Field, field_validator
 
 from trainingkit.codec import parse
+from trainingkit.config.recipe import load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
-from trainingkit.trainer.config.recipe import load_kit_config, load_recipe
 
 CODECS = [
     ("int3x", "sync.codec", "Put '|' between its parts"),

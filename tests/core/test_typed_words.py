@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core import units
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.errors import ConfigError
@@ -15,7 +16,6 @@ from trainingkit.core.numerals import parse_number
 from trainingkit.core.readings import listen_for_readings
 from trainingkit.core.section import Section, check
 from trainingkit.core.toml import apply_overrides
-from trainingkit.trainer.config.recipe import load_recipe, resolved_text
 
 
 class PythonText(Section):

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 
-from trainingkit.trainer.config.recipe import load_kit_config
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.trainer.setup.session import open_session
 
 

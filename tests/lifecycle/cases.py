@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
-from trainingkit.trainer.config.features import Feature as F
-from trainingkit.trainer.config.rules import RULES, Status
+from trainingkit.config.rules import RULES, Status
+from trainingkit.config.rules import Feature as F
 
 STEPS = 4
 RESUME_STEP = 3

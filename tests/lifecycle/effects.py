@@ -9,8 +9,8 @@ import torch
 
 from lifecycle.cases import PIPELINE_MICRO_BATCHES, SHARES, STEPS, Case
 from lifecycle.probe import Record
-from trainingkit.trainer.config.features import Feature as F
-from trainingkit.trainer.config.rules import RULES
+from trainingkit.config.rules import RULES
+from trainingkit.config.rules import Feature as F
 
 LARGE = 4096
 """Smaller tensors keep their optimizer states in fp32."""

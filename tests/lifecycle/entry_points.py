@@ -28,10 +28,10 @@ from lifecycle.cases import CLIP_NORM, CODECS, GLOBAL_BATCH, OPTIMIZERS, RESUME_
 from lifecycle.probe import Record, Step, counting_backend
 from lifecycle.reference import torch_optimizer
 from ranks import Context
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.logging import LOG
 from trainingkit.models.packing import attention
 from trainingkit.precision.scaler import LossScaler
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.setup import build, session
 

@@ -10,9 +10,9 @@ from lifecycle import workloads
 from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case
 from lifecycle.entry_points import Job, recipe
 from lifecycle.pairwise import TWO_AXES, cover, is_required, quick_subset
+from trainingkit.config.compatibility import features_of
+from trainingkit.config.rules import check_features
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.compatibility import check_features
-from trainingkit.trainer.config.features import features_of
 from trainingkit.trainer.setup.prepare_model import model_features
 
 

@@ -16,12 +16,12 @@ from elastic_models import SLOTS, Counting, slot_of
 
 from ranks import until
 from ranks.cli import CliRun, orphans, start_cli
+from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EventRecord, StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.store import Reader
-from trainingkit.trainer.config.recipe import load_run_recipe
 
 DEADLINE_S = 150.0
 BATCH, LR = 2, 0.1

@@ -10,6 +10,7 @@ from torch import nn
 
 from support.pretrained import tiny_chat_model, tiny_encoder, tiny_image_model
 from support.tensor_meter import allocator_peak
+from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.models import export_shards
@@ -19,7 +20,6 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.placing import place
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
-from trainingkit.trainer.config.recipe import load_recipe, source_overrides
 from trainingkit.trainer.loop.loss import find_loss
 
 IDS = torch.arange(4, 8)[None]

@@ -8,11 +8,11 @@ import torch
 import transformers
 
 from support.pretrained import tiny_chat_model, tiny_encoder, tiny_image_model, tiny_seq2seq_model
+from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.models.export import ADAPTER_MODEL_CONFIG, save_adapter
 from trainingkit.models.lora import remove_adapters
-from trainingkit.trainer.config.recipe import load_recipe, source_overrides
 
 
 def tiny_resnet(folder):

@@ -15,12 +15,12 @@ from support.families import tiny_checkpoint, tiny_model
 from support.lora_runs import IDS, export, logits, run_settings, train, train_and_export
 from support.mock_hub import NAME, mock_hub
 from support.pretrained import tiny_chat_model, tiny_encoder, write_rows
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.models.export import save_adapter
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.models.quantization import QuantizedLinear
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.setup.load_model import build_initial_model, ineffective_settings, load_trained
 from trainingkit.trainer.trainer import Trainer
 

@@ -99,7 +99,7 @@ def test_the_head_that_a_model_names_is_its_head() -> None:
 
 
 def test_the_decoder_of_the_default_recipe() -> None:
-    from trainingkit.trainer.config.recipe import load_recipe
+    from trainingkit.config.recipe import load_recipe
 
     recipe = load_recipe("default", ["optimizer.kind=muon", "model.layers=2"])
     model = recipe.model_section().build(recipe.data_section().open().info)

@@ -6,12 +6,12 @@ import pytest
 from muon_nets import loss_of, make, put_gradients, state_bits
 
 import trainingkit as tk
+from trainingkit.config.changed_settings import script_setting_changes
+from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim import muon_form
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import get_hyperparameters, set_hyperparameters
-from trainingkit.trainer.config.changed_settings import script_setting_changes
-from trainingkit.trainer.config.recipe import load_recipe, resolved_text
 
 
 def cpu(*, bf16):

@@ -12,6 +12,7 @@ import pytest
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.cli.train.recipe_options import plan_overrides
+from trainingkit.config.recipe import load_recipe, read_recipe
 from trainingkit.core import toml
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.records import StartRecord, latest_steps, read_records
@@ -20,7 +21,6 @@ from trainingkit.planner import plan
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.cost.compression import bytes_per_parameter
 from trainingkit.planner.planfile import plan_table, train_options
-from trainingkit.trainer.config.recipe import load_recipe, read_recipe
 from trainingkit.trainer.setup.calibration import observe_run
 from trainingkit.trainer.setup.planning import fixed_level, plan_recipe
 

@@ -22,6 +22,7 @@ from parallel.tiny_models import llama, plain
 from ranks import Context, Pool
 from support.clocks import ManualTime, shifted_step_clock
 from trainer.small_runs import open_alone
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel.blocks import outline_model
@@ -30,7 +31,6 @@ from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.stage_cut import StagePartition, split
 from trainingkit.trainer.balance.build import explain_partition
 from trainingkit.trainer.balance.stages import WINDOW, RepartitionPolicy, StageBalance
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.trainer import Trainer
 
 

@@ -10,6 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from support.families import FAMILIES, VISION_FAMILIES, tiny_checkpoint
 from support.lora_runs import IDS, logits, run_settings, train
 from trainingkit.cluster.transfer import tensor_digest
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.deferred import values_of
 from trainingkit.precision.build import build_compute
@@ -17,7 +18,6 @@ from trainingkit.precision.device_formats import FormatOption
 from trainingkit.precision.matmuls import Autocast
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.trainer.callbacks import Callback
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.memory.fake_tensors import build_on_meta
 from trainingkit.trainer.setup.load_model import build_initial_model
 from trainingkit.trainer.setup.prepare_model import prepare_local_model

@@ -44,7 +44,7 @@ NAMED_PATHS = (
     # Run with `python -m`.
     "trainingkit:__main__",
     "trainingkit.planner.score.refit:__main__",
-    "trainingkit.trainer.config.compatibility_page:__main__",
+    "trainingkit.config.compatibility_page:__main__",
     "trainingkit.trainer.worker:__main__",
 )
 """Public paths that no `__all__` lists."""
@@ -87,11 +87,11 @@ def _options(app: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _recipe() -> dict[str, Any]:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.data import SOURCES
     from trainingkit.models import MODELS
     from trainingkit.optim import OPTIMIZERS, SCHEDULES
     from trainingkit.trackers import TRACKERS
-    from trainingkit.trainer.recipe import Recipe
 
     table = _keys(Recipe)
     kinds = {"model": MODELS, "data": SOURCES, "optimizer": OPTIMIZERS, "schedule": SCHEDULES, "tracker": TRACKERS}
@@ -120,11 +120,11 @@ def _in_order(section: Any) -> dict[str, Any]:
 
 def _names() -> dict[str, Any]:
     """Whatever else is called by its name; presets with the text that they stand for."""
+    from trainingkit.config.recipe import bundled_recipes
     from trainingkit.planner.cluster.catalogue import gpu_names
     from trainingkit.planner.models.presets import preset_names
     from trainingkit.sync.every.presets import PRESETS
     from trainingkit.tasks import TASKS
-    from trainingkit.trainer.recipe import bundled_recipes
 
     return {
         "recipes": dict.fromkeys(sorted(bundled_recipes()), ""),
@@ -149,7 +149,7 @@ def _keys(section: Any) -> dict[str, Any]:
 
 
 def _attach_defaults() -> Any:
-    from trainingkit.trainer.recipe import load_kit_config
+    from trainingkit.config.recipe import load_kit_config
 
     return load_kit_config(None).model_dump(mode="json")
 
@@ -200,7 +200,7 @@ def import_paths() -> list[str]:
 
     modules = pkgutil.walk_packages(trainingkit.__path__, "trainingkit.")
     paths = set(NAMED_PATHS)
-    for name in ("trainingkit", "trainingkit.trainer.recipe", *(each.name for each in modules if each.ispkg)):
+    for name in ("trainingkit", "trainingkit.config.recipe", *(each.name for each in modules if each.ispkg)):
         module = importlib.import_module(name)
         paths |= {f"{name}:{member}" for member in getattr(module, "__all__", ())}
         for example in doctest.DocTestParser().get_examples(module.__doc__ or ""):

@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.codec import message_bytes
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.every.fragment import cut, deal, layer_name
 from trainingkit.sync.every.presets import PRESETS
-from trainingkit.trainer.config.recipe import load_kit_config
 
 
 @pytest.mark.parametrize(

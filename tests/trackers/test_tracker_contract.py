@@ -8,9 +8,9 @@ import pytest
 import tracked_script
 
 from ranks.cli import run_cli
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.errors import ConfigError
 from trainingkit.trackers import TRACKERS
-from trainingkit.trainer.config.recipe import load_kit_config
 
 
 @pytest.mark.timeout(300)

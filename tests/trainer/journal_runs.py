@@ -15,10 +15,10 @@ from small_runs import FEATURES, config, digest, loss_fn, open_rank
 from torch import nn
 
 from ranks import Context, until
+from trainingkit.config.recipe import KitConfig
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import snapshots
 from trainingkit.recovery.journal import slots
-from trainingkit.trainer.config.recipe import KitConfig
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.rng import seed_all
 

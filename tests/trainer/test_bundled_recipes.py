@@ -7,9 +7,9 @@ import pytest
 from trainingkit.bench.naming import read_name
 from trainingkit.bench.timetoloss.catalogue import WINNER
 from trainingkit.cli.train.train import train
+from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every
-from trainingkit.trainer.config.recipe import bundled_recipes, load_kit_config, load_recipe
 
 
 def test_the_help_names_every_bundled_recipe():

@@ -9,10 +9,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from trainingkit.core import decisions
-from trainingkit.core.errors import ConfigError, RunFolderError
-from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.changed_settings import (
+from trainingkit.config.changed_settings import (
     LOCKED,
     NEUTRAL,
     NEUTRAL_REASON,
@@ -22,8 +19,11 @@ from trainingkit.trainer.config.changed_settings import (
     note,
     resumed_recipe,
 )
-from trainingkit.trainer.config.next_steps import describe_how_to_resume, restart_advice
-from trainingkit.trainer.config.recipe import Recipe, load_recipe, resolved_text
+from trainingkit.config.recipe import Recipe, load_recipe, resolved_text
+from trainingkit.core import decisions
+from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.resume_advice import describe_how_to_resume, restart_advice
 
 TINY = Path(__file__).with_name("tiny.toml")
 

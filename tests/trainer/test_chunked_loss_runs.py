@@ -11,9 +11,9 @@ from torch import nn
 
 import trainingkit as tk
 from parallel import combinations as runs
+from trainingkit.config.recipe import load_kit_config, load_recipe, load_run_recipe, resolved_text
 from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_kit_config, load_recipe, load_run_recipe, resolved_text
 
 
 def never_materialized() -> nn.Module:

@@ -16,17 +16,11 @@ from parallel.mesh_runs import write_recipe
 from parallel.tiny_models import llama
 from ranks import Context
 from ranks.cli import run_cli
+from trainingkit.config.compatibility import check_compatibility, restart_hosts, restart_world_size
+from trainingkit.config.compatibility_page import render
+from trainingkit.config.recipe import load_recipe
+from trainingkit.config.rules import RULES, Feature, Rule, Status, check_features
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.config.compatibility import (
-    check_compatibility,
-    check_features,
-    restart_hosts,
-    restart_world_size,
-)
-from trainingkit.trainer.config.compatibility_page import render
-from trainingkit.trainer.config.features import Feature
-from trainingkit.trainer.config.recipe import load_recipe
-from trainingkit.trainer.config.rules import RULES, Rule, Status
 from trainingkit.trainer.setup.planning import plan_recipe
 
 QUIET = ["run.tune=false", "balance=off", "sync.codec=none"]

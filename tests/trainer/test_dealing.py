@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trainingkit.config.sections import read_balance
 from trainingkit.trainer.balance.dealing import Speed, deal, ideal_step_seconds, step_s
 from trainingkit.trainer.balance.following import WARMUP_STEPS, BatchSplitPolicy, SplitChange
-from trainingkit.trainer.balance.setting import read_balance
 from trainingkit.trainer.balance.speed import StepTiming
 
 speeds = st.builds(Speed, sample_s=st.floats(0.001, 1.0), fixed_s=st.floats(0.0, 2.0))

@@ -8,12 +8,12 @@ import torch
 import trainingkit
 from support.families import tiny_checkpoint, tiny_model
 from support.pretrained import write_chats
+from trainingkit.config.recipe import read_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
-from trainingkit.trainer.config.recipe import read_recipe
 from trainingkit.trainer.export import export_model
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.setup import packing_and_fusion

@@ -13,10 +13,10 @@ from torch.distributed.fsdp import fully_shard
 from ranks import Context, Pool
 from support.tensor_meter import TensorMeter, allocator_peak
 from trainingkit.cluster.torchprivate import forget_meshes
+from trainingkit.config.compatibility import check_compatibility
+from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
 from trainingkit.optim.small_states import small_states
 from trainingkit.optim.state_bytes import room
-from trainingkit.trainer.config.compatibility import check_compatibility
-from trainingkit.trainer.config.recipe import KitConfig, Recipe, load_recipe
 from trainingkit.trainer.memory.allocations import ACTIVATIONS, AllocationTracer
 from trainingkit.trainer.memory.held import MemoryAccounting
 from trainingkit.trainer.memory.large_embeddings import before_large_gradients

@@ -11,9 +11,9 @@ import torch
 from small_runs import Net, batches, digest, loss_fn, losses, train_rank
 
 from ranks import Pool
+from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.config.recipe import Recipe, load_recipe
 from trainingkit.trainer.setup.load_model import load_trained
 from trainingkit.trainer.trainer import Trainer
 

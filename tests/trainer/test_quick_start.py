@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from support.pretrained import tiny_chat_model, write_chats
+from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.policy import FixedPolicy
-from trainingkit.trainer.config.recipe import load_recipe, source_overrides
 from trainingkit.trainer.setup.open_data import open_data, open_data_once
 
 

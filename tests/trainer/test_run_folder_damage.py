@@ -18,11 +18,11 @@ from small_runs import FEATURES, batches, config, digest, events, loss_fn, open_
 from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
+from trainingkit.config.recipe import Recipe, load_recipe, load_run_recipe, save_recipe
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Found, Snapshots, load_new, manifest, newest_good
 from trainingkit.recovery.journal import JournalWriter, scan, slots
-from trainingkit.trainer.config.recipe import Recipe, load_recipe, load_run_recipe, save_recipe
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.rng import seed_all
 

@@ -9,11 +9,11 @@ from small_runs import config
 
 from trainingkit.cli.train import run as running
 from trainingkit.cluster.rank import Place
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core import outcome
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer import trainer
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.setup.session import open_session
 from trainingkit.trainer.trainer import FitResult
 

@@ -18,10 +18,10 @@ from torch import nn
 from ranks.cli import run_cli
 from support.system import require_compiler
 from trainingkit.cluster import threads as cluster_threads
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.precision.updates import cast_weights
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.compiled_forward import CompiledForward

@@ -11,10 +11,10 @@ import torch
 from small_runs import Net, batches, digest, events, loss_fn
 
 import trainingkit as tk
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.trainer import Trainer
 
 INT4, INT8 = "all|int4(block=64)", "all|int8(block=64)"

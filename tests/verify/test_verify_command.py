@@ -11,7 +11,7 @@ import pytest
 
 from ranks import until
 from ranks.cli import orphans, run_cli, start_cli
-from trainingkit.trainer.config.recipe import load_recipe
+from trainingkit.config.recipe import load_recipe
 from trainingkit.verify import preflight
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify

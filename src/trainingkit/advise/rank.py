@@ -22,6 +22,7 @@ from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.rendezvous import join, leave
 from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
@@ -29,7 +30,6 @@ from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
 from trainingkit.sync.plain import wrap
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
 

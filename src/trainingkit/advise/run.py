@@ -13,11 +13,11 @@ from trainingkit.advise.worker import LOG, RECIPE
 from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.cluster.launch import launch
 from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.status import Pace, Show
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.trainer.config.recipe import Recipe, resolved_text
 
 WORKER = "trainingkit.advise.worker"
 LAB_DEADLINE_S = 900.0

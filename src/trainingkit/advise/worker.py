@@ -12,8 +12,8 @@ from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.launch import die_with_parent
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.logging import capture_output
-from trainingkit.trainer.config.recipe import load_recipe
 
 RECIPE = "recipe.toml"
 LOG = "rank-"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.loop.lr_schedule import RecipeSchedule

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.core.runfolder import RunFolder
-    from trainingkit.trainer.config.recipe import Recipe
 
 WORKER = "trainingkit.trainer.tuning.worker"
 COMPILER_S = 5.0
@@ -59,10 +59,10 @@ def tune(
 
     from trainingkit.cli.tables import print_table
     from trainingkit.cli.train.cuda_workers import load_for_devices
+    from trainingkit.config.recipe import source_overrides
     from trainingkit.core import decisions
     from trainingkit.core.runfolder import RunFolder
     from trainingkit.report.tables import tuning_table
-    from trainingkit.trainer.config.recipe import source_overrides
 
     overrides = [*([f"workers={workers}"] if workers is not None else []), *(set_ or [])]
     overrides = [*source_overrides(recipe, model=model, data=data), *overrides]
@@ -121,8 +121,8 @@ def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     from trainingkit.advise.run import failure_line
     from trainingkit.cluster.launch import launch
     from trainingkit.cluster.threads import threads_per_worker
+    from trainingkit.config.recipe import save_recipe
     from trainingkit.core.errors import ClusterError
-    from trainingkit.trainer.config.recipe import save_recipe
 
     run.create()
     save_recipe(run, recipe)

@@ -23,6 +23,7 @@ from torch import nn
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
@@ -34,7 +35,6 @@ from trainingkit.trainer.callbacks.notices import report_start, watch_compressio
 from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recorder import start_record
 from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.control import Collectives
 from trainingkit.trainer.loop.ending import (
     drop_partial_step,

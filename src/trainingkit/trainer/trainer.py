@@ -16,6 +16,7 @@ from torch import nn
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
+from trainingkit.config.recipe import Recipe, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
@@ -30,7 +31,6 @@ from trainingkit.recovery.layout import list_snapshot_folders
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
-from trainingkit.trainer.config.recipe import Recipe, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.loop.loss import call_model

@@ -27,9 +27,9 @@ from trainingkit.cluster.launch import die_with_parent
 from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import apply_host_slot, find_place
 from trainingkit.cluster.rendezvous import has_joined
+from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_run_recipe
 from trainingkit.trainer.trainer import Trainer
 
 

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.data.batch import Batch, gather
 from trainingkit.data.order import SampleOrder
 from trainingkit.models.quantization import round_to_4bit
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.loss import find_loss
 from trainingkit.trainer.loop.loss_weights import loss_weight
 from trainingkit.trainer.loop.rng import seed_all

@@ -12,11 +12,11 @@ from unittest import mock
 
 from trainingkit.cluster.launch import launch
 from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Show
-from trainingkit.trainer.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.verify.compare import compare
 from trainingkit.verify.determinism import without_functional_dropout
 from trainingkit.verify.preflight import check_model_fits, check_reference

@@ -6,10 +6,10 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
+from trainingkit.config.local_settings import as_overrides, flatten
+from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import toml
 from trainingkit.core.section import check
-from trainingkit.trainer.config.local_settings import as_overrides, flatten
-from trainingkit.trainer.config.recipe import Recipe, resolved_text
 
 MAX_ACCUMULATE = 2
 """Two micro-batches exercise accumulation. More would only enlarge the batch that the reference must hold."""

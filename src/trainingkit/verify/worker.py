@@ -7,9 +7,9 @@ import sys
 
 from torch import nn
 
+from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import Recipe, load_run_recipe
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.worker import run_worker
 from trainingkit.verify.determinism import make_comparable, without_functional_dropout

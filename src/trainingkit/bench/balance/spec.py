@@ -9,8 +9,8 @@ from typing import Any
 
 from pydantic import Field, field_validator
 
+from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core.section import Section
-from trainingkit.trainer.balance.setting import AUTO_BALANCE, NO_BALANCE
 
 SCALES: dict[str, dict[str, Any]] = {
     "full": {"layers": 4, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4, "seq_len": 64, "batch": 24},

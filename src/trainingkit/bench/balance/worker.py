@@ -27,11 +27,11 @@ from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.largest import largest
 from trainingkit.cluster.rank import ALONE
 from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
-from trainingkit.trainer.config.recipe import Recipe, load_recipe
 from trainingkit.trainer.loop.step import WARM_STEPS
 from trainingkit.trainer.setup.session import Session, open_session
 

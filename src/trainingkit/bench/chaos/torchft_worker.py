@@ -23,11 +23,11 @@ from trainingkit.bench.chaos.spec import RUN_FOLDER
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.store import serve_store
 from trainingkit.cluster.torchprivate import TCPStore
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import RecordWriter, StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
 from trainingkit.netlab.plan import DEVICE
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.loop.loss import call_model, find_loss
 from trainingkit.trainer.loop.rng import seed_all
 

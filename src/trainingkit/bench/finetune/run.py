@@ -32,6 +32,8 @@ from trainingkit.bench.time_limit import STOPPED
 from trainingkit.cluster.launch import describe_exit, reap_children
 from trainingkit.cluster.machine import VERSIONED, describe_versions, has_fast_bf16
 from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.config.local_settings import as_overrides
+from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -39,8 +41,6 @@ from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status
 from trainingkit.device import empty_cache, find_cuda, gpu_name, is_gpu
 from trainingkit.precision.compute import choose_compute
-from trainingkit.trainer.config.local_settings import as_overrides
-from trainingkit.trainer.config.recipe import Recipe, load_recipe, source_overrides
 
 Case = Literal["lora", "full"]
 Contender = Literal["trainingkit", "trl-default", "trl-unpadded", "trl-padding-free", "trl-padded"]

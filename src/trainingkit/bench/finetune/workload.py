@@ -16,11 +16,11 @@ import numpy as np
 import torch
 
 from trainingkit.cluster.probe_host import fastest
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.order import SampleOrder
 from trainingkit.data.padding import IGNORED
 from trainingkit.device import is_gpu, synchronize
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.setup.open_data import open_data
 
 CHATS = 1000

@@ -13,9 +13,9 @@ from trainingkit.bench.headline.measurements import DELAY_S, FAST, FREE, Run, St
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.jobs import run_in_lab
 from trainingkit.cluster.jobfolder import OnReport, job_folder
+from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.section import check
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.trainer.config.local_settings import as_overrides
 
 WORKER = "trainingkit.bench.headline.worker"
 DEADLINE_S = 3600.0

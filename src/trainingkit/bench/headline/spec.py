@@ -10,11 +10,11 @@ from pydantic import Field
 
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.codec.flags import split_flags
+from trainingkit.config.local_settings import as_overrides, flatten
+from trainingkit.config.recipe import Recipe
 from trainingkit.core import toml
 from trainingkit.core.section import Section, check
 from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.trainer.config.local_settings import as_overrides, flatten
-from trainingkit.trainer.config.recipe import Recipe
 
 Method = Literal["ours", "one-host", "plain", "ddp", "powersgd", "local-sgd", "compressed"]
 LABELS: dict[Method, str] = {

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.files import write_atomic
-from trainingkit.trainer.config.recipe import Recipe, load_recipe
 
 CLASSES, SIDE = 10, 64
 COMMON = (

@@ -7,9 +7,9 @@ from typing import Any
 
 from pydantic import Field
 
+from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.files import write_atomic
 from trainingkit.core.section import Section
-from trainingkit.trainer.config.recipe import Recipe, load_recipe
 
 RANKS = 4
 SAMPLES, SEQ = 16, 64

@@ -8,8 +8,8 @@ import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.largest import largest
+from trainingkit.config.recipe import Recipe
 from trainingkit.data.evaluation import eval_batches
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.trainer import Trainer

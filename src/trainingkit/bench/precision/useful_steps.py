@@ -22,8 +22,8 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import load_kit_config
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.setup.session import open_session
 

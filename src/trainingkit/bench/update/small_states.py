@@ -15,11 +15,11 @@ import torch
 from torch import nn
 
 from trainingkit.bench.stats import Interval, mean_interval
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Pace
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.config.recipe import load_recipe
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.loop.lr_schedule import RecipeSchedule

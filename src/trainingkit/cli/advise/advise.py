@@ -11,7 +11,7 @@ from cyclopts import Parameter
 if TYPE_CHECKING:
     from trainingkit.advise.facts import Facts
     from trainingkit.cli.advise.arguments import AdviseOptions
-    from trainingkit.trainer.config.recipe import Recipe
+    from trainingkit.config.recipe import Recipe
 
 
 def advise(
@@ -91,7 +91,7 @@ def advise(
         from trainingkit.advise.numbers import facts_of
 
         return _say(facts_of(asked.numbers()), None, json_)
-    from trainingkit.trainer.config.recipe import load_recipe, source_overrides
+    from trainingkit.config.recipe import load_recipe, source_overrides
 
     overrides = [*(set_ or []), *([f"workers={workers}"] if workers is not None else [])]
     name = recipe or "default"

@@ -61,10 +61,10 @@ def memory(
     from trainingkit.cli.train.cuda_workers import load_for_devices
     from trainingkit.cli.train.recipe_options import workers_overrides
     from trainingkit.cluster.threads import threads_per_worker
+    from trainingkit.config.recipe import source_overrides
     from trainingkit.core.status import Status
     from trainingkit.device import find_cuda
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
-    from trainingkit.trainer.config.recipe import source_overrides
     from trainingkit.trainer.memory.fits import check_fit
 
     overrides = [*workers_overrides(workers), *(set_ or [])]

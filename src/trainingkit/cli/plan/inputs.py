@@ -33,7 +33,7 @@ def bind_inputs(
     resolved_cluster = None if cluster is None else find_cluster(cluster)
     if run_path is not None:
         run = RunFolder.existing(user_path(run_path))
-        from trainingkit.trainer.config.recipe import as_saved, load_run_recipe
+        from trainingkit.config.recipe import as_saved, load_run_recipe
         from trainingkit.trainer.setup.calibration import observe_run
         from trainingkit.trainer.setup.planning import trainer_stack
 
@@ -54,7 +54,7 @@ def bind_inputs(
             next_step="For example: trainingkit plan --model llama3-8b --cluster h100:2x8",
         )
     if _is_recipe(model):
-        from trainingkit.trainer.config.recipe import load_recipe
+        from trainingkit.config.recipe import load_recipe
         from trainingkit.trainer.setup.planning import plan_recipe
 
         flags = ([] if lora is None else [f"lora.rank={lora}"]) + ["sync.embeddings=true"] * compress_embeddings
@@ -86,7 +86,7 @@ def _is_recipe(model: str) -> bool:
         return True
     if user_path(model).exists() or preset(model) is not None:
         return False
-    from trainingkit.trainer.config.recipe import bundled_recipes
+    from trainingkit.config.recipe import bundled_recipes
 
     return model in bundled_recipes()
 

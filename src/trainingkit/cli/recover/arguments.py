@@ -101,7 +101,7 @@ def unrecoverable_step_error(survey: Survey, run: RunFolder, step: int) -> Confi
 
 def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
     """Return advice for a run that has no intact snapshot."""
-    from trainingkit.trainer.config.next_steps import restart_advice
+    from trainingkit.trainer.resume_advice import restart_advice
 
     taken = any(not lead.found.unfinished for lead in survey.leads)
     return f"{restart_advice(run, taken=taken)}{', or restore the folder from a backup' if taken else ''}."

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 from trainingkit.cli.train.memory_check import check_memory
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import joined_before
+from trainingkit.config.compatibility import check_compatibility
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.memory import left_in_memory
-from trainingkit.trainer.config.compatibility import check_compatibility
-from trainingkit.trainer.config.next_steps import describe_how_to_resume
+from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
 
 if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.core.datainfo import DataInfo
-    from trainingkit.trainer.config.recipe import Recipe
 
 
 def check_start(recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: bool = False) -> DataInfo:

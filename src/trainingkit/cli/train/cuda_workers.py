@@ -12,7 +12,7 @@ from trainingkit.core.paths import user_path
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from trainingkit.trainer.config.recipe import Recipe
+    from trainingkit.config.recipe import Recipe
 
 
 def workers_given(overrides: Iterable[str]) -> list[str]:
@@ -22,8 +22,8 @@ def workers_given(overrides: Iterable[str]) -> list[str]:
 
 def file_sets_workers(name: str) -> bool:
     """Return whether the user's own recipe files set `workers`. The numbers in bundled recipes are meant for CPUs."""
+    from trainingkit.config.recipe import bundled_recipes, find_recipe
     from trainingkit.core import toml
-    from trainingkit.trainer.config.recipe import bundled_recipes, find_recipe
 
     path, bundled = find_recipe(name), bundled_recipes()
     while path.is_file() and path not in bundled.values():
@@ -36,8 +36,8 @@ def file_sets_workers(name: str) -> bool:
 
 def load_for_devices(name: str, overrides: Sequence[str]) -> Recipe:
     """Load the recipe of a new run on one host, with one worker per GPU unless the user has chosen a number."""
+    from trainingkit.config.recipe import load_recipe
     from trainingkit.device import find_cuda
-    from trainingkit.trainer.config.recipe import load_recipe
 
     recipe = load_recipe(name, overrides)
     if workers_given(overrides) or recipe.run.device == "cpu" or not find_place().alone:

@@ -13,8 +13,8 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count
 
 if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.core.datainfo import DataInfo
-    from trainingkit.trainer.config.recipe import Recipe
 
 
 def _memory(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: int) -> list[str]:
@@ -44,7 +44,7 @@ def _memory(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: 
 
 def show(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> int:
     """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
-    from trainingkit.trainer.config.recipe import resolved_text
+    from trainingkit.config.recipe import resolved_text
     from trainingkit.trainer.setup.session import RUNS
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))

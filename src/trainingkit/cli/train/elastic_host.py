@@ -20,11 +20,11 @@ from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.hosts.join_server import JoinServer
 from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import HostSlot
+from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.recipe import Recipe, resolved_text
 
 
 def run_elastic_host(

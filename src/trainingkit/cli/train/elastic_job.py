@@ -25,7 +25,7 @@ from trainingkit.cluster.worker_pool import Worker, WorkerPool, open_pool
 from trainingkit.core.outcome import Outcome
 
 if TYPE_CHECKING:
-    from trainingkit.trainer.config.recipe import Recipe
+    from trainingkit.config.recipe import Recipe
 
 POLL_S = 0.1
 WORKER_MODULE = "trainingkit.trainer.worker"

@@ -25,16 +25,15 @@ from trainingkit.cluster.hosts.group import ANSWER_S, HostGroup
 from trainingkit.cluster.hosts.reachability import require_reachable
 from trainingkit.cluster.rank import HostSlot
 from trainingkit.cluster.store import serve_store
+from trainingkit.config.changed_settings import SettingChange
+from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of, restart_hosts
+from trainingkit.config.recipe import Recipe, resolved_text, save_recipe
+from trainingkit.config.rules import HOST_RANGE_RESTARTS, Feature, notice
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.history import read_history
-from trainingkit.trainer.config.changed_settings import SettingChange
-from trainingkit.trainer.config.compatibility import check_compatibility, continues_in_process, notice, restart_hosts
-from trainingkit.trainer.config.features import Feature, features_of
-from trainingkit.trainer.config.recipe import Recipe, resolved_text, save_recipe
-from trainingkit.trainer.config.rules import HOST_RANGE_RESTARTS
 from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
 

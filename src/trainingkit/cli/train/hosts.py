@@ -24,12 +24,12 @@ from trainingkit.cluster.hosts.channel import parse_body, printable
 from trainingkit.cluster.hosts.lobby import Lobby, LobbyClient
 from trainingkit.cluster.interface import host_addresses
 from trainingkit.cluster.rank import HostSlot
+from trainingkit.config.changed_settings import SettingChange
+from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError, RunFolderError, TrainingKitError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.changed_settings import SettingChange
-from trainingkit.trainer.config.recipe import Recipe, save_recipe
 
 ANSWER_S = 3.0
 

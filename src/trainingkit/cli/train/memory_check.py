@@ -11,8 +11,8 @@ from trainingkit.device import find_cuda
 from trainingkit.parallel import Degrees
 
 if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.core.datainfo import DataInfo
-    from trainingkit.trainer.config.recipe import Recipe
 
 AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""

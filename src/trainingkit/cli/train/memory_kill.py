@@ -11,8 +11,8 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.trainer.setup.open_data import open_data
 
 if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
     from trainingkit.core.runfolder import RunFolder
-    from trainingkit.trainer.config.recipe import Recipe
 
 
 class MemoryKills:

@@ -13,12 +13,8 @@ from typing import Any
 
 from trainingkit.cli.train.checks import folder_taken, has_snapshots
 from trainingkit.cluster.hosts.address import Address
-from trainingkit.core import toml
-from trainingkit.core.errors import ConfigError, RunFolderError
-from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.section import check
-from trainingkit.trainer.config.changed_settings import LOCKED, find_resume_rule
-from trainingkit.trainer.config.local_settings import (
+from trainingkit.config.changed_settings import LOCKED, find_resume_rule
+from trainingkit.config.local_settings import (
     as_overrides,
     find_moved,
     flatten,
@@ -27,7 +23,11 @@ from trainingkit.trainer.config.local_settings import (
     setting_of,
     with_inputs_at,
 )
-from trainingkit.trainer.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
+from trainingkit.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
+from trainingkit.core import toml
+from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
 from trainingkit.trainer.setup.agreement import settings_fingerprint
 
 _NEVER_TAKEN = ("workers", "trackers")

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from trainingkit.cluster.hosts.address import Address, parse_address
 from trainingkit.cluster.rank import find_place
+from trainingkit.config.local_settings import as_overrides
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.paths import user_path
 from trainingkit.core.units import parse_seconds
-from trainingkit.trainer.config.local_settings import as_overrides
 
 MAX_HOSTS = 64
 _HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")

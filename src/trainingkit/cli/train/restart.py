@@ -26,13 +26,13 @@ from trainingkit.cluster.membership.elastic import Elastic
 from trainingkit.cluster.rank import HostSlot, find_place
 from trainingkit.cluster.store import serve_store
 from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.config.compatibility import continues_in_process, restart_world_size
 from trainingkit.core import decisions, exitcodes, outcome
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.config.compatibility import continues_in_process, restart_world_size
 
 if TYPE_CHECKING:
-    from trainingkit.trainer.config.recipe import Recipe
+    from trainingkit.config.recipe import Recipe
 
 LAUNCHING_COMMANDS = ("train", "resume", "join")
 TRANSFORMERS_MODULES = (

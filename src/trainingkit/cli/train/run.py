@@ -16,6 +16,7 @@ from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.cli.train.restart import train_on_workers
 from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.rank import Place, find_place
+from trainingkit.config.changed_settings import SettingChange, note
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.outcome import Verdict
@@ -23,10 +24,9 @@ from trainingkit.core.paths import short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery import newest_good
-from trainingkit.trainer.config.changed_settings import SettingChange, note
 
 if TYPE_CHECKING:
-    from trainingkit.trainer.config.recipe import Recipe
+    from trainingkit.config.recipe import Recipe
 
 FULL_BYTES = 100_000
 """A disk with less free space is reported as full."""
@@ -144,7 +144,7 @@ def _join(recipe: Recipe, run: RunFolder | None, place: Place) -> int:
 
 
 def _write_recipe(recipe: Recipe, run: RunFolder) -> None:
-    from trainingkit.trainer.config.recipe import save_recipe
+    from trainingkit.config.recipe import save_recipe
 
     save_recipe(run, recipe)
 

@@ -24,13 +24,13 @@ from trainingkit.cli.train.restart import preload_workers
 from trainingkit.cli.train.run import print_line, report_changes, run_recipe
 from trainingkit.cluster.fork_server import stop_fork_server
 from trainingkit.cluster.rank import find_place
+from trainingkit.config.changed_settings import SettingChange, resumed_recipe
+from trainingkit.config.local_settings import as_overrides, covered_by, flatten
+from trainingkit.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe
 from trainingkit.core import toml
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
-from trainingkit.trainer.config.changed_settings import SettingChange, resumed_recipe
-from trainingkit.trainer.config.local_settings import as_overrides, covered_by, flatten
-from trainingkit.trainer.config.next_steps import no_snapshot_error
-from trainingkit.trainer.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe
+from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
 
 RUNS = Path("runs")

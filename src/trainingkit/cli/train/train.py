@@ -93,7 +93,7 @@ def train(
     multi_host = host_options(hosts, listen)
     count = multi_host.count if multi_host else 1
     from trainingkit.cli.train.start import load_for_host, start_or_resume, start_run
-    from trainingkit.trainer.config.recipe import source_overrides
+    from trainingkit.config.recipe import source_overrides
 
     overrides = [
         *source_overrides(recipe, model=model, data=data),

@@ -64,8 +64,8 @@ def verify(
     from trainingkit.cli.train.run import print_line
     from trainingkit.cli.train.start import load_for_host
     from trainingkit.cli.verify.output import EXIT_CODES, print_result, write_json
-    from trainingkit.trainer.config.compatibility import check_compatibility
-    from trainingkit.trainer.config.recipe import source_overrides
+    from trainingkit.config.compatibility import check_compatibility
+    from trainingkit.config.recipe import source_overrides
     from trainingkit.verify.run import Verification
 
     overrides = [

@@ -12,13 +12,13 @@ from typing import Any, Protocol, runtime_checkable
 
 import torch.distributed as dist
 
+from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import StepError
 from trainingkit.sync.control import ControlSum, max_over_ranks
 from trainingkit.trainer.balance.dealing import Speed, deal, with_a_sample
 from trainingkit.trainer.balance.following import BatchSplitPolicy, SplitChange
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
 from trainingkit.trainer.balance.memory import Memory
-from trainingkit.trainer.balance.setting import is_adaptive_split
 from trainingkit.trainer.balance.speed import KINDS, StepTiming
 from trainingkit.trainer.balance.torch_loader import read_ahead, with_unequal_batches
 

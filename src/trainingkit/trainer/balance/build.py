@@ -9,6 +9,8 @@ from dataclasses import replace
 
 from torch import nn
 
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_bytes
@@ -19,9 +21,7 @@ from trainingkit.trainer.balance.following import SplitChange
 from trainingkit.trainer.balance.known_speeds import SpeedCache, name_workers
 from trainingkit.trainer.balance.machines import gather_rank_hardware, known_speeds
 from trainingkit.trainer.balance.memory import Memory
-from trainingkit.trainer.balance.setting import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
 from trainingkit.trainer.balance.stages import StageBalance
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.setup.session import Session
 
 CHOICE = "balance"

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from trainingkit.cluster.machine import cpu_name
+from trainingkit.config.sections import AUTO_BALANCE
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache, probed_speeds
-from trainingkit.trainer.balance.setting import AUTO_BALANCE
 from trainingkit.trainer.setup.session import Session
 
 

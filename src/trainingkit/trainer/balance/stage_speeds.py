@@ -12,6 +12,8 @@ from typing import Any
 from torch import nn
 
 from trainingkit.cluster.worker_memory import worker_bytes
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -22,8 +24,6 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.known_speeds import SpeedCache, name_workers
 from trainingkit.trainer.balance.machines import gather_rank_hardware, known_speeds
 from trainingkit.trainer.balance.memory import Memory
-from trainingkit.trainer.balance.setting import is_adaptive_split
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.setup.session import Session
 
 CHOICE = "speeds"

@@ -12,6 +12,7 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.units import format_seconds
 from trainingkit.parallel.stage_cut import StagePartition, slowest_speed_per_stage
 from trainingkit.trainer.balance.balance import LoadBalancer
@@ -19,7 +20,6 @@ from trainingkit.trainer.balance.dealing import Speed
 from trainingkit.trainer.balance.following import SplitChange
 from trainingkit.trainer.balance.known_speeds import SpeedCache, name_workers
 from trainingkit.trainer.balance.memory import Memory
-from trainingkit.trainer.balance.setting import NO_BALANCE
 from trainingkit.trainer.balance.stage_speeds import record_block_limits, record_speeds, repartition_count
 from trainingkit.trainer.setup.session import Session
 

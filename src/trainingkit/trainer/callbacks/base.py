@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
+    from trainingkit.config.recipe import KitConfig
     from trainingkit.core.records import EvalRecord, EventRecord
-    from trainingkit.trainer.config.recipe import KitConfig
 
 EndStatus = Literal["done", "stopped", "restarting", "failed"]
 """How a loop ended. After "restarting" (a rollback or a new pipeline split), the same process starts a new loop."""

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from trainingkit.config.local_settings import flatten
 from trainingkit.core.files import write_atomic
 from trainingkit.core.records import EvalRecord
 from trainingkit.core.section import choose
 from trainingkit.trackers import TRACKERS, BackgroundTracker, Point, TrackedRun
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
-from trainingkit.trainer.config.local_settings import flatten
 
 ID_FILE = "tracker-id"
 FLUSH_TIMEOUT_S = 60.0

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.config.sections import SnapshotSection
 from trainingkit.core import decisions, records
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_seconds, parse_seconds
@@ -49,11 +50,10 @@ from trainingkit.trainer.checkpoint.rank_changes import read_rank, seed_new_rank
 from trainingkit.trainer.checkpoint.replica_check import ReplicaCheck
 from trainingkit.trainer.checkpoint.snapshot_interval import failure_history, make_schedule
 from trainingkit.trainer.checkpoint.staging_limit import StagingLimit
-from trainingkit.trainer.config.next_steps import no_snapshot_error
-from trainingkit.trainer.config.sections import SnapshotSection
 from trainingkit.trainer.loop import local_steps
 from trainingkit.trainer.loop.lr_schedule import LrSchedule
 from trainingkit.trainer.loop.rng import random_state, set_random_state
+from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.session import Session
 
 

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from trainingkit.config.changed_settings import SettingChange, note, script_setting_changes
+from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core.datainfo import OUTDATED_ROWS, DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.recovery.all_ranks import on_all_ranks
@@ -14,8 +16,6 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
 from trainingkit.trainer.checkpoint.journal.replay import ReplayResult, replay
 from trainingkit.trainer.checkpoint.journal.replay_step import ReplayTarget
-from trainingkit.trainer.config.changed_settings import SettingChange, note, script_setting_changes
-from trainingkit.trainer.config.recipe import KitConfig, save_recipe
 from trainingkit.trainer.loop.data_position import changed_data_warning
 from trainingkit.trainer.setup.session import Session
 

@@ -10,9 +10,9 @@ from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, leave_failure
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.config.next_steps import describe_how_to_resume
 from trainingkit.trainer.loop.state import ROLLBACK, TrainState
 from trainingkit.trainer.memory.budget import MemoryBudget, Overrun
+from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.runtime import Runtime
 
 

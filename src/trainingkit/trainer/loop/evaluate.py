@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from trainingkit.cluster.default_device import script_default_device
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.facts import describe_model
@@ -26,7 +27,6 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.uneven_batches import repeat_last_batch
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.batch import (
     IGNORED,
     count_samples,

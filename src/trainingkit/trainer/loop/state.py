@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from trainingkit.config.recipe import KitConfig
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.stateful import Stateful
 from trainingkit.parallel.placing import ParallelModel
@@ -17,7 +18,6 @@ from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import OptimizerStepper
 from trainingkit.trainer.balance.balance import LoadBalancer
 from trainingkit.trainer.checkpoint.extra_state import PLAIN, ExtraState
-from trainingkit.trainer.config.recipe import KitConfig
 from trainingkit.trainer.loop.control import Collectives
 from trainingkit.trainer.loop.data_position import DataPosition
 from trainingkit.trainer.loop.guards.spikes import SpikeDetector

@@ -11,6 +11,7 @@ from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.codec import Codec
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.files import write_atomic
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.recovery.history import read_history
@@ -22,7 +23,6 @@ from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.placement import codec_device
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.trainer.callbacks.tracking import ID_FILE, stored_run_id
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.membership.transfer import tensor_bytes
 from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint

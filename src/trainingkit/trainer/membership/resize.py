@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.rng import random_state
 from trainingkit.trainer.membership.merge import Merged
 from trainingkit.trainer.membership.replica import Replica

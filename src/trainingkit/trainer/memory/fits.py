@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import torch
 
 from trainingkit.cluster.limits import available_memory
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import parse_bytes
 from trainingkit.device import unreserved_bytes
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.memory.budget import BUDGET, USABLE_FRACTION
 from trainingkit.trainer.memory.predict import Prediction, predict
 from trainingkit.trainer.memory.remedies import Remedy, find_remedies

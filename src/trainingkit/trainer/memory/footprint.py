@@ -16,6 +16,7 @@ from torch import nn
 
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.staging_memory import staging_limit
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers
 from trainingkit.optim.small_states import SMALLEST
@@ -29,7 +30,6 @@ from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
 from trainingkit.trainer.memory.rank_share import RankShare, rank_shares
 from trainingkit.trainer.memory.remedies import EXCHANGE, GRADIENTS, PARAMETERS, STATES

@@ -9,13 +9,13 @@ from torch.optim import Optimizer
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.peak_memory import peak_bytes, process_bytes
 from trainingkit.cluster.staging_memory import staging_limit
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_memory
 from trainingkit.core.units import format_bytes
 from trainingkit.optim.small_states import can_be_small
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.recovery.dtensors import own_bytes
-from trainingkit.trainer.balance.setting import NO_BALANCE
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.memory.remedies import GRADIENTS, PARAMETERS, PROCESS, STATES, advice, find_remedies
 

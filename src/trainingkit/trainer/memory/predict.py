@@ -25,6 +25,8 @@ from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.limits import available_memory
 from trainingkit.cluster.peak_memory import process_bytes
 from trainingkit.codec import Codec
+from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
@@ -35,8 +37,6 @@ from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.every.build import DENSE_CODEC
 from trainingkit.sync.section import SyncSection
-from trainingkit.trainer.config.compatibility import check_compatibility, checkpointing_mode
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.memory.allocations import AllocationTracer
 from trainingkit.trainer.memory.budget import retains_freed_memory
 from trainingkit.trainer.memory.fake_tensors import build_on_meta, fake_tensor_mode

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from torch import nn
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.models.inputs_outputs import embeddings, head, parameter_ids
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.cutting import cut
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import Shape
-from trainingkit.trainer.config.recipe import Recipe
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from trainingkit.config.compatibility import allows_layout
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.units import format_bytes, parse_bytes
-from trainingkit.trainer.config.compatibility import allows_layout
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.setup.weight_dtypes import keeps_bf16_base
 

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.models.quantization import quantizable_layers
 from trainingkit.precision.updates import make_updates
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.loss import call_model, find_loss
 from trainingkit.trainer.memory.allocations import AllocationTracer
 from trainingkit.trainer.memory.budget import EVALUATION, SNAPSHOT, STEP

@@ -17,12 +17,12 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.config.local_settings import HOST_KEYS, covered_by, flatten, input_paths, setting_of
+from trainingkit.config.recipe import KitConfig, Recipe, resolved_text
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.version import __version__
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.trainer.config.local_settings import HOST_KEYS, covered_by, flatten, input_paths, setting_of
-from trainingkit.trainer.config.recipe import KitConfig, Recipe, resolved_text
 
 _COMPARED_BY_CONTENT = (
     "model.path",

@@ -15,6 +15,8 @@ from trainingkit.cluster.messages import broadcast_json
 from trainingkit.cluster.probe import probe_cluster
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.worker_memory import worker_bytes
+from trainingkit.config.compatibility import allows_layout
+from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.core import decisions
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.section import check
@@ -26,8 +28,6 @@ from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.planfile import plan_table
 from trainingkit.planner.search import Plan
 from trainingkit.trainer.balance.stage_speeds import record_speeds
-from trainingkit.trainer.config.compatibility import allows_layout
-from trainingkit.trainer.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.trainer.setup.gpu_cluster import describe_cluster, measure_gpus
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.planning import plan_recipe

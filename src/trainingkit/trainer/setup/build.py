@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.islands import FEWEST_RANKS
+from trainingkit.config.recipe import KitConfig
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
@@ -38,7 +39,6 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.callbacks.recorder import Recorder
 from trainingkit.trainer.callbacks.timelines import Timelines
 from trainingkit.trainer.callbacks.tracking import Tracking
-from trainingkit.trainer.config.recipe import KitConfig
 from trainingkit.trainer.loop.control import Collectives
 from trainingkit.trainer.loop.data_position import DataPosition
 from trainingkit.trainer.loop.guards.spikes import SpikeDetector

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from trainingkit.cluster.hosts.channel import printable
+from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -17,7 +18,6 @@ from trainingkit.sync.auto.level_changes import read_changes
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.build_policy import WARMUP_CODEC
 from trainingkit.sync.section import AUTO_CODEC
-from trainingkit.trainer.config.recipe import Recipe, load_run_recipe
 from trainingkit.trainer.setup.planning import fixed_level, recipe_job
 
 WARMUP_STEPS = 2

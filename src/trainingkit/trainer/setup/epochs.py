@@ -12,12 +12,12 @@ from itertools import pairwise
 from pathlib import Path
 
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.find_snapshots import judge
 from trainingkit.recovery.layout import list_snapshot_folders
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.setup.session import Session
 
 BATCH_SIZES = "batch_sizes.json"

@@ -21,10 +21,10 @@ from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.rank import OWN_LAUNCH, Place, find_place
 from trainingkit.cluster.rendezvous import Rendezvous
 from trainingkit.cluster.torchprivate import master_address
+from trainingkit.config.compatibility import continues_in_process
+from trainingkit.config.recipe import KitConfig
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.trainer.config.compatibility import continues_in_process
-from trainingkit.trainer.config.recipe import KitConfig
 
 MAX_FIXED_RANKS = 32
 """Larger runs of a fixed size have no heartbeats, whose cost grows with the square of the number of ranks."""

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.devices import CPU, agree_device
+from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitError
 from trainingkit.core.logging import LOG
@@ -25,10 +26,9 @@ from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import Found, find, newest_good
 from trainingkit.recovery.best import best_snapshot
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
-from trainingkit.trainer.config.next_steps import no_snapshot_error
-from trainingkit.trainer.config.recipe import Recipe, load_run_recipe
 from trainingkit.trainer.loop.evaluate import evaluate
 from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
 from trainingkit.trainer.setup.prepare_model import prepare_local_model

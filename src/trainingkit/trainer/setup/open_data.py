@@ -6,10 +6,10 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.data.contract import Corpus
 from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
-from trainingkit.trainer.config.recipe import Recipe
 
 _OPENED: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
 

@@ -16,6 +16,9 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.machine import describe_versions
+from trainingkit.config.compatibility import checkpointing_mode, features_of
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.rules import Feature
 from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.device import disable_cudnn_attention, is_gpu
@@ -27,9 +30,6 @@ from trainingkit.models.fused.linear import GATED_MLP, LORA
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
-from trainingkit.trainer.config.compatibility import checkpointing_mode
-from trainingkit.trainer.config.features import Feature, features_of
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.batch import to_device
 from trainingkit.trainer.setup.session import Session
 from trainingkit.trainer.tuning.compiling import format_features, missing_compiler

@@ -12,6 +12,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.config.compatibility import allows_layout
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.rules import Feature
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import ModelError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
@@ -29,10 +33,6 @@ from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_ISLANDS
-from trainingkit.trainer.balance.setting import NO_BALANCE
-from trainingkit.trainer.config.compatibility import allows_layout
-from trainingkit.trainer.config.features import Feature
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import model_features
 

@@ -25,6 +25,9 @@ from torch import nn
 from trainingkit.cluster.allocator import return_freed_memory
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ModelError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
@@ -43,9 +46,6 @@ from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compu
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, pretrained_digests
 from trainingkit.trainer.balance.stage_speeds import max_blocks_per_stage, stage_speeds
-from trainingkit.trainer.config.compatibility import check_compatibility, checkpointing_mode
-from trainingkit.trainer.config.features import Feature
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.loop.batch import count_targets
 from trainingkit.trainer.loop.loss import find_loss
 from trainingkit.trainer.loop.loss_weights import loss_weight

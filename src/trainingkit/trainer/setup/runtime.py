@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.device import is_gpu
 from trainingkit.recovery.journal import slots
 from trainingkit.sync.reducer import remove_reducer
@@ -21,7 +22,6 @@ from trainingkit.trainer.checkpoint.journal.replay_step import ReplayTarget
 from trainingkit.trainer.checkpoint.resume import StartPoint, begin_or_resume
 from trainingkit.trainer.checkpoint.rollback import RollbackPlanner
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.control import Collectives, Control
 from trainingkit.trainer.loop.data_position import data_digest

@@ -30,6 +30,7 @@ from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks
 from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.cluster.torchprivate import default_store, master_address
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions, outcome, records
 from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
@@ -41,7 +42,6 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
 from trainingkit.recovery.journal import slots
 from trainingkit.recovery.mirror import reconcile_folders
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 from trainingkit.trainer.setup.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
 from trainingkit.trainer.setup.heartbeats import find_elastic, joining_membership, joining_place, start_membership
 from trainingkit.trainer.setup.lost_rank import LostRankHandler

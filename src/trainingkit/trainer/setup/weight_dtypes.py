@@ -12,6 +12,7 @@ from torch import nn
 
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.transfer import combined_digest
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.device import find_cuda, is_gpu
 from trainingkit.models.hffolder import read_config
 from trainingkit.precision.compute import choose_compute
@@ -19,7 +20,6 @@ from trainingkit.precision.frozen_base import bf16_base, cast_frozen_base, train
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import pretrained_digests
-from trainingkit.trainer.config.recipe import KitConfig, Recipe
 
 if TYPE_CHECKING:
     from trainingkit.trainer.setup.session import Session

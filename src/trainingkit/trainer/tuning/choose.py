@@ -17,6 +17,9 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.machine import host_key
+from trainingkit.config.compatibility import features_of
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.rules import NO_TUNING, Feature
 from trainingkit.core import decisions
 from trainingkit.core.logging import LOG
 from trainingkit.data.contract import Corpus
@@ -24,9 +27,6 @@ from trainingkit.data.evaluation import eval_batches
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.exchange_setup import first_rank_first
-from trainingkit.trainer.config.features import Feature, features_of
-from trainingkit.trainer.config.recipe import Recipe
-from trainingkit.trainer.config.rules import NO_TUNING
 from trainingkit.trainer.setup.session import Session
 from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.first_block import FirstBlock

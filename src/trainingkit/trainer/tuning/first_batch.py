@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.parallel.blocks import model_blocks, outline_model, preserve_buffers
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.trainer.balance.memory import free_memory
-from trainingkit.trainer.balance.setting import NO_BALANCE
-from trainingkit.trainer.config.recipe import Recipe
 from trainingkit.trainer.loop.batch import to_device
 from trainingkit.trainer.loop.loss import call_model, find_loss
 from trainingkit.trainer.setup.session import Session

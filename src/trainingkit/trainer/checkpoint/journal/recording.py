@@ -24,6 +24,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.config.sections import JournalSection
 from trainingkit.core.files import write_atomic
 from trainingkit.device import Event, HostCopy
 from trainingkit.recovery import layout
@@ -31,7 +32,6 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, differing, patched
 from trainingkit.sync.contract import Sync
 from trainingkit.trainer.checkpoint.journal.messages import MessageCollector, message_collector, unsupported_feature
-from trainingkit.trainer.config.sections import JournalSection
 from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.rng import generator_states, rng_state_to_json
 from trainingkit.trainer.loop.step_result import StepResult

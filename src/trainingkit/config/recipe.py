@@ -13,6 +13,20 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field, ValidationInfo, field_validator
 
+from trainingkit.config.local_settings import as_overrides, moved_inputs, with_inputs_at
+from trainingkit.config.sections import (
+    AUTO_BALANCE,
+    NO_BALANCE,
+    BatchSection,
+    EvalSection,
+    JournalSection,
+    MembershipSection,
+    MemorySection,
+    RunSection,
+    SnapshotSection,
+    StepSection,
+    read_balance,
+)
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError
@@ -33,21 +47,23 @@ from trainingkit.parallel.section import ParallelSection
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
-from trainingkit.trainer.balance.setting import AUTO_BALANCE, NO_BALANCE, read_balance
-from trainingkit.trainer.config.local_settings import as_overrides, moved_inputs, with_inputs_at
-from trainingkit.trainer.config.sections import (
-    BatchSection,
-    EvalSection,
-    JournalSection,
-    MembershipSection,
-    MemorySection,
-    RunSection,
-    SnapshotSection,
-    StepSection,
-)
 
 if TYPE_CHECKING:
     from torch import nn
+
+__all__ = [
+    "KitConfig",
+    "Recipe",
+    "as_saved",
+    "bundled_recipes",
+    "check_recipe_file",
+    "find_recipe",
+    "load_kit_config",
+    "load_recipe",
+    "load_run_recipe",
+    "resolved_text",
+    "save_recipe",
+]
 
 BUNDLED = (Path(__file__).parents[1] / "recipes", Path(__file__).parents[3] / "recipes")
 """The locations of the bundled recipes in an installed wheel and in a source checkout."""

@@ -13,11 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from trainingkit.core import decisions, toml
-from trainingkit.core.errors import ConfigError
-from trainingkit.core.runfolder import RunFolder
-from trainingkit.sync.auto import released_levels
-from trainingkit.trainer.config.recipe import (
+from trainingkit.config.recipe import (
     KitConfig,
     Recipe,
     as_saved,
@@ -27,6 +23,10 @@ from trainingkit.trainer.config.recipe import (
     load_run_recipe,
     resolved_text,
 )
+from trainingkit.core import decisions, toml
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.sync.auto import released_levels
 
 NEUTRAL = (
     "run.log_every",
