@@ -7,9 +7,8 @@ from dataclasses import replace
 import pytest
 from torch import nn
 
-from trainingkit.advise.facts import Facts
-from trainingkit.advise.numbers import Numbers, facts_of
-from trainingkit.advise.recipe_codec import RecipeCodec, read_recipe_codec
+from trainingkit.advise.codec_time import RecipeCodec, read_recipe_codec
+from trainingkit.advise.facts import Facts, Numbers, facts_of
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link

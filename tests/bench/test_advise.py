@@ -10,9 +10,8 @@ import torch
 
 from ranks.cli import run_cli
 from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample
-from trainingkit.advise.facts import Facts
+from trainingkit.advise.facts import Facts, Numbers, facts_of
 from trainingkit.advise.link_rate import link_of, stated_link
-from trainingkit.advise.numbers import Numbers, facts_of
 from trainingkit.advise.run import failure_line
 from trainingkit.bench.advise.comparison import (
     PROVED,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ranks.cli import orphans, run_cli, start_cli
-from trainingkit.cli.advise.advise import advise
+from trainingkit.cli.advise import advise
 from trainingkit.core.errors import ConfigError
 
 NUMBERS = ["--params", "1e8", "--step", "2s", "--ranks", "8"]

@@ -7,8 +7,8 @@ import shlex
 import pytest
 from cli_inside import Command
 
-from trainingkit.advise.recipe_codec import read_recipe_codec
-from trainingkit.cli.advise.train_options import list_settings_to_delete, paste_line
+from trainingkit.advise.codec_time import read_recipe_codec
+from trainingkit.cli.advise import list_settings_to_delete, paste_line
 from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.levels import LOCAL_STEPS, Level, all_levels
 from trainingkit.sync.build_policy import AutoSettings, check_auto_settings

@@ -9,9 +9,9 @@ import transformers
 
 from support.exports import finetune
 from support.pretrained import tiny_chat_model, tiny_encoder, tiny_tokenizer
+from trainingkit.cli.chat import _escape
+from trainingkit.cli.export import export
 from trainingkit.cli.next_step import command_after_training
-from trainingkit.cli.runs.chat import _escape
-from trainingkit.cli.runs.export import export
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.text_sample import _Stream
 

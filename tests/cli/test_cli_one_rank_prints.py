@@ -14,7 +14,7 @@ from torch.distributed import TCPStore
 
 from ranks import Fault
 from ranks.cli import start_cli
-from trainingkit.cli.rank_output import one_line, prints_full_message
+from trainingkit.cli.output import one_line, prints_full_message
 from trainingkit.core.errors import DataError, PeerLost
 
 BAD = ("train", TINY, "--set", "optimizer.lrr=1")

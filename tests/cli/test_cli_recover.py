@@ -8,8 +8,7 @@ import pytest
 import torch
 from cli_inside import Command
 
-from trainingkit.cli.recover.arguments import format_step_ranges
-from trainingkit.cli.recover.recover import recover
+from trainingkit.cli.recover import format_step_ranges, recover
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots

@@ -6,8 +6,8 @@ import pytest
 
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.readings import listen_for_readings
 from trainingkit.core.section import Section, check
+from trainingkit.core.units import listen_for_readings
 
 
 class Run(Section):

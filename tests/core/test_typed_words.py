@@ -12,10 +12,9 @@ from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core import units
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.numerals import parse_number
-from trainingkit.core.readings import listen_for_readings
 from trainingkit.core.section import Section, check
 from trainingkit.core.toml import apply_overrides
+from trainingkit.core.units import listen_for_readings, parse_number
 
 
 class PythonText(Section):

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer
 
-from trainingkit.cli.data.build import data_build
+from trainingkit.cli.data import data_build
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.section import choose
 from trainingkit.core.toml import apply_overrides

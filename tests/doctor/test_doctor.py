@@ -10,14 +10,12 @@ import pytest
 import torch
 
 from trainingkit.cli import main
-from trainingkit.cli.doctor.output import print_diagnosis
+from trainingkit.cli.doctor import print_diagnosis
 from trainingkit.cluster.hosts.address import Address
 from trainingkit.cluster.hosts.link_test import LinkServer, translated_address
 from trainingkit.cluster.hosts.lobby import DOCTOR, Lobby, LobbyClient
 from trainingkit.core.errors import ClusterError, ConfigError
-from trainingkit.doctor import diagnose_alone, diagnose_group, inspect_host
-from trainingkit.doctor.host import diagnose_hosts
-from trainingkit.doctor.speed import LinkSpeed, diagnose_speeds
+from trainingkit.doctor import LinkSpeed, diagnose_alone, diagnose_group, diagnose_hosts, diagnose_speeds, inspect_host
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import pytest
 from planner_rows import GPT, write
 
 from trainingkit.cli.bench.planner import measured_runs
-from trainingkit.cli.plan.score import plan_score
+from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.error_bars import Bar, error_bar
 from trainingkit.planner.layout import Job, Layout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.readings import listen_for_readings
+from trainingkit.core.units import listen_for_readings
 from trainingkit.planner.cluster import gpu_named, gpu_names
 
 CALLED = {

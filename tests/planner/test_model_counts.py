@@ -11,7 +11,7 @@ import torch
 import transformers
 
 from trainingkit.core.errors import ModelError
-from trainingkit.core.readings import listen_for_readings
+from trainingkit.core.units import listen_for_readings
 from trainingkit.planner.models import ConvNet, Transformer, find_model, preset_names
 from trainingkit.planner.models.config import MODEL_TYPES
 from trainingkit.planner.models.huggingface import from_config

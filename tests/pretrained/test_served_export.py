@@ -14,7 +14,7 @@ import pytest
 
 from support.exports import finetune
 from support.pretrained import write_rows
-from trainingkit.cli.runs.export import export
+from trainingkit.cli.export import export
 
 pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(900)]
 

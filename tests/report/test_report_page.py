@@ -10,7 +10,7 @@ import pytest
 import report_runs as runs
 
 from support.work import count_calls
-from trainingkit.cli.runs.report import report
+from trainingkit.cli.report import report
 from trainingkit.core import decisions
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.records import Record

@@ -9,7 +9,7 @@ import pytest
 import report_runs as runs
 from report_watching import watching
 
-from trainingkit.cli.runs.watch import watch
+from trainingkit.cli.report import watch
 from trainingkit.core.errors import ConfigError
 from trainingkit.report import read_run, steptable
 from trainingkit.report.optional_cards import cost_card, state_card

@@ -10,7 +10,7 @@ from PIL import Image
 from torch.nn.functional import cross_entropy
 
 from support.pretrained import chat, write_rows
-from trainingkit.cli.runs.export import export
+from trainingkit.cli.export import export
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.trainer import Trainer
 

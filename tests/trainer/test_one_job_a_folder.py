@@ -13,7 +13,7 @@ from small_runs import Net, batches, config, loss_fn
 import trainingkit as tk
 from ranks.cli import start_cli
 from support.ports import reserve_port
-from trainingkit.cli.recover.recover import recover
+from trainingkit.cli.recover import recover
 from trainingkit.core import outcome
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder

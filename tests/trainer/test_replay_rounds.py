@@ -11,7 +11,7 @@ from journal_runs import INT4, STEPS, State, train
 from small_runs import events
 
 from ranks import Pool, RankFailed
-from trainingkit.cli.recover.arguments import snapshot_for_step
+from trainingkit.cli.recover import snapshot_for_step
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.journal import roll_back, slots, survey

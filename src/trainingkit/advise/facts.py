@@ -1,15 +1,26 @@
-"""The inputs of a forecast, which the ranks pass to the command as JSON."""
+"""The inputs of a forecast, which the ranks measure and pass to the command as JSON.
+
+They can also be estimated from the parameter count, the step time and the link, without running the model.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from dataclasses import dataclass, field
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+import torch
+
+from trainingkit.advise.codec_time import CodecBenchmark
+from trainingkit.advise.link_rate import STATED
 from trainingkit.sync.auto.advice import JobProfile, RecipeCodecForecast
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
-from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.levels import Level, all_levels
+from trainingkit.sync.buckets import BucketShape
+from trainingkit.sync.plain import bucket_size_mb
 
 
 @dataclass(frozen=True)
@@ -43,3 +54,58 @@ class Facts:
 
 def _load(values: dict[str, Any]) -> ExchangeLoad:
     return ExchangeLoad(**{**values, "bucket_bytes": tuple(values["bucket_bytes"]), "ready": tuple(values["ready"])})
+
+
+BACKWARD_SHARE = 2 / 3
+"""Backward's share of the compute time, assuming that it costs twice as much as forward."""
+WIDTH_PER_LAYER = 128
+"""Low-rank levels assume a transformer of 12 x layers x width^2 parameters with this aspect ratio."""
+MATRIX = "matrix"
+
+
+@dataclass(frozen=True)
+class Numbers:
+    """The values that the user provides.
+
+    Args:
+        params: The parameter count. All parameters are treated as matrices.
+        step_s: The step time without communication.
+        backward_share: The fraction of the step during which gradients become ready.
+        bucket_mb: The fp32 bucket size, or None for the trainer's default.
+        code_here: Time the codecs on this CPU and charge that to the step. Otherwise they are assumed to be free.
+    """
+
+    params: int
+    step_s: float
+    ranks: int
+    link: Link
+    backward_share: float = BACKWARD_SHARE
+    bucket_mb: float | None = None
+    code_here: bool = False
+
+
+def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
+    """Return the forecast inputs for `levels`, by default for all compression levels."""
+    levels = all_levels() if levels is None else levels
+    elements = min(numbers.params, round(bucket_size_mb(numbers.params, numbers.bucket_mb) * (1 << 20) / 4))
+    width = min(round((numbers.params * WIDTH_PER_LAYER / 12) ** (1 / 3)), math.isqrt(elements))
+    elements -= elements % width
+    buckets = max(1, round(numbers.params / elements))
+    shape = BucketShape((MATRIX,), {MATRIX: elements})
+    bench = CodecBenchmark.from_levels(levels, {MATRIX}, numbers.ranks, shapes={MATRIX: (elements // width, width)})
+    gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
+    scale = numbers.params / elements
+    loads = []
+    for level, load in zip(levels, bench.loads([shape]), strict=True):
+        code_s = scale * bench.code_s(level, [shape], [gradient]) if numbers.code_here else 0.0
+        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
+    shared = 1.0 if numbers.code_here else 0.0
+    window = ComputeWindow(numbers.step_s, numbers.step_s * numbers.backward_share, shared)
+    situation = JobProfile(numbers.ranks, numbers.link, window, 0.0, tuple(loads), tuple(levels))
+    codecs = "timed on this CPU" if numbers.code_here else "assumed to take no time, as on a GPU"
+    return Facts(situation, {"parameters": numbers.params, "buckets": buckets, "codecs": codecs, "link": STATED})
+
+
+def _spread_over_buckets(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:
+    """Multiply one bucket's bytes by `scale` and divide them over `buckets` equal buckets."""
+    return replace(load, bucket_bytes=(load.bucket_bytes[0] * scale / buckets,) * buckets)

@@ -20,27 +20,25 @@ def make_app() -> App:
     import cyclopts
 
     from trainingkit import __version__
-    from trainingkit.cli.advise.advise import advise
+    from trainingkit.cli.advise import advise
     from trainingkit.cli.bench.network import BENCH_HELP
-    from trainingkit.cli.data.build import data_build
-    from trainingkit.cli.doctor.doctor import doctor
-    from trainingkit.cli.memory.memory import memory
+    from trainingkit.cli.chat import chat
+    from trainingkit.cli.data import data_build
+    from trainingkit.cli.doctor import doctor
+    from trainingkit.cli.evaluate import evaluate
+    from trainingkit.cli.export import export
+    from trainingkit.cli.memory import memory
     from trainingkit.cli.netlab import netlab
     from trainingkit.cli.options import convert_option
-    from trainingkit.cli.plan.plan import plan
-    from trainingkit.cli.plan.score import plan_score
+    from trainingkit.cli.plan import plan, plan_score
     from trainingkit.cli.probe.probe import probe
-    from trainingkit.cli.recover.recover import recover
-    from trainingkit.cli.runs.chat import chat
-    from trainingkit.cli.runs.evaluate import evaluate
-    from trainingkit.cli.runs.export import export
-    from trainingkit.cli.runs.report import report
-    from trainingkit.cli.runs.watch import watch
+    from trainingkit.cli.recover import recover
+    from trainingkit.cli.report import report, watch
     from trainingkit.cli.train.join import join
     from trainingkit.cli.train.resume import resume
     from trainingkit.cli.train.train import train
     from trainingkit.cli.tune import tune
-    from trainingkit.cli.verify.verify import verify
+    from trainingkit.cli.verify import verify
 
     epilogue = "Start with: trainingkit train quickstart    (two workers with compression, about a minute)"
     app = cyclopts.App(
@@ -127,12 +125,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     Args:
         arguments: The arguments after `trainingkit`. Defaults to `sys.argv[1:]`.
     """
-    from trainingkit.cli.closed_pipe import exit_on_closed_pipe
-    from trainingkit.cli.rank_output import full_message, one_line, prints_full_message, show_reading
+    from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cluster.garbage_collection import defer_full_collections
     from trainingkit.core.errors import TrainingKitError
     from trainingkit.core.exitcodes import BAD_INPUT, FAILED, INTERRUPTED
-    from trainingkit.core.readings import listen_for_readings
+    from trainingkit.core.units import listen_for_readings
 
     if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"]):
         defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few

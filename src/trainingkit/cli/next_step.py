@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.core import toml
-from trainingkit.core.paths import short_path
+from trainingkit.core.files import short_path
 
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder

@@ -1,14 +1,20 @@
-"""Parse option values leniently, as recipes do: `1,024`, `7B`, `~/runs`, `BF16`. Integers cannot be fractional."""
+"""Parse the arguments that commands have in common.
+
+Option values are read leniently, as in recipes: `1,024`, `7B`, `~/runs`, `BF16`. Integers cannot be fractional. A RUN
+argument is resolved to a run folder, and nearby runs are suggested if it is wrong.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_origin
 
 import cyclopts
 
 from trainingkit.core.coerce import coerce
+from trainingkit.core.errors import RunFolderError
+from trainingkit.core.runfolder import RunFolder
 
 
 def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
@@ -32,3 +38,39 @@ def _convert(kind: Any, text: str) -> Any:
         except ValueError:
             raise ValueError("a whole number is expected") from None
     return cyclopts.convert(kind, [text])
+
+
+SHOWN = 3
+"""The maximum number of runs to suggest."""
+
+
+def run_folder(path: Path) -> RunFolder:
+    """Return the run at `path`, or raise `RunFolderError` with the most recent runs nearby."""
+    run = RunFolder(path.resolve())
+    if run.recipe.is_file():
+        return run
+    raise RunFolderError(
+        f"This is not a run folder: it {'holds no recipe.toml' if path.exists() else 'does not exist'}.",
+        field="RUN",
+        found=str(run.root),
+        expected="a folder that `trainingkit train` made",
+        next_step=_suggest_runs(run.root),
+    )
+
+
+def _suggest_runs(folder: Path) -> str:
+    runs = sorted(set(_nearby_runs(folder)), key=lambda run: run.stat().st_mtime, reverse=True)
+    if not runs:
+        return (
+            "Look where `trainingkit train` was started: runs are in runs/ there, or at run.folder. "
+            "To search: find ~ -name recipe.toml"
+        )
+    more = f" and {len(runs) - SHOWN} more" if len(runs) > SHOWN else ""
+    return f"Runs near it, newest first: {', '.join(str(run) for run in runs[:SHOWN])}{more}"
+
+
+def _nearby_runs(folder: Path) -> Iterator[Path]:
+    """Yield the runs in the folder, next to it, in its runs/ subfolder, and in ./runs."""
+    for parent in (folder, folder.parent, folder / "runs", Path.cwd() / "runs"):
+        for recipe in parent.glob("*/recipe.toml"):
+            yield recipe.parent

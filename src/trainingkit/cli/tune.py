@@ -57,7 +57,7 @@ def tune(
     """
     import tempfile
 
-    from trainingkit.cli.tables import print_table
+    from trainingkit.cli.output import print_table
     from trainingkit.cli.train.cuda_workers import load_for_devices
     from trainingkit.config.recipe import source_overrides
     from trainingkit.core import decisions
@@ -145,7 +145,7 @@ def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
 
 
 def _write(path: Path, winners: list[Any]) -> None:
-    from trainingkit.cli.json_file import write_json_file
+    from trainingkit.cli.output import write_json_file
 
     write_json_file(path, json_module.dumps(winners, indent=1) + "\n")
     sys.stdout.write(f"Written: {path}\n")

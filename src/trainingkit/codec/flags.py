@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 
 FLAGS = ("embeddings", "normalise")
 _WORD = re.compile(r"[A-Za-z_]+")

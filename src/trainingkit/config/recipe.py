@@ -28,15 +28,14 @@ from trainingkit.config.sections import (
     read_balance,
 )
 from trainingkit.core import toml
+from trainingkit.core.choices import nearest
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError
-from trainingkit.core.files import write_atomic
-from trainingkit.core.nearest import nearest
-from trainingkit.core.paths import user_path
-from trainingkit.core.readings import report_reading
+from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.registry import Registry
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, check, choose
+from trainingkit.core.units import report_reading
 from trainingkit.data import SOURCES
 from trainingkit.models import MODELS, ModelSection
 from trainingkit.models.freezing import freeze

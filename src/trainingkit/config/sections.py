@@ -14,7 +14,7 @@ from pydantic import Field, NonNegativeInt, field_validator
 
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.section import Section
 from trainingkit.core.units import parse_bytes, parse_seconds
 

@@ -1,7 +1,8 @@
-"""Parse choices and booleans leniently, in any case and common spelling."""
+"""Parse choices and booleans leniently, in any case and common spelling, and suggest corrections for typos."""
 
 from __future__ import annotations
 
+import difflib
 import re
 from collections.abc import Iterable
 
@@ -39,3 +40,10 @@ def parse_bool(text: str) -> bool | None:
 
 def _normalize(text: str) -> str:
     return re.sub(r"[\s_-]", "", text).casefold()
+
+
+def nearest(name: str, valid: Iterable[str]) -> str | None:
+    """Return the valid name closest to `name`, ignoring case, or None if none is close."""
+    known = {word.casefold(): word for word in valid}
+    found = difflib.get_close_matches(name[:200].casefold(), known, n=1, cutoff=0.5)
+    return known[found[0]] if found else None

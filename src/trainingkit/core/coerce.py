@@ -16,10 +16,16 @@ from typing import Any, Literal, Union, get_args, get_origin
 
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.numerals import parse_number
-from trainingkit.core.paths import user_path
-from trainingkit.core.readings import report_reading
-from trainingkit.core.units import parse_bytes, parse_count, parse_rate, parse_seconds, parse_share
+from trainingkit.core.files import user_path
+from trainingkit.core.units import (
+    parse_bytes,
+    parse_count,
+    parse_number,
+    parse_rate,
+    parse_seconds,
+    parse_share,
+    report_reading,
+)
 
 _BY_SUFFIX: dict[str, tuple[Callable[..., float], float]] = {
     "_s": (parse_seconds, 1.0),

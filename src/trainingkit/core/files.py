@@ -1,4 +1,4 @@
-"""Atomic and durable file writes."""
+"""Paths as users type and read them, the cache folder, and atomic and durable file writes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,27 @@ import errno
 import os
 import zlib
 from pathlib import Path
+
+
+def user_path(path: str | Path) -> Path:
+    """Expand a leading `~` or `~name`, as a shell does."""
+    try:
+        return Path(path).expanduser()
+    except RuntimeError:  # unknown user, so "~name" is a literal file name
+        return Path(path)
+
+
+def short_path(path: str | os.PathLike[str]) -> str:
+    """Make `path` relative to the current folder if it is inside it."""
+    shown = os.path.relpath(path)
+    return os.fspath(path) if shown.startswith("..") else shown
+
+
+def cache_folder(name: str) -> Path:
+    """Return `$XDG_CACHE_HOME/trainingkit/NAME`, with `~/.cache` as the default cache home."""
+    home = os.environ.get("XDG_CACHE_HOME")
+    return (Path(home) if home else Path.home() / ".cache") / "trainingkit" / name
+
 
 CRC_BLOCK_BYTES = 1 << 20
 

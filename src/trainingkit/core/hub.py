@@ -18,7 +18,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 
 _VIDEO_PROCESSOR = "video_preprocessor_config.json"
 PREPROCESSING_FILES = (

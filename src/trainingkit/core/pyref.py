@@ -9,8 +9,8 @@ import zlib
 from pathlib import Path
 from typing import Any
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 
 EXPECTED = "'package.module:name' or 'path/to/file.py:name'"
 

@@ -11,9 +11,9 @@ from typing import Any, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 from trainingkit.core.registry import Registry
 
 

@@ -1,4 +1,7 @@
-"""Detect and decode common text encodings: UTF-8 with or without a BOM, UTF-16, UTF-32 and Windows-1252."""
+"""Decode text files as people save them: UTF-8 with or without a BOM, UTF-16, UTF-32 and Windows-1252.
+
+This module also detects git-lfs pointers, the placeholders that a clone without git-lfs has instead of large files.
+"""
 
 from __future__ import annotations
 
@@ -119,3 +122,21 @@ def _is_western(head: bytes) -> bool:
     if _NOT_WESTERN.search(head) or (_HUNGARIAN.search(head) and _UMLAUTS.search(head)):
         return False
     return 0 < len(_HIGH.findall(head)) < 0.5 * len(_LATIN.findall(head))
+
+
+MARK = b"version https://git-lfs.github.com/spec/"
+NEXT_STEP = "Run in that folder: git lfs install && git lfs pull"
+
+
+def is_pointer(head: bytes) -> bool:
+    """Return whether a file that starts with `head` is a git-lfs pointer."""
+    return head.startswith(MARK)
+
+
+def is_pointer_file(path: Path) -> bool:
+    """Return whether a file is a git-lfs pointer, or False if it cannot be read."""
+    try:
+        with open(path, "rb") as handle:
+            return is_pointer(handle.read(len(MARK)))
+    except OSError:
+        return False

@@ -11,11 +11,10 @@ from typing import Any
 
 import tomli_w
 
-from trainingkit.core.choices import match_choice
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.coerce import LOOKS_GROUPED, TypedFloat, TypedInt
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
 
 Table = dict[str, Any]

@@ -16,10 +16,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from uuid import uuid4
 
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import DataError
-from trainingkit.core.lfspointer import NEXT_STEP, is_pointer
-from trainingkit.core.textfile import SAMPLE, detect_encoding, is_mostly_utf8, likely_encoding
+from trainingkit.core.files import cache_folder
+from trainingkit.core.textfile import NEXT_STEP, SAMPLE, detect_encoding, is_mostly_utf8, is_pointer, likely_encoding
 from trainingkit.data import legacy_tables
 from trainingkit.data.files import DataFile, files_cache_key, find_files
 from trainingkit.data.rows import TableError, is_table, table_format

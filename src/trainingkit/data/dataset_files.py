@@ -12,8 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
-from trainingkit.core.nearest import nearest
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.idx import idx_folder
 from trainingkit.data.imagefolder import SUFFIXES

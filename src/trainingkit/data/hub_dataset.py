@@ -9,7 +9,7 @@ from pydantic import Field
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.data.registry import FileSection
 from trainingkit.data.rows import is_table
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.core.cachefolder import cache_folder
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
-from trainingkit.core.nearest import nearest
+from trainingkit.core.files import cache_folder
 from trainingkit.data import split
 from trainingkit.data.files import DataFile, missing_path_error
 from trainingkit.data.split_names import find_splits

@@ -15,8 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import astuple, dataclass
 from typing import IO, Any
 
-from trainingkit.core.cachefolder import cache_folder
-from trainingkit.core.files import write_atomic
+from trainingkit.core.files import cache_folder, write_atomic
 from trainingkit.data.images import channels_of, image_module, more_than_8_bits, upright_size
 
 Opener = Callable[[], IO[bytes]]

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.numerals import parse_number
 from trainingkit.core.textfile import SAMPLE, detect_encoding
+from trainingkit.core.units import parse_number
 from trainingkit.data.streams import open_decompressed
 
 Row = dict[str, Any]

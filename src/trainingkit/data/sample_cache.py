@@ -21,8 +21,8 @@ from uuid import uuid4
 
 import numpy as np
 
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import DataError
+from trainingkit.core.files import cache_folder
 
 VERSION = 2
 """Part of every cache key. Increase it when the layout or the encoding of any task changes."""

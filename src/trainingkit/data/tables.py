@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from trainingkit.core.numerals import parse_number
+from trainingkit.core.units import parse_number
 from trainingkit.data.rows import Row, TableError
 from trainingkit.data.rows.row import TEXT_NAMES, excerpt
 

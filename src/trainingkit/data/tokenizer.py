@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import write_atomic
-from trainingkit.core.lfspointer import NEXT_STEP, is_pointer_file
-from trainingkit.core.nearest import nearest
+from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
 
 SEPARATOR = "<|endoftext|>"
 SMALLEST_BPE = 257

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ModelError
-from trainingkit.core.nearest import nearest
 
 if TYPE_CHECKING:
     import torch

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from trainingkit.core.errors import ModelError
-from trainingkit.core.lfspointer import NEXT_STEP, is_pointer_file
+from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"

@@ -8,12 +8,10 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
-from trainingkit.core.choices import match_choice
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
-from trainingkit.core.paths import user_path
-from trainingkit.core.readings import report_reading
-from trainingkit.core.units import parse_rate
+from trainingkit.core.files import user_path
+from trainingkit.core.units import parse_rate, report_reading
 from trainingkit.planner.alternatives import Alternative, alternatives
 from trainingkit.planner.cluster import Cluster, cluster_of, load_cluster
 from trainingkit.planner.cluster.hosts import fastest_hosts, with_link

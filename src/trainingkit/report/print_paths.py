@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from trainingkit.core.errors import TrainingKitError
-from trainingkit.core.paths import short_path
+from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.write_page import write
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.data.batch import Batch
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.models import export

@@ -13,9 +13,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.files import write_atomic
+from trainingkit.core.files import cache_folder, write_atomic
 from trainingkit.core.folderlock import hold
 from trainingkit.core.logging import LOG
 from trainingkit.tuning.choice import Winner

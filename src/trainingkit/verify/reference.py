@@ -1,15 +1,20 @@
 """The plain PyTorch side: one model on the CPU, and one backward pass over each step's global batch.
 
-It shares with the trainer how the model, the samples and the optimizer are built, but not the step.
+It shares with the trainer how the model, the samples and the optimizer are built, but not the step. Dropout and 16-bit
+weights are removed from the models of both sides, so that two processes can compute the same gradient.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 import traceback
 from collections.abc import Iterator
+from typing import Any
+from unittest import mock
 
 import torch
+from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from trainingkit.config.recipe import Recipe
@@ -21,9 +26,39 @@ from trainingkit.trainer.loop.loss import find_loss
 from trainingkit.trainer.loop.loss_weights import loss_weight
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.verify.determinism import make_comparable
 from trainingkit.verify.result import CannotVerify
 from trainingkit.verify.trace import Tensors
+
+_RATE = re.compile(r"drop(out|_?path|_prob|_rate|$)|jitter_noise|stochastic_?depth", re.IGNORECASE)
+_FUNCTIONS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
+
+
+def make_comparable(model: nn.Module) -> list[str]:
+    """Zero the model's dropout rates, cast its 16-bit weights to fp32, and describe what changed.
+
+    The model stays in training mode, because `eval()` would also hide code that runs only in training.
+    """
+    for module in model.modules():
+        for owner in (module, getattr(module, "config", None)):
+            attributes = getattr(owner, "__dict__", {})
+            for name, value in attributes.items():
+                if isinstance(value, float) and value and _RATE.search(type(owner).__name__ if name == "p" else name):
+                    attributes[name] = 0.0
+    if any(parameter.dtype in (torch.bfloat16, torch.float16) for parameter in model.parameters()):
+        model.float()
+        return ["dropout is off", "the model is built in fp32"]
+    return ["dropout is off"]
+
+
+def without_functional_dropout() -> contextlib.AbstractContextManager[Any]:
+    """Return a context that disables calls such as `F.dropout(x, 0.1)`, whose rate is not an attribute."""
+    replacements: dict[str, Any] = dict.fromkeys(_FUNCTIONS, _identity)
+    return mock.patch.multiple(nn.functional, **replacements)
+
+
+def _identity(input: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
+    return input
+
 
 PERTURBATION = 4e-6
 """The relative change of the weights that stands in for rounding: about 30 units in the last place of fp32."""

@@ -1,29 +1,92 @@
-"""The order of a verification: preflight, the exact run, the comparison, and a run with the recipe's approximations."""
+"""Run a verification: preflight, the exact run, the comparison, and a run with the recipe's approximations.
+
+The recipes of both runs are derived from the user's recipe, and each change is described in the result.
+"""
 
 from __future__ import annotations
 
 import gc
 import shutil
 import tempfile
-from collections.abc import Callable
+import tomllib
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 from trainingkit.cluster.launch import launch
 from trainingkit.cluster.threads import threads_per_worker
-from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
-from trainingkit.core import exitcodes, outcome
+from trainingkit.config.local_settings import as_overrides, flatten
+from trainingkit.config.recipe import Recipe, load_run_recipe, resolved_text, save_recipe
+from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
 from trainingkit.core.status import Show
 from trainingkit.verify.compare import compare
-from trainingkit.verify.determinism import without_functional_dropout
 from trainingkit.verify.preflight import check_model_fits, check_reference
-from trainingkit.verify.reference import Reference
+from trainingkit.verify.reference import Reference, without_functional_dropout
 from trainingkit.verify.result import CannotVerify, Difference, Result
-from trainingkit.verify.settings import exact_recipe, short_recipe
 from trainingkit.verify.trace import Trace
+
+MAX_ACCUMULATE = 2
+"""Two micro-batches exercise accumulation. More would only enlarge the batch that the reference must hold."""
+
+_EXACT = {
+    "sync.codec": "none",
+    "sync.normalise": False,
+    "sync.adaptive": False,
+    "precision.compute": "fp32",
+    "precision.weights": "fp32",
+    "precision.fp8": False,
+    "precision.emulate": False,
+    "parallel.boundary": "none",
+    "optimizer.states": "fp32",
+    "optimizer.ns_form": "gram",  # Muon's other form computes in bf16
+}
+
+
+def short_recipe(recipe: Recipe, steps: int) -> tuple[Recipe, list[str]]:
+    """Return a recipe of `steps` steps without trackers, run folder or timed choices, and the changes to show."""
+    table = tomllib.loads(resolved_text(recipe))
+    for section in ("trackers", "snapshot", "journal"):
+        table.pop(section, None)
+    for key in ("folder", "epochs", "restarts", "min_workers"):
+        table["run"].pop(key, None)
+    table["run"] |= {"steps": steps, "log_every": 1}
+    table["eval"] = {"every": 0, "samples": recipe.workers}
+    table["schedule"] = {"kind": "constant", "warmup_steps": 0}
+    wanted: dict[str, Any] = {"run.tune": False, "step.accumulate": min(recipe.step.accumulate, MAX_ACCUMULATE)}
+    if isinstance(recipe.balance, str):
+        wanted["balance"] = "off"
+    short, changes = _replace(table, wanted)
+    return short, ["the learning rate stays at its peak", *changes]
+
+
+def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[str]]:
+    """Return the recipe without the settings that change results by design, and the changes to show.
+
+    Args:
+        equal_batches: Whether the reference relies on all ranks having the same batch size.
+    """
+    table = tomllib.loads(resolved_text(recipe))
+    wanted = _EXACT | ({"balance": "off"} if equal_batches else {})
+    for section, key in (("sync", "replay"), ("sync", "warmup_steps"), ("precision", "policy")):
+        table[section].pop(key, None)
+    if table.get("memory", {}).pop("budget", None) is None:
+        return _replace(table, wanted)
+    exact, changes = _replace(table, wanted | {"parallel.recompute": "full"})
+    return exact, [*changes, "no memory.budget, which fp32 could exceed"]
+
+
+def _replace(table: dict[str, Any], wanted: Mapping[str, Any]) -> tuple[Recipe, list[str]]:
+    """Replace those of the wanted settings that the table has."""
+    before = flatten(table)
+    changed = {key: value for key, value in wanted.items() if before.get(key, value) != value}
+    recipe = check(Recipe, toml.apply_overrides(table, as_overrides(changed)))
+    return recipe, [f"{key} = {value!r} instead of {before[key]!r}" for key, value in changed.items()]
+
 
 WORKER_MODULE = "trainingkit.verify.worker"
 GRACE_S = 2.0

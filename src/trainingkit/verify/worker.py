@@ -12,7 +12,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.worker import run_worker
-from trainingkit.verify.determinism import make_comparable, without_functional_dropout
+from trainingkit.verify.reference import make_comparable, without_functional_dropout
 from trainingkit.verify.trace import TraceRecorder
 
 

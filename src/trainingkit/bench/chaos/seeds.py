@@ -17,8 +17,8 @@ from trainingkit.bench.chaos.job import RECIPE, TRAININGKIT
 from trainingkit.bench.chaos.spec import BATCH_SIZE, HOSTS, RUN_FOLDER, ChaosSpec, Findings
 from trainingkit.cluster.machine import cpu_name, describe_versions
 from trainingkit.core import toml
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.files import cache_folder
 from trainingkit.core.records import EvalRecord, Record, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section

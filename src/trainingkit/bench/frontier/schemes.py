@@ -44,8 +44,8 @@ from trainingkit.bench.frontier.coders import (
     TopK,
     TwoSided,
 )
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 
 Side = Literal["gradient", "update"]
 OptimizerName = Literal["adamw", "muon"]

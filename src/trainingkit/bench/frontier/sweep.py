@@ -29,8 +29,8 @@ from trainingkit.bench.frontier.schemes import Scheme, catalogue, reference_of, 
 from trainingkit.bench.frontier.simulate import simulate
 from trainingkit.bench.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.cluster.launch import die_with_parent
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import StepError
+from trainingkit.core.files import cache_folder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status, ignore
 

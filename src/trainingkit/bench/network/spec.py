@@ -10,8 +10,8 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.bench.paired import Turns
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 from trainingkit.core.section import Section
 from trainingkit.sync.section import DEFAULT_CODEC
 

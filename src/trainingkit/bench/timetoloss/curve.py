@@ -19,7 +19,7 @@ from pydantic import Field
 from trainingkit.bench.cache import read_kept
 from trainingkit.bench.naming import Compute, read_name
 from trainingkit.bench.network.spec import NetworkSpec
-from trainingkit.core.cachefolder import cache_folder
+from trainingkit.core.files import cache_folder
 from trainingkit.core.section import Section, check, choose
 from trainingkit.optim import SCHEDULES
 

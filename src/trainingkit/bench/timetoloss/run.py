@@ -22,8 +22,8 @@ from trainingkit.bench.timetoloss.pending_curves import list_compared_contenders
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, compute_here, optimizer_of
 from trainingkit.bench.timetoloss.summary import summarise
 from trainingkit.bench.timetoloss.times import GROUPS, time_missing
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.core.nearest import nearest
 from trainingkit.core.status import ignore
 from trainingkit.netlab.rates import parse_rate
 

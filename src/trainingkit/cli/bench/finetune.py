@@ -8,7 +8,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from trainingkit.cli.bench.finish import command_typed, conclude
-from trainingkit.cli.json_file import check_json_path
+from trainingkit.cli.output import check_json_path
 
 
 def bench_finetune(

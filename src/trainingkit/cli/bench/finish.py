@@ -58,7 +58,7 @@ def _print_result(result: Result) -> None:
     from trainingkit.bench.render.rows import row_tables
     from trainingkit.bench.render.tables import aa_sentence, checks_table
     from trainingkit.bench.result import TOO_NOISY
-    from trainingkit.cli.tables import print_table
+    from trainingkit.cli.output import print_table
 
     for table in (*row_tables(result), checks_table(result)):
         print_table(table)

@@ -83,7 +83,7 @@ def _select_checks(only: str | None) -> list[str]:
 
 
 def _print_report(report: Report) -> None:
-    from trainingkit.cli.tables import print_table
+    from trainingkit.cli.output import print_table
     from trainingkit.report.tables import Table
 
     rows = tuple((name, each.status, f"{each.seconds:.0f} s", each.summary) for name, each in report.checks.items())

@@ -65,7 +65,7 @@ def bench_headline(
     from trainingkit.bench.headline.trials import PLANS
     from trainingkit.bench.timetoloss.run import check_known
     from trainingkit.cli.progress import progress
-    from trainingkit.core.cachefolder import cache_folder
+    from trainingkit.core.files import cache_folder
 
     names = list(dict.fromkeys(split_names(cases))) or [cases]
     for name in names:

@@ -85,7 +85,7 @@ def bench_quality(
     if task is not None:
         from trainingkit.bench.quality import rivals
         from trainingkit.bench.quality.trial import Trial
-        from trainingkit.core.cachefolder import cache_folder
+        from trainingkit.core.files import cache_folder
         from trainingkit.core.section import check
 
         changed = {"recipe": recipe != "default", "set": bool(set_), "folder": folder != RUNS}

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from trainingkit.cli.tables import print_table
+from trainingkit.cli.output import print_table
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.report.tables import Table
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trainingkit.cluster.rank import find_place
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

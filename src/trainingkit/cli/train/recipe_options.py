@@ -13,7 +13,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.units import parse_seconds
 
 MAX_HOSTS = 64

@@ -43,7 +43,7 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
-    from trainingkit.cli.run_folder import run_folder
+    from trainingkit.cli.options import run_folder
     from trainingkit.cli.train.recipe_options import host_options, workers_overrides
 
     folder, multi_host = run_folder(run), host_options(hosts, listen)

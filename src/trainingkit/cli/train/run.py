@@ -18,9 +18,9 @@ from trainingkit.cluster.hosts.channel import printable
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, note
 from trainingkit.core import exitcodes, outcome
+from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.outcome import Verdict
-from trainingkit.core.paths import short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery import newest_good

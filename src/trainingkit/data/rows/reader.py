@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-from trainingkit.core.lfspointer import NEXT_STEP, is_pointer
-from trainingkit.core.textfile import SAMPLE
+from trainingkit.core.textfile import NEXT_STEP, SAMPLE, is_pointer
 from trainingkit.data.rows.arrow_rows import read_arrow, read_parquet
 from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json

@@ -10,7 +10,7 @@ from pydantic import Field, field_validator
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.hub_dataset import HubDatasetSection

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from pydantic import Field, PrivateAttr
 
 from trainingkit.core import hub
+from trainingkit.core.choices import nearest
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
+from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
-from trainingkit.core.nearest import nearest
-from trainingkit.core.paths import user_path
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.freezing import mark_stored_dtypes
 from trainingkit.models.hffolder import bitsandbytes_format, mask_token, model_files, model_folder, read_config

@@ -10,8 +10,8 @@ from importlib import resources
 from typing import Any
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.readings import report_reading
 from trainingkit.core.section import check
+from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.gpu import Gpu
 from trainingkit.planner.cluster.naming import Facts, facts_of
 from trainingkit.planner.spelling import correct_spelling

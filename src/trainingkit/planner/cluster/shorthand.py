@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from trainingkit.core.readings import report_reading
+from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.catalogue import find_gpu
 from trainingkit.planner.cluster.loading import cluster_of
 from trainingkit.planner.cluster.spec import Cluster

@@ -6,12 +6,16 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from trainingkit.core.choices import match_choice
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
-from trainingkit.core.numerals import parse_number
-from trainingkit.core.readings import report_reading
-from trainingkit.core.units import parse_count, parse_device_gib, parse_rate, parse_seconds
+from trainingkit.core.units import (
+    parse_count,
+    parse_device_gib,
+    parse_number,
+    parse_rate,
+    parse_seconds,
+    report_reading,
+)
 from trainingkit.planner.cluster.gpu import WIDER
 
 SAME_KEY = {"hosts": "nodes", "num_nodes": "nodes", "n_nodes": "nodes", "machines": "nodes", "gpu_type": "gpu"}

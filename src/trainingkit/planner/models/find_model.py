@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.errors import ModelError
-from trainingkit.core.paths import user_path
-from trainingkit.core.readings import report_reading
+from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
+from trainingkit.core.units import report_reading
 from trainingkit.planner.models.convnet import ConvNet
 from trainingkit.planner.models.huggingface import from_config
 from trainingkit.planner.models.presets import preset, preset_called, preset_names

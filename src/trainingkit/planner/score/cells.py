@@ -8,8 +8,14 @@ from collections.abc import Callable, Mapping
 
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.numerals import parse_number, split_quantity
-from trainingkit.core.units import parse_count, parse_device_gib, parse_rate, parse_seconds
+from trainingkit.core.units import (
+    parse_count,
+    parse_device_gib,
+    parse_number,
+    parse_rate,
+    parse_seconds,
+    split_quantity,
+)
 
 UNREADABLE = "unreadable"
 """The extra column that describes a row's first unparsable cell."""

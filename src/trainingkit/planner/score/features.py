@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from trainingkit.core.choices import match_choice, parse_bool
-from trainingkit.core.readings import report_reading
+from trainingkit.core.units import report_reading
 from trainingkit.planner.layout import Fp8Scaling
 from trainingkit.planner.score.rows import Row
 from trainingkit.planner.stack import FP8_SCALINGS, Stack

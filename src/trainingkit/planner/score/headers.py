@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from trainingkit.core.readings import report_reading
+from trainingkit.core.units import report_reading
 
 MEANINGS = {
     "source": ("reference", "paper", "origin"),

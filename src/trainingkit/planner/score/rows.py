@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core.errors import DataError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
 from trainingkit.planner.score.cells import plain_cells
 from trainingkit.planner.score.sheet import read_sheet

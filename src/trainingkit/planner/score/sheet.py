@@ -7,7 +7,7 @@ import io
 import re
 from collections.abc import Collection
 
-from trainingkit.core.numerals import parse_number
+from trainingkit.core.units import parse_number
 from trainingkit.planner.score.headers import read_headers, report_headers
 
 SEPARATORS = ",;\t|"

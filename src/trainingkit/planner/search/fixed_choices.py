@@ -7,10 +7,9 @@ from collections import Counter
 from dataclasses import fields
 from typing import get_args
 
-from trainingkit.core.choices import match_choice
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
-from trainingkit.core.readings import report_reading
+from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.layout import Job, Layout, Recompute
 from trainingkit.planner.schedule import SCHEDULES

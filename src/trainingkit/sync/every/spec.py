@@ -16,8 +16,8 @@ from trainingkit.codec import Spec, parse
 from trainingkit.codec.grammar import bind, split_part
 from trainingkit.codec.selections import SELECTIONS
 from trainingkit.codec.size import is_low_rank
+from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 from trainingkit.core.section import Section, check
 from trainingkit.exchange import EXCHANGES
 from trainingkit.sync.every.presets import PRESETS

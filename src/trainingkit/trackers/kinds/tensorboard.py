@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from pydantic import Field
 
-from trainingkit.core.paths import short_path
+from trainingkit.core.files import short_path
 from trainingkit.trackers.base import TRACKERS, Point, TrackedRun, Tracker, TrackerSection
 
 

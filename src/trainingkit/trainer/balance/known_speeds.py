@@ -20,11 +20,9 @@ from pathlib import Path
 from statistics import fmean
 
 from trainingkit.core import toml
-from trainingkit.core.cachefolder import cache_folder
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import write_atomic
+from trainingkit.core.files import cache_folder, short_path, write_atomic
 from trainingkit.core.logging import LOG
-from trainingkit.core.paths import short_path
 from trainingkit.trainer.balance.dealing import Speed
 
 MIN_FREE = 0.9

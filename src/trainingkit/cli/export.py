@@ -1,4 +1,4 @@
-"""The `trainingkit export` command."""
+"""`trainingkit export`: write the model of a run in a format that other programs load."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def export(
     public
         Create a public repository, or upload to one that exists.
     """
+    from trainingkit.cli.options import run_folder
     from trainingkit.cli.progress import shown
-    from trainingkit.cli.run_folder import run_folder
     from trainingkit.core.errors import ConfigError
 
     root = run_folder(run).root

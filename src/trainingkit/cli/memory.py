@@ -1,4 +1,4 @@
-"""The `trainingkit memory` command, which predicts a worker's peak memory without starting a run."""
+"""`trainingkit memory`: predict a worker's peak memory without starting a run."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def memory(
 
 
 def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
-    from trainingkit.cli.tables import print_table
+    from trainingkit.cli.output import print_table
     from trainingkit.core.units import format_bytes
     from trainingkit.report.tables import Table
 
@@ -128,7 +128,7 @@ def _verdict(fit: MemoryFit) -> str:
 
 
 def _write_json(fit: MemoryFit, path: Path) -> None:
-    from trainingkit.cli.json_file import write_json_file
+    from trainingkit.cli.output import write_json_file
 
     prediction = fit.prediction
     table: dict[str, Any] = {

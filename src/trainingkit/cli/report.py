@@ -1,17 +1,51 @@
-"""The `trainingkit watch` command."""
+"""`trainingkit report` writes the HTML report of a run, and `trainingkit watch` serves it while the run trains."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trainingkit.cli.runs.report import check_price
 from trainingkit.core.errors import ConfigError
 
 if TYPE_CHECKING:
     from trainingkit.report.live import LiveReport, ReportServer
+
+
+def report(run: Path, *, output: Path | None = None, price_per_hour: float | None = None) -> None:
+    """Write a run's report as a single HTML file that works offline.
+
+    The report shows the loss, a breakdown of step time, the slowest rank and the settings. It also works for runs that
+    are in progress, have failed or have lost files, and it lists anything that is missing.
+
+    Example: trainingkit report runs/stdlib-20261130-120000
+
+    Args:
+        run: The run folder.
+        output: The file to write. Default: RUN/report.html.
+        price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
+    """
+    from trainingkit.cli.options import run_folder
+    from trainingkit.report import write
+
+    check_price(price_per_hour)
+    page = write(run_folder(run), output, price_per_hour=price_per_hour)
+    sys.stdout.write(f"The page is {page}\n")
+
+
+def check_price(price_per_hour: float | None) -> None:
+    """Raise ConfigError if a price is given that is negative or not finite."""
+    if price_per_hour is not None and not 0 <= price_per_hour < math.inf:
+        raise ConfigError(
+            "The price is not valid.",
+            field="--price-per-hour",
+            found=price_per_hour,
+            expected="a finite number, 0 or more",
+            next_step="Pass the hourly price of all machines together, such as 2.40.",
+        )
+
 
 DEFAULT_PORT = 8642
 
@@ -29,7 +63,7 @@ def watch(run: Path, *, port: int | None = None, price_per_hour: float | None = 
         port: The port to listen on. Default: 8642, or a free port if that one is in use.
         price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
     """
-    from trainingkit.cli.run_folder import run_folder
+    from trainingkit.cli.options import run_folder
     from trainingkit.report.live import LiveReport
 
     check_price(price_per_hour)

@@ -1,4 +1,4 @@
-"""`trainingkit eval`."""
+"""`trainingkit eval`: evaluate the model of a finished or stopped run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def evaluate(
     json_
         Print one JSON object instead of a line.
     """
-    from trainingkit.cli.run_folder import run_folder
+    from trainingkit.cli.options import run_folder
     from trainingkit.core.errors import ConfigError
     from trainingkit.trainer.setup.load_model import evaluate_run
 

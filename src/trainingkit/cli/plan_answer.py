@@ -1,21 +1,30 @@
-"""Resolve the options of `trainingkit plan` that specify the model and the cluster."""
+"""Answer `trainingkit plan`: resolve the model and the cluster, and print the ranked plans with their explanation.
+
+It is apart from the command so that other commands do not import the planner.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cli.output import print_table
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.paths import user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.planner import Answer, plan
+from trainingkit.planner.alternatives import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
+from trainingkit.planner.answer_table import limits
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.interface import find_cluster
 from trainingkit.planner.models.presets import preset
+from trainingkit.planner.planfile import train_options
 from trainingkit.planner.stack import Stack
+from trainingkit.report.plantables import alternatives_table, failures_table, neighbours_table, plans_table
 
 
 def bind_inputs(
@@ -100,3 +109,44 @@ def _preset_or_hub_model(name: str) -> Any:
     if "/" not in name or name.endswith(".json") or not hub.is_hub_name(name) or preset_called(name) is not None:
         return name
     return dataclasses.replace(find_model(hub.resolve(name, field="--model").path), name=name)
+
+
+def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool, mtbf_s: float | None = None) -> None:
+    """Print the plans. `explain` adds similar layouts and the rules that excluded others."""
+    print_table(plans_table(answer, target_tokens))
+    _print_fewer_hosts(answer)
+    reasons = answer.reasons()
+    if explain:
+        print_table(neighbours_table(answer))
+    shown = reasons if explain else [line for line in reasons if not line.startswith("Excluded ")]
+    for line in (*shown, *limits(answer, target_tokens)):
+        sys.stdout.write(line + "\n")
+    if answer.alternatives():
+        sys.stdout.write("\n")
+        print_table(alternatives_table(answer))
+    if mtbf_s is not None:
+        sys.stdout.write("\n")
+        print_table(failures_table(answer, mtbf_s))
+    _print_train_options(answer)
+    if not explain:
+        sys.stdout.write("Add --explain to compare similar layouts and see why others were excluded.\n")
+
+
+def _print_fewer_hosts(answer: Answer) -> None:
+    """Point out an alternative that is faster because it uses fewer hosts."""
+    speedups = {
+        each.name: each.plan.tokens_per_s / answer.best.tokens_per_s
+        for each in answer.alternatives()
+        if each.plan and each.name in (FASTEST_ALONE, WITHOUT_SLOWEST)
+    }
+    name, speedup = max(speedups.items(), key=lambda item: item[1], default=("", 0.0))
+    if speedup > MIN_SPEEDUP:
+        sys.stdout.write(f'These plans use all hosts. The alternative "{name}" is {speedup:.1f} times as fast.\n')
+
+
+def _print_train_options(answer: Answer) -> None:
+    """Print the options of the plans that were predicted for `trainingkit train`."""
+    named = [("plan 1", answer.best), *((each.name, each.plan) for each in answer.alternatives())]
+    lines = [f"  {name}: {train_options(plan)}\n" for name, plan in named if plan and plan.job.trainer]
+    if lines:
+        sys.stdout.write("\nOptions for `trainingkit train RECIPE` on the first host:\n" + "".join(lines))

@@ -1,19 +1,48 @@
-"""`trainingkit plan`: rank a model's parallel layouts on a cluster, and explain the ranking."""
+"""`trainingkit plan`: rank a model's parallel layouts on a cluster, and explain the ranking.
+
+`trainingkit plan score` compares the planner's predictions with measured runs. Both commands take the same options to
+describe the training software.
+"""
 
 from __future__ import annotations
 
 import json as json_module
+import math
 import sys
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.plan.stack_options import StackOptions
-
 if TYPE_CHECKING:
-    from trainingkit.planner import Answer
+    from trainingkit.planner import Answer, Stack
+    from trainingkit.planner.score import Score
     from trainingkit.planner.search import Space
+
+
+@Parameter(name="*", group="Software stack")
+@dataclass(frozen=True)
+class StackOptions:
+    """The features of the training software."""
+
+    sequence_parallel: bool | None = None
+    """Whether the software supports sequence parallelism."""
+    tp_overlap: bool | None = None
+    """Whether tensor-parallel collectives overlap with matmuls (async TP)."""
+    fp8_scaling: Literal["delayed", "tensorwise", "rowwise", "blockwise"] | None = None
+    """How fp8 tensors are scaled."""
+    fused_loss: bool | None = None
+    """Whether the loss avoids fp32 copies of the logits, as compiled and chunked losses do."""
+    compile: bool | None = None
+    """Whether elementwise operations are fused, by torch.compile or by custom kernels."""
+
+    def build(self) -> Stack:
+        """Convert the options to the planner's `Stack`. Raises ConfigError."""
+        from trainingkit.planner import Stack
+
+        return Stack(**asdict(self))
+
 
 PLAN_HELP = """Find the best layout of a model on a cluster, in seconds, without a GPU.
 
@@ -111,8 +140,7 @@ def plan(
     set_
         Override a setting of the recipe, as with `trainingkit train`. Can be repeated.
     """
-    from trainingkit.cli.plan.inputs import bind_inputs
-    from trainingkit.cli.plan.output import print_answer
+    from trainingkit.cli.plan_answer import bind_inputs, print_answer
     from trainingkit.cli.progress import shown
     from trainingkit.core.status import Status
     from trainingkit.core.units import parse_seconds
@@ -224,3 +252,81 @@ def put_text(path: Path, text: str, option: str) -> None:
             expected="a path in a writable folder",
             next_step="Create the folder, or choose another file.",
         ) from error
+
+
+def plan_score(
+    file: Path, /, *, json: Path | None = None, rows: bool = False, stack: StackOptions | None = None
+) -> int:
+    """Compare the planner's predictions with measured training runs from a CSV file.
+
+    The file has the columns of benchmarks/data/published_runs.csv. For an empty cell, all plausible values are tried.
+    The software options apply to rows that leave the column of the same name empty.
+
+    `coverage` is the fraction of runs whose step time lies within the error bar. A run's own source is never used for
+    its bar.
+
+    Examples:
+      trainingkit plan score published_runs.csv
+      trainingkit plan score published_runs.csv --json score.json --rows
+      trainingkit plan score our_runs.csv --no-tp-overlap --fused-loss
+
+    Parameters
+    ----------
+    file
+        CSV with a row per measured run.
+    json
+        Where to write the comparison as JSON.
+    rows
+        Print each row's measurement and prediction, too.
+    """
+    from trainingkit.cli.progress import shown
+    from trainingkit.core.status import Status
+    from trainingkit.planner.score import score_file
+
+    with shown() as show:
+        score = score_file(
+            file, stack=stack.build() if stack else None, show=lambda done: show(Status("scoring", done))
+        )
+    try:
+        _print(score, rows=rows)
+    finally:  # Write the file even if the output was piped into `head`
+        if json is not None:
+            put_text(json, json_module.dumps(score_table(score), indent=1) + "\n", "--json")
+            sys.stdout.write(f"Result: {json}\n")
+    return 0
+
+
+def score_table(score: Score) -> dict[str, Any]:
+    """Convert a score to JSON-serializable values."""
+    return {
+        "checks": {name: _nan_to_none(value) for name, value in score.checks.items()},
+        "facts": {name: _nan_to_none(value) for name, value in score.facts.items()},
+        "sources": score.sources,
+        "kinds": score.kinds,
+        "excluded": [{"id": one.name, "source": one.source, "why": one.why} for one in score.excluded],
+        "rows": [
+            {"id": p.row.name, "source": p.row.source, "measured_s": p.measured_s, "predicted_s": p.predicted_s}
+            | {"low_s": p.low_s, "high_s": p.high_s, "error": p.error}
+            | {"kind": p.kind, "bar_low_s": p.bar_s[0], "bar_high_s": p.bar_s[1], "covered": p.covered}
+            for p in score.predictions
+        ],
+        "memory": [
+            {"id": m.row.name, "source": m.row.source, "measured_gib": m.measured_gib, "predicted_gib": m.predicted_gib}
+            | {"high_gib": m.high_gib, "capacity_gib": m.capacity_gib, "out_of_memory": m.oom, "called_fit": m.fits}
+            | {"kind": m.kind, "low_gib": m.low_gib, "verdict": m.verdict, "covered": m.covered}
+            for m in score.memory
+        ],
+    }
+
+
+def _nan_to_none(value: Any) -> Any:
+    """Replace NaN, which JSON cannot represent, with None."""
+    return None if isinstance(value, float) and math.isnan(value) else value
+
+
+def _print(score: Score, *, rows: bool) -> None:
+    from trainingkit.cli.output import print_table
+    from trainingkit.report.scoretables import score_tables
+
+    for table in score_tables(score, rows=rows):
+        print_table(table)

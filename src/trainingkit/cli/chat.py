@@ -1,4 +1,4 @@
-"""The `trainingkit chat` command."""
+"""`trainingkit chat`: talk to the model of a run."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def chat(
 
 def _is_run(path: Path, *, selects_snapshot: bool) -> bool:
     """Tell a run from a model before anything slow is imported, and refuse a path that is neither."""
-    from trainingkit.cli.run_folder import run_folder
+    from trainingkit.cli.options import run_folder
     from trainingkit.core import hub
     from trainingkit.core.errors import ConfigError
 

@@ -1,0 +1,426 @@
+"""`trainingkit advise`: print what each compression level costs on a network, and the options that select it."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from cyclopts import Parameter
+
+from trainingkit.advise.link_rate import STATED, wire_bps
+from trainingkit.cli.output import print_table, write_json_file
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
+from trainingkit.netlab.rates import format_rate
+from trainingkit.report.tables import Table
+from trainingkit.sync.auto.levels import PLAIN
+
+if TYPE_CHECKING:
+    from trainingkit.advise.facts import Facts, Numbers
+    from trainingkit.config.recipe import Recipe
+    from trainingkit.netlab import LabSpec
+    from trainingkit.sync.auto.advice import Advice, Row
+    from trainingkit.sync.auto.forecast import Link
+    from trainingkit.sync.auto.levels import Level
+    from trainingkit.sync.section import SyncSection
+
+
+def advise(
+    recipe: str | None = None,
+    *,
+    model: str | None = None,
+    data: str | None = None,
+    workers: int | None = None,
+    ranks: int | None = None,
+    link: str | None = None,
+    delay: str = "0ms",
+    lab: int | None = None,
+    params: float | None = None,
+    step: str | None = None,
+    backward_share: float = 2 / 3,
+    time_codecs: Annotated[bool, Parameter(negative="")] = False,
+    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    json_: Annotated[Path | None, Parameter(name="--json")] = None,
+) -> int:
+    """Recommend a gradient compression for this network before you train, with the step time that each would give.
+
+    It measures a few training steps of a recipe, the compression of their gradients, and the network between the
+    ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
+    yourself: with --params nothing is measured.
+
+    It weighs the time of a step against the extra steps that stronger compression needs to reach the same loss.
+    Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
+    the options for `trainingkit train`.
+
+    Examples:
+      trainingkit advise
+      trainingkit advise my.toml --workers 2 --link 25mbit --delay 20ms --ranks 4
+      trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8
+      trainingkit advise --lab 4 --link 100mbit
+      torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit advise
+
+    In the output, rho is the time to send uncompressed fp32 gradients, divided by the time to compute a step.
+
+    Parameters
+    ----------
+    recipe
+        A TOML file, or the name of a bundled recipe. Default: "default".
+    model
+        A pretrained model to use instead of the recipe's: a folder or a Hub name.
+    data
+        The data to use instead of the recipe's: a file, a folder or a Hub dataset.
+    workers
+        Number of worker processes on this host. Default: that of the recipe.
+    ranks
+        Number of ranks of the job that you plan; needs --link. Default: the ranks that measure.
+    link
+        Bandwidth of each host's network link, for example "25mbit". Default: it is measured.
+    delay
+        One-way network delay between two hosts.
+    lab
+        Measure on this many simulated hosts, whose links have the bandwidth of --link (see `trainingkit netlab`).
+    params
+        Number of parameters of the model, for example 7e9. Needs --step, --link and --ranks; nothing is measured.
+    step
+        With --params: time of one training step without communication, for example 2.5s.
+    backward_share
+        With --params: share of the step that the backward pass takes.
+    time_codecs
+        With --params: include the time to compress, measured on this CPU. Default: compression takes no time.
+    set_
+        Override a setting of the recipe, as section.key=value. May be repeated.
+    json_
+        Where to write the recommendation as JSON.
+    """
+
+    asked = AdviseOptions(
+        recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs
+    )
+    asked.check()
+    if params is not None:
+        from trainingkit.advise.facts import facts_of
+
+        return _say(facts_of(asked.numbers()), None, json_)
+    from trainingkit.config.recipe import load_recipe, source_overrides
+
+    overrides = [*(set_ or []), *([f"workers={workers}"] if workers is not None else [])]
+    name = recipe or "default"
+    loaded = load_recipe(name, [*source_overrides(name, model=model, data=data), *overrides])
+    loaded.model_section().download()
+    facts = _run_measurements(loaded, asked)
+    return 0 if facts is None else _say(facts, loaded, json_)
+
+
+def _run_measurements(recipe: Recipe, asked: AdviseOptions) -> Facts | None:
+    """Run the measurements. Under an external launcher, ranks other than 0 return None."""
+    from trainingkit.advise import run
+    from trainingkit.advise.run import Request, measure_recipe
+    from trainingkit.cli.progress import progress
+    from trainingkit.cluster.rank import find_place
+    from trainingkit.core.status import Status
+
+    place = find_place()
+    if asked.lab is None:
+        asked.check_ranks(recipe.workers if place.alone else place.world_size)
+    with progress() as show:
+        if asked.lab is not None:
+            return run.in_a_lab(recipe, Request(), asked.lab_spec(), show=show)
+        request = Request(asked.ranks, asked.stated_link())
+        if place.alone:
+            return run.on_this_host(recipe, request, workers=recipe.workers, show=show)
+
+        def report(part: str, done: float) -> None:
+            if place.rank == 0:
+                show(Status(part, done))
+
+        facts = measure_recipe(recipe, place, request, report)
+    return facts if place.rank == 0 else None
+
+
+def _say(facts: Facts, recipe: Recipe | None, json: Path | None) -> int:
+    from trainingkit.sync.auto.advice import advise as advice_of
+    from trainingkit.sync.auto.controller import ASKED_WORTH
+    from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
+    from trainingkit.sync.section import SyncSection
+
+    section = SyncSection() if recipe is None else recipe.sync
+    worth = LOCAL_STEPS_WORTH if section.max_every is None else ASKED_WORTH
+    found = advice_of(
+        facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
+    )
+    print_advice(found, facts.notes, section)
+    if json is not None:
+        write_advice(found, facts.notes, section, json)
+        sys.stdout.write(f"Written: {json}\n")
+    return 0
+
+
+EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
+
+
+@dataclass(frozen=True)
+class AdviseOptions:
+    """The options of the command, as they were typed."""
+
+    recipe: str | None
+    workers: int | None
+    ranks: int | None
+    link: str | None
+    delay: str
+    lab: int | None
+    params: float | None
+    step: str | None
+    backward_share: float
+    time_codecs: bool
+
+    def check(self) -> None:
+        """Raise `ConfigError` if options are missing or conflict."""
+        self._check_numbers()
+        self._check_lab()
+        if self.ranks is not None and self.ranks < 2:
+            raise _option_error(
+                "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
+            )
+        if self.params is None and self.lab is None and (self.ranks is not None or self.delay != "0ms"):
+            self._need_link()
+
+    def check_ranks(self, here: int) -> None:
+        """Raise `ConfigError` if only one rank is measuring and `--ranks` was not given."""
+        if here == 1 and self.ranks is None:
+            raise ConfigError(
+                "A job with one worker sends no gradients, so there is nothing to recommend.",
+                field="workers",
+                found=1,
+                expected="2 or more workers, or --ranks and --link of a larger job",
+                next_step="Use --workers 2, or describe the job that you plan: --ranks 4 --link 100mbit.",
+            )
+
+    def numbers(self) -> Numbers:
+        """Return the workload described by `--params` and the related options."""
+        from trainingkit.advise.facts import Numbers
+
+        link = self.stated_link()
+        assert self.params is not None and self.step is not None and self.ranks is not None and link is not None
+        return Numbers(
+            params=round(self.params),
+            step_s=parse_seconds(self.step, field="--step"),
+            ranks=self.ranks,
+            link=link,
+            backward_share=self.backward_share,
+            code_here=self.time_codecs,
+        )
+
+    def stated_link(self) -> Link | None:
+        """Parse the given link, or return None if it must be measured. Raise `ConfigError` without a valid rate."""
+        if self.link is None:
+            return None
+        from trainingkit.advise.link_rate import stated_link
+
+        found = stated_link(self.link, self.delay)
+        if found is None:
+            raise _option_error(
+                "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
+            )
+        return found
+
+    def lab_spec(self) -> LabSpec:
+        """Return the settings of the requested network lab."""
+        from trainingkit.netlab import LabSpec
+        from trainingkit.netlab.rates import UNSHAPED
+
+        assert self.lab is not None
+        delay_s = parse_seconds(self.delay, field="--delay")
+        return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=delay_s)
+
+    def _check_numbers(self) -> None:
+        if self.params is None:
+            if self.step is not None or self.time_codecs:
+                raise _option_error(
+                    "params", "--step or --time-codecs without it", "a number", f"For example: {EXAMPLE}"
+                )
+            return
+        if self.recipe is not None or self.workers is not None or self.lab is not None:
+            raise _option_error(
+                "params", "a recipe, --model, --data, --workers or --lab, too", "one of the two", "Remove one."
+            )
+        missing = [
+            f"--{name}"
+            for name, value in (("step", self.step), ("link", self.link), ("ranks", self.ranks))
+            if value is None
+        ]
+        if missing:
+            expected = "--step, --link and --ranks as well"
+            raise _option_error("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
+        if not 1 <= self.params < 1e14:
+            raise _option_error("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
+        if not 0 < self.backward_share < 1:
+            raise _option_error(
+                "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
+            )
+        assert self.step is not None
+        if parse_seconds(self.step, field="--step") <= 0:
+            raise _option_error("step", repr(self.step), "a positive duration", f"For example: {EXAMPLE}")
+
+    def _check_lab(self) -> None:
+        if self.lab is None:
+            return
+        if self.lab < 2:
+            raise _option_error("lab", self.lab, "2 or more hosts", "Raise it; one host sends nothing.")
+        if self.workers is not None or self.ranks is not None:
+            found = "--workers or --ranks, too"
+            raise _option_error("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
+
+    def _need_link(self) -> None:
+        if self.link is None:
+            found = "--ranks or --delay without --link"
+            raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
+
+
+def _option_error(option: str, found: object, expected: str, next_step: str) -> ConfigError:
+    return ConfigError(
+        f"`--{option}` is missing, invalid or conflicts with another option.",
+        field=f"--{option}",
+        found=found,
+        expected=expected,
+        next_step=next_step,
+    )
+
+
+def overrides_of(level: Level, sync: SyncSection) -> list[str]:
+    """Return the `--set` overrides that change the recipe's `sync` section to this level."""
+    changes: dict[str, object] = {"codec": level.setting}
+    # Settings that are already on are repeated, because they may come from flags of the codec that is replaced.
+    if level.normalise or sync.normalise:
+        changes["normalise"] = level.normalise
+    if _adds_embeddings(level, sync):
+        changes["embeddings"] = True
+    if sync.adaptive and not level.normalise:
+        changes["adaptive"] = False
+    if sync.replay:
+        changes["replay"] = ""
+    return [f"sync.{name}={json.dumps(value)}" for name, value in changes.items()]
+
+
+def list_settings_to_delete(level: Level, sync: SyncSection) -> list[str]:
+    """Return the settings that must be deleted from the recipe, which `--set` cannot do."""
+    return ["sync.warmup_steps"] if level.local_steps and sync.warmup_steps is not None else []
+
+
+def script_line(level: Level, sync: SyncSection) -> str:
+    """Format the `compress` call that selects this level in a script."""
+    normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
+    optimizer = ", optimizer=optimizer" if level.local_steps else ""
+    embeddings = ", embeddings=True" if _adds_embeddings(level, sync) else ""
+    return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
+
+
+def paste_line(level: Level, sync: SyncSection) -> str:
+    """Format the shell options for this level, and any recipe edits that are also needed."""
+    options = " ".join(f"--set {shlex.quote(text)}" for text in overrides_of(level, sync))
+    if out := list_settings_to_delete(level, sync):
+        return f"Take {' and '.join(out)} out of the recipe; then, for trainingkit train: {options}"
+    return f"For trainingkit train: {options}"
+
+
+def _adds_embeddings(level: Level, sync: SyncSection) -> bool:
+    """Return whether the forecast assumed compressed embeddings, which it does unless the recipe forbids them."""
+    return level.codec != PLAIN and sync.embeddings is not False
+
+
+COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
+BEYOND = "*"
+BEST, OWN = "best", "recipe's own"
+COMPARED = "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
+FORMAT = 1
+
+
+def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
+    """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
+    sys.stdout.write("\n".join(_situation(advice, notes)) + "\n\n")
+    own = advice.situation.own
+    unrated = own.index if own is not None and own.added else None
+    rows = tuple(_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
+    note = "" if all(row.allowed for row in advice.rows) else f"{BEYOND} is used only once a run has proved stable"
+    print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
+    options = [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, paste_line)]
+    sys.stdout.write("\n".join([COMPARED, *advice.sentences, *options]) + "\n")
+
+
+def write_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection, path: Path) -> None:
+    """Write the advice as JSON, or raise `ConfigError` if the file is not writable."""
+    write_json_file(path, json.dumps(to_table(advice, notes, sync), indent=1) + "\n")
+
+
+def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dict[str, Any]:
+    """Convert the advice to JSON values. Key names include their units."""
+    situation = advice.situation
+    rows = [{**_level(row.level), **{n: v for n, v in asdict(row).items() if n != "level"}} for row in advice.rows]
+    return {
+        "format": FORMAT,
+        "best": advice.best,
+        "rho": advice.rho,
+        "sentences": list(advice.sentences),
+        "keeps_own": advice.keeps_own,
+        "set": [] if advice.keeps_own else overrides_of(advice.chosen.level, sync),
+        "take_out": [] if advice.keeps_own else list_settings_to_delete(advice.chosen.level, sync),
+        "ranks": situation.ranks,
+        "none_s": situation.none_s,
+        "rest_s": situation.rest_s,
+        "window": asdict(situation.window),
+        "link": asdict(situation.link),
+        "rungs": rows,
+        "notes": dict(notes),
+    }
+
+
+def _level(level: Level) -> dict[str, Any]:
+    """Describe a compression level with the JSON file's released key names."""
+    rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
+    return {"rung": level.codec, "normalise": level.normalise, **rounds, "extra_steps": level.extra_steps}
+
+
+def _situation(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
+    situation, window, link = advice.situation, advice.situation.window, advice.situation.link
+    parameters = format_count(notes["parameters"])
+    return [
+        f"model   {parameters} parameters in {notes['buckets']} buckets, {situation.ranks} ranks",
+        f"step    {format_seconds(situation.none_s)} without communication; "
+        f"gradients are ready over the last {format_seconds(window.hide_s)} of it",
+        f"link    {_rate(link, notes)}, {format_seconds(link.latency_s)} per collective; {notes['link']}",
+        f"rho     {advice.rho:.3g}: sending fp32 gradients takes {advice.rho:.3g} times as long as computing a step",
+    ]
+
+
+def _rate(link: Link, notes: Mapping[str, Any]) -> str:
+    """Format the link rate. A rate given by the user is shown with its payload rate after headers."""
+    payload = format_rate(8 * link.bytes_per_s)
+    if notes["link"] != STATED:
+        return f"{payload} per rank"
+    return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
+
+
+def _cells(row: Row, *, best: bool, unrated: bool) -> tuple[str, ...]:
+    marks = [mark for mark, holds in ((BEST, best), (OWN, row.own)) if holds]
+    return (
+        ", ".join(marks),
+        _name(row),
+        format_bytes(row.sent_bytes),
+        format_seconds(row.step_s),
+        format_seconds(row.exposed_s),
+        f"{row.vs_plain:.2f}",
+        f"{row.kept_share:.1%}",
+        "yes" if row.hides else "no",
+        "?" if unrated else f"{row.level.extra_steps:.0%}",
+    )
+
+
+def _name(row: Row) -> str:
+    if row.level.codec == PLAIN:
+        return "plain DDP, fp32"
+    name = row.own or str(row.level)
+    return name if row.allowed else f"{name} {BEYOND}"

@@ -1,1 +1,0 @@
-"""Command `advise`: the cost of each compression level on this network, before training."""

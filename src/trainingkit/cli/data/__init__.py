@@ -1,1 +1,0 @@
-"""The `data build` command, which tokenizes text for training."""

@@ -1,1 +1,0 @@
-"""The command `trainingkit doctor` and its output."""

@@ -1,0 +1,163 @@
+"""Write what commands output: tables, `--json` files and error messages.
+
+A command exits quietly when the reader of its output goes away, as in `trainingkit plan ... | head`. Under torchrun or
+srun, one rank per host prints the full message of an error, and the others one line.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import sys
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trainingkit.cluster.rank import ALONE, Place, find_place
+from trainingkit.core.errors import ClusterError, ConfigError, PeerLost, TrainingKitError
+from trainingkit.core.exitcodes import CLOSED_PIPE
+from trainingkit.core.files import write_atomic
+
+if TYPE_CHECKING:
+    from trainingkit.report.tables import Table
+
+PLAIN_WIDTH = 160
+
+
+def print_table(table: Table) -> None:
+    """Print a table with its title and note, at the terminal's width or at `PLAIN_WIDTH` in a pipe."""
+    from rich import box
+    from rich.console import Console
+    from rich.table import Table as RichTable
+    from rich.text import Text
+
+    sys.stdout.write(f"{table.title}\n")
+    drawn = RichTable(box=box.SIMPLE_HEAD, pad_edge=False)
+    for column in table.columns:
+        drawn.add_column(column, overflow="fold")
+    for row in table.rows:
+        drawn.add_row(*(Text(cell) for cell in row))
+    console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
+    console.on_broken_pipe = _raise_broken_pipe  # by default, rich exits with 1, which means a failed check here
+    console.print(drawn)
+    if table.note:
+        sys.stdout.write(table.note + "\n")
+
+
+def _raise_broken_pipe() -> None:
+    raise BrokenPipeError
+
+
+def check_json_path(path: Path | None) -> None:
+    """Raise `ConfigError` before a long command starts, if its result could not be stored at `path`."""
+    if path is not None and (path.is_dir() or not path.parent.is_dir()):
+        raise ConfigError(
+            "`--json` must name a file in an existing folder.",
+            field="--json",
+            found=str(path),
+            next_step="Create the folder, or choose another file.",
+        )
+
+
+def write_json_file(path: Path, content: str | bytes) -> None:
+    """Write serialized JSON atomically, or raise `ConfigError`."""
+    try:
+        write_atomic(path, content)
+    except OSError as error:
+        raise ConfigError(
+            f"The result cannot be written: {error.strerror}.",
+            field="--json",
+            found=str(path),
+            expected="a file in a writable folder",
+            next_step="Create the folder, or choose another file.",
+        ) from error
+
+
+@contextlib.contextmanager
+def exit_on_closed_pipe() -> Iterator[None]:
+    """Turn a broken stdout or stderr into a silent exit. A broken socket or any other pipe still raises."""
+    try:
+        yield
+        sys.stdout.flush()
+    except BrokenPipeError:
+        poller = select.poll()
+        for descriptor in (1, 2):
+            poller.register(descriptor, select.POLLERR | select.POLLHUP)
+        closed = [descriptor for descriptor, _ in poller.poll(0)]
+        if not closed:
+            raise
+        for descriptor in closed:  # Python flushes both streams again at exit
+            os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
+        sys.exit(CLOSED_PIPE)
+
+
+PEERS_SHOWN = 16
+
+
+def prints_full_message(error: BaseException) -> bool:
+    """Return whether this rank prints the full message, which the first rank to fail on each host does.
+
+    A rank that lost its peer can be the first, because the peer may have died silently. If the store is unreachable,
+    every error is printed in full, except that `PeerLost` is printed only once per host of a multi-host job.
+    """
+    place = _place()
+    if place.world_size == 1:
+        return True
+    from trainingkit.cluster.first_rank import is_first
+
+    first = is_first(place, "failure")
+    if first is not None:
+        return first
+    return not isinstance(error, PeerLost) or (place.local_rank == 0 and _spans_hosts(place))
+
+
+def full_message(error: TrainingKitError) -> str:
+    """Format an error. In a multi-host job, name this host, and after a lost peer also the other hosts."""
+    place, lines = _place(), [f"error: {error}"]
+    if place.world_size > 1 and _spans_hosts(place):
+        from trainingkit.cluster.rendezvous import host_names
+
+        here = socket.gethostname()
+        lines.append(f"  host:      {here} (rank {place.rank})")
+        peers = [f"{name} (rank {rank})" for rank, name in enumerate(host_names()) if name != here]
+        if peers and isinstance(error, PeerLost):
+            lines.append(f"  peers:     {', '.join(peers[:PEERS_SHOWN])}{', ...' if peers[PEERS_SHOWN:] else ''}")
+    return "\n".join(lines) + "\n"
+
+
+def one_line(error: BaseException) -> str:
+    """Summarize an error in one line, for a rank that was not the first to fail."""
+    if isinstance(error, TrainingKitError):
+        parts = [error.problem, *(f"{name}: {value}" for name, value in _details(error) if value is not None)]
+    else:
+        frames = traceback.extract_tb(error.__traceback__)
+        where = f" in {frames[-1].filename}, line {frames[-1].lineno}" if frames else ""
+        parts = [f"{type(error).__name__}: {error}{where}"]
+    text = " ".join("; ".join(parts).split())
+    return f"rank {_place().rank} failed after another rank (see its message): {text}\n"
+
+
+def show_reading(line: str) -> None:
+    """Print, on rank 0, how an inexact value was interpreted."""
+    if _place().rank == 0:
+        sys.stderr.write(f"Read as: {line}\n")
+
+
+def _details(error: TrainingKitError) -> tuple[tuple[str, object], ...]:
+    return (("field", error.field), ("found", error.found))
+
+
+def _spans_hosts(place: Place) -> bool:
+    from trainingkit.cluster.interface import LOCAL  # imports psutil, which --help does not need
+
+    return place.master_addr not in LOCAL
+
+
+def _place() -> Place:
+    try:
+        return find_place()
+    except ClusterError:
+        return ALONE

@@ -1,1 +1,0 @@
-"""Commands that read a finished or stopped run: `eval`, `export` and `report`."""
