@@ -15,23 +15,27 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from trainingkit.cluster.hosts.channel import parse_body
-from trainingkit.cluster.hosts.group import HostGroup
-from trainingkit.cluster.hosts.link_test import measure_download
-from trainingkit.cluster.hosts.reachability import (
+from trainingkit.cluster.channel import parse_body
+from trainingkit.cluster.interface import (
+    GLOO_VARIABLE,
+    LOOPBACK,
+    host_addresses,
+    interface_address,
+    interface_variables,
+)
+from trainingkit.cluster.machine import VERSIONED, available_memory, cpu_name, describe_versions, usable_cores
+from trainingkit.cluster.probe.tcp import measure_download
+from trainingkit.core.units import format_bytes
+from trainingkit.launch.host_group import (
     Connection,
     Endpoint,
     Finding,
+    HostGroup,
     connect_all,
     diagnose_connections,
     open_endpoints,
     unusable_interface,
 )
-from trainingkit.cluster.interface import LOOPBACK, VARIABLE, host_addresses, interface_address, interface_variables
-from trainingkit.cluster.limits import available_memory
-from trainingkit.cluster.machine import VERSIONED, cpu_name, describe_versions
-from trainingkit.cluster.threads import usable_cores
-from trainingkit.core.units import format_bytes
 
 __all__ = ["Diagnosis", "HostFacts", "diagnose_alone", "diagnose_group", "inspect_host"]
 
@@ -86,7 +90,7 @@ def inspect_host(folder: Path) -> HostFacts:
 
 def interface_in_use(local_ip: str) -> str:
     """Return the interface that workers use if their host joins from `local_ip`."""
-    return os.environ.get(VARIABLE) or interface_variables(local_ip).get(VARIABLE, "")
+    return os.environ.get(GLOO_VARIABLE) or interface_variables(local_ip).get(GLOO_VARIABLE, "")
 
 
 def diagnose_hosts(hosts: Sequence[HostFacts]) -> Iterator[Finding]:

@@ -25,7 +25,7 @@ from trainingkit.bench.advise.comparison import (
 )
 from trainingkit.bench.paired import Turns
 from trainingkit.bench.result import read
-from trainingkit.cluster.probe_links import AllReduceTiming
+from trainingkit.cluster.probe.collectives import AllReduceTiming
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 60)
 FAULTY_WORKER = """
 import os, pathlib, signal, sys
 from trainingkit.bench.gpu import kernels, worker
-from trainingkit.cluster.jobfolder import JobFolder
+from trainingkit.launch.jobfolder import JobFolder
 
 def hang():
     pathlib.Path("hanging").touch()

@@ -20,8 +20,8 @@ from trainingkit.bench.timetoloss.curves import run_missing
 from trainingkit.bench.timetoloss.lab_check import run_in_lab, same_bits
 from trainingkit.bench.timetoloss.learning_rates import sweep_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rendezvous import JoinedRanks
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.sync.every.local_steps import LocalStepsSync
 
 pytestmark = pytest.mark.long

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trainingkit import __version__
-from trainingkit.cli.train.offer import Offer, local_recipe, local_run_folder
 from trainingkit.config.local_settings import as_overrides, moved_inputs
 from trainingkit.core import toml
+from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
 
 RECIPE = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "text", "path": "/elsewhere/a.txt"}}
 

@@ -10,12 +10,12 @@ from cli_witness import name_of, used
 
 from ranks import Fault
 from ranks.cli import Finished, run_cli
-from trainingkit.cli.train.restart import judge_launch
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
+from trainingkit.launch.supervisor import judge_launch
 
 BATCH = 2
 

@@ -9,7 +9,7 @@ import pytest
 from cli_inside import Command
 from cli_runs import losses, recipe
 
-from trainingkit.cli.train.run import conclude
+from trainingkit.cli.train.output import conclude
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Verdict
@@ -44,7 +44,7 @@ def test_a_run_goes_on_for_longer(command: Command, run: RunFolder) -> None:
 def test_workers_is_short_for_the_setting(command: Command, run: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     monkeypatch.setattr(
-        "trainingkit.cli.train.start.run_recipe", lambda recipe, *_, **__: asked.append(recipe.workers) or 0
+        "trainingkit.launch.start.run_recipe", lambda recipe, *_, **__: asked.append(recipe.workers) or 0
     )
     assert command("resume", run.root, "--workers", 3).code == 0 and asked == [3]
     ended = command("resume", run.root, "--workers", "many")
@@ -57,7 +57,7 @@ def test_a_ctrl_c_that_saves_nothing_says_how_to_go_on(
     def interrupted(*_: object, **__: object) -> int:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("trainingkit.cli.train.start.run_recipe", interrupted)
+    monkeypatch.setattr("trainingkit.launch.start.run_recipe", interrupted)
     monkeypatch.chdir(run.root.parent)
     ended = command("resume", run.root)
     assert ended.code == 130

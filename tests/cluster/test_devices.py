@@ -16,13 +16,13 @@ import torch
 from ranks.cli import run_cli
 from ranks.context import Context
 from trainingkit.cli.train import memory_check
-from trainingkit.cli.train.cuda_workers import fit_workers_to_devices, note_idle_devices
-from trainingkit.cli.train.start import load_for_host
 from trainingkit.cluster import devices
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.rendezvous import find_ranks
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
+from trainingkit.launch.start import load_for_host
+from trainingkit.launch.worker_count import fit_workers_to_devices, note_idle_devices
 
 STAND_IN = """
 import torch

@@ -10,9 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ranks import Context, Pool
-from trainingkit.cluster.island_probe import best_measurements, costs, measure_quickly, probe_islands, tournament
 from trainingkit.cluster.islands import Islands, find_islands, transfer_seconds
-from trainingkit.cluster.probe_links import PairLink
+from trainingkit.cluster.probe.collectives import (
+    PairLink,
+    best_measurements,
+    cost_matrix,
+    measure_quickly,
+    probe_islands,
+    tournament,
+)
 from trainingkit.core.errors import ConfigError
 
 SIZES = st.lists(st.integers(1, 5), min_size=1, max_size=4).filter(lambda sizes: sum(sizes) >= 2)
@@ -114,7 +120,7 @@ def probed(context: Context) -> tuple[str, str, list[list[float]], bool]:
     found = probe_islands(context.group)
     links = measure_quickly(context.group, budget_s=60.0)
     assert links is not None
-    table = costs(links, context.world_size)
+    table = cost_matrix(links, context.world_size)
     return str(found.islands), found.reason, table, measure_quickly(context.group, budget_s=-1.0) is None
 
 

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.cluster.limits import OomKills, available_memory, cpu_quota, memory_kills
-from trainingkit.cluster.threads import _own_cores, physical_cores
+from trainingkit.cluster.machine import OomKills, _own_cores, available_memory, cpu_quota, memory_kills, physical_cores
 
 MIB = 1 << 20
 V2 = {"job/cpu.max": "250000 100000", "job/task/cpu.max": "max 100000", "job/memory.max": str(3 * MIB)}

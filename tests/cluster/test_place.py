@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trainingkit.cluster.rank import ALONE, OWN_LAUNCH, find_place
-from trainingkit.cluster.slurm import first_host, tasks_per_node
+from trainingkit.cluster.rank import ALONE, OWN_LAUNCH, find_place, first_host, tasks_per_node
 from trainingkit.core.errors import ClusterError
 
 TORCHRUN = {

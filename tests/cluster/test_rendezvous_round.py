@@ -13,8 +13,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store
 from support.clocks import ManualTime
 from support.ports import reserve_port
 from trainingkit.cluster.rank import ALONE, Place
-from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks, joined_before
-from trainingkit.cluster.rendezvous_round import join_round
+from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks, join_round, joined_before
 from trainingkit.core.errors import ClusterError
 
 
@@ -45,7 +44,7 @@ def round_without(store: Store, size: int, absent: int) -> list[str | list[int]]
     clock = ManualTime()
     asleep = threading.Barrier(size - 1, action=lambda: clock.sleep(0.05))
     lockstep = SimpleNamespace(monotonic=clock.monotonic, sleep=lambda _seconds: asleep.wait(60))
-    with mock.patch("trainingkit.cluster.rendezvous_round.time", lockstep):
+    with mock.patch("trainingkit.cluster.rendezvous.time", lockstep):
         return round_of(store, size, absent=absent, deadline_s=0.3)
 
 

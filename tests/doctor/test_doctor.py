@@ -11,11 +11,11 @@ import torch
 
 from trainingkit.cli import main
 from trainingkit.cli.doctor import print_diagnosis
-from trainingkit.cluster.hosts.address import Address
-from trainingkit.cluster.hosts.link_test import LinkServer, translated_address
-from trainingkit.cluster.hosts.lobby import DOCTOR, Lobby, LobbyClient
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.probe.tcp import LinkServer, translated_address
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.doctor import LinkSpeed, diagnose_alone, diagnose_group, diagnose_hosts, diagnose_speeds, inspect_host
+from trainingkit.launch.lobby import DOCTOR, Lobby, LobbyClient
 
 
 @pytest.fixture(autouse=True)

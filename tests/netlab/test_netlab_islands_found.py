@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from trainingkit.bench.exchange.spec import FLAT, HIERARCHICAL, ISLANDS, TWIN, Task
-from trainingkit.cluster.jobfolder import JobFolder
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.netlab import Lab, LabSpec, spec_from_texts
 
 pytestmark = pytest.mark.usefixtures("can_lab")

@@ -18,7 +18,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from ranks import Context, Pool
-from trainingkit.cluster.torchprivate import forget_meshes
+from trainingkit.compat.distributed import forget_meshes
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim import muon_update
 from trainingkit.optim.sharded_matrices import assign_tasks

@@ -14,7 +14,7 @@ import trainingkit as tk
 from parallel.one_process import RATE, ROWS, STEPS
 from parallel.tiny_models import MODELS, batch
 from ranks import Context
-from trainingkit.cluster.torchprivate import forget_meshes
+from trainingkit.compat.distributed import forget_meshes
 from trainingkit.core.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
-from trainingkit.cli.train.recipe_options import plan_overrides
+from trainingkit.cli.recipe_options import plan_overrides
 from trainingkit.config.recipe import load_recipe, read_recipe
 from trainingkit.core import toml
 from trainingkit.core.errors import RunFolderError

@@ -32,7 +32,7 @@ from torch._subclasses import FakeTensorMode
 from ranks.context import Context
 from ranks.job import STACKS, Job
 from trainingkit.cluster.groups import forget_groups
-from trainingkit.cluster.torchprivate import forget_meshes
+from trainingkit.compat.distributed import forget_meshes
 from trainingkit.kernels import notices
 
 PREFIX = "default"

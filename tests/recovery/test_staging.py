@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from ranks import Context, Pool
 from support.tensor_meter import allocator_peak
-from trainingkit.cluster.staging_memory import CPU_STAGING_BYTES, staging_limit
+from trainingkit.cluster.machine import CPU_STAGING_BYTES, staging_limit
 from trainingkit.core.errors import CheckpointError
 from trainingkit.device import Event
 from trainingkit.recovery import Snapshots, find, layout, load_new, staging, store, tensor_stream

@@ -13,11 +13,11 @@ from ranks.cli import run_cli
 from support.mock_hub import NAME, mock_hub
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_tokenizer, write_chats, write_rows
 from support.task_oracles import chat_labels
-from trainingkit.cli.train.offer import Offer, local_recipe, local_run_folder, shared_table
-from trainingkit.cli.train.recipe_options import path_overrides
+from trainingkit.cli.recipe_options import path_overrides
 from trainingkit.config.recipe import load_recipe, load_run_recipe, save_recipe, source_overrides
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.offer import Offer, local_recipe, local_run_folder, shared_table
 from trainingkit.tasks import opening, workers
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.trainer.setup.agreement import settings_fingerprint

@@ -18,7 +18,7 @@ from ranks import Context
 from trainingkit.cluster.disks import Disks, detect_disks
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.rank import ALONE, Place
-from trainingkit.cluster.torchprivate import PrefixStore, default_store
+from trainingkit.compat.distributed import PrefixStore, default_store
 from trainingkit.config.recipe import KitConfig, load_kit_config
 from trainingkit.core.records import RecordWriter, StartRecord, latest_steps, read_records
 from trainingkit.core.runfolder import RunFolder

@@ -6,7 +6,7 @@ import pytest
 
 from trainingkit.bench.naming import read_name
 from trainingkit.bench.timetoloss.catalogue import WINNER
-from trainingkit.cli.train.train import train
+from trainingkit.cli.train.commands import train
 from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every

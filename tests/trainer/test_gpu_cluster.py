@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from ranks import Context, Pool
-from trainingkit.cluster.probe_links import PairLink, ProbeEffort
+from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort
 from trainingkit.planner.cluster import gpu_named
 from trainingkit.trainer.setup import gpu_cluster
 from trainingkit.trainer.setup.gpu_cluster import RankGpu, describe_cluster

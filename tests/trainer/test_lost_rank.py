@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import HashStore
 import simulated_cuda
 from ranks import Context, Fault, Pool, RankFailed
 from trainingkit.cluster.groups import abort_collectives
-from trainingkit.cluster.peerwatch import PeerWatch
+from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.core import outcome
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.runfolder import RunFolder

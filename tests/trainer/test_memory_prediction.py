@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 
 from ranks import Context, Pool
 from support.tensor_meter import TensorMeter, allocator_peak
-from trainingkit.cluster.torchprivate import forget_meshes
+from trainingkit.compat.distributed import forget_meshes
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
 from trainingkit.optim.small_states import small_states

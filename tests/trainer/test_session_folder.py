@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from small_runs import config
 
-from trainingkit.cli.train import run as running
+from trainingkit.cli.train import output as running
 from trainingkit.cluster.rank import Place
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import outcome

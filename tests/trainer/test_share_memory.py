@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from ranks import Context, Pool
 from support.clocks import ManualTime, shifted_step_clock
-from trainingkit.cluster.limits import OWN, ROOT
+from trainingkit.cluster.machine import CGROUP_ROOT, OWN_CGROUPS
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
 
@@ -67,9 +67,9 @@ def test_a_dataloader_gives_the_step_again_that_memory_did_not_suffice_for(
 
 def parent_of_groups() -> Path | None:
     """Where this process can make a group with a limit of memory; None without that right."""
-    for line in OWN.read_text(encoding="ascii").splitlines():
+    for line in OWN_CGROUPS.read_text(encoding="ascii").splitlines():
         _, names, path = line.split(":", 2)
-        home = (ROOT / "memory" if names else ROOT) / path.strip("/")
+        home = (CGROUP_ROOT / "memory" if names else CGROUP_ROOT) / path.strip("/")
         handed = home / "cgroup.subtree_control"
         if names == "memory" or (not names and handed.exists() and "memory" in handed.read_text()):
             return home if os.access(home, os.W_OK) and home.is_dir() else None

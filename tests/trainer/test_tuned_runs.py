@@ -17,7 +17,7 @@ from torch import nn
 
 from ranks.cli import run_cli
 from support.system import require_compiler
-from trainingkit.cluster import threads as cluster_threads
+from trainingkit.cluster import machine as cluster_threads
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.largest import largest
-from trainingkit.cluster.probe_links import COLLECTIVE_TRIES, AllReduceTiming, measure_collectives
+from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.cluster.probe.collectives import COLLECTIVE_TRIES, AllReduceTiming, measure_collectives
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.units import parse_seconds
 from trainingkit.netlab.rates import parse_rate
@@ -70,4 +70,4 @@ def _time_tiny_all_reduce(group: dist.ProcessGroup) -> float:
         begin = time.perf_counter()
         dist.all_reduce(value, group=group)
         tries.append(time.perf_counter() - begin)
-    return largest(group, sorted(tries)[PINGS // 4])[0]
+    return max_over_ranks(group, sorted(tries)[PINGS // 4])[0]

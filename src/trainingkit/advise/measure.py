@@ -22,7 +22,7 @@ from trainingkit.advise.codec_time import CodecBenchmark, RecipeCodec, code_seco
 from trainingkit.advise.facts import Facts
 from trainingkit.advise.link_rate import STATED, measure_link
 from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, Stopwatch
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.codec import Codec
 from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.clock import StageClock
@@ -108,7 +108,7 @@ def _seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
         dist.barrier(group=group)
         begin = time.perf_counter()
         work()
-        tries += largest(group, time.perf_counter() - begin)
+        tries += max_over_ranks(group, time.perf_counter() - begin)
     return statistics.median(tries)
 
 
@@ -272,7 +272,7 @@ def _steps(watch: Stopwatch, report: Callable[[float], None]) -> list[RankStepTi
     while len(steps) < MOST_STEPS and (len(steps) < FEWEST_STEPS or spent_s < STEPS_S):
         begin = time.perf_counter()
         steps.append(watch.step())
-        spent_s = largest(watch.group, spent_s + time.perf_counter() - begin)[0]
+        spent_s = max_over_ranks(watch.group, spent_s + time.perf_counter() - begin)[0]
         report(min(1.0, max(spent_s / STEPS_S, len(steps) / MOST_STEPS)))
     return steps
 

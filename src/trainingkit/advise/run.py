@@ -27,12 +27,9 @@ from trainingkit.advise.measure import Report, measure
 from trainingkit.advise.step_time import Stopwatch, Work
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.devices import find_cuda
-from trainingkit.cluster.jobfolder import JobFolder, job_folder
-from trainingkit.cluster.launch import die_with_parent, launch
-from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.cluster.rendezvous import join, leave
-from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.config.recipe import Recipe, load_recipe, resolved_text
 from trainingkit.core.errors import ClusterError, ConfigError
@@ -41,6 +38,8 @@ from trainingkit.core.logging import capture_output
 from trainingkit.core.status import Pace, Show
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
+from trainingkit.launch.jobfolder import JobFolder, job_folder
+from trainingkit.launch.pool import die_with_parent, launch
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link

@@ -18,8 +18,8 @@ from torch import nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.largest import largest
-from trainingkit.cluster.torchprivate import GradBucket
+from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.compat.distributed import GradBucket
 from trainingkit.precision.compute import forward_context
 from trainingkit.sync.buckets import BucketShape
 from trainingkit.sync.hooks import register_bucket_hook
@@ -129,10 +129,10 @@ class Stopwatch:
 
     def computing(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
         """Combine timed steps over all ranks. A bucket counts as ready when the last rank has it."""
-        rests_s = [largest(self.group, step.rest_s)[0] for step in steps]
-        ready_s = [largest(self.group, *step.ready_s) for step in steps]
+        rests_s = [max_over_ranks(self.group, step.rest_s)[0] for step in steps]
+        ready_s = [max_over_ranks(self.group, *step.ready_s) for step in steps]
         compute_s = statistics.median(last_s for *_, last_s in ready_s)
-        cpu_s = statistics.median(largest(self.group, step.cpu_s)[0] for step in steps)
+        cpu_s = statistics.median(max_over_ranks(self.group, step.cpu_s)[0] for step in steps)
         shares = [[each_s / of[-1] for each_s in of] for of in ready_s]
         ends = [statistics.median(of) for of in zip(*shares, strict=True)]
         hide = max(1e-9, 1.0 - ends[0])

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from trainingkit.cluster.jobfolder import REQUEST, JobFolder, OnReport
-from trainingkit.cluster.launch import launch
 from trainingkit.core.errors import ClusterError
+from trainingkit.launch.jobfolder import REQUEST, JobFolder, OnReport
+from trainingkit.launch.pool import launch
 from trainingkit.netlab import Lab
 
 GRACE_S = 5.0

@@ -31,12 +31,10 @@ def make_app() -> App:
     from trainingkit.cli.netlab import netlab
     from trainingkit.cli.options import convert_option
     from trainingkit.cli.plan import plan, plan_score
-    from trainingkit.cli.probe.probe import probe
+    from trainingkit.cli.probe import probe
     from trainingkit.cli.recover import recover
     from trainingkit.cli.report import report, watch
-    from trainingkit.cli.train.join import join
-    from trainingkit.cli.train.resume import resume
-    from trainingkit.cli.train.train import train
+    from trainingkit.cli.train.commands import join, resume, train
     from trainingkit.cli.tune import tune
     from trainingkit.cli.verify import verify
 

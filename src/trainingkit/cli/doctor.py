@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.channel import printable
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE, FAILED
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.doctor import Diagnosis
 
 if TYPE_CHECKING:
-    from trainingkit.cluster.hosts.group import HostGroup
+    from trainingkit.launch.host_group import HostGroup
 
 MAX_HOSTS = 64
 
@@ -97,8 +97,8 @@ def _check_options(address: str | None, hosts: int, listen: str | None) -> None:
 
 @contextlib.contextmanager
 def _coordinate(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.cluster.hosts.address import parse_address
-    from trainingkit.cluster.hosts.lobby import DOCTOR, Lobby
+    from trainingkit.cluster.network import parse_address
+    from trainingkit.launch.lobby import DOCTOR, Lobby
 
     with contextlib.closing(Lobby(parse_address(listen, field="--listen", listening=True), print_text)) as lobby:
         print_text(f"Run this on each other machine:\n  trainingkit doctor {lobby.address}")
@@ -107,8 +107,8 @@ def _coordinate(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
 
 @contextlib.contextmanager
 def _join(address: str, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.cluster.hosts.address import parse_address
-    from trainingkit.cluster.hosts.lobby import DOCTOR, LobbyClient
+    from trainingkit.cluster.network import parse_address
+    from trainingkit.launch.lobby import DOCTOR, LobbyClient
 
     client = LobbyClient(parse_address(address, field="ADDRESS"), print_text, command=DOCTOR, timeout_s=wait_s)
     with contextlib.closing(client):

@@ -58,12 +58,12 @@ def memory(
     import torch
 
     from trainingkit.cli.progress import shown
-    from trainingkit.cli.train.cuda_workers import load_for_devices
-    from trainingkit.cli.train.recipe_options import workers_overrides
-    from trainingkit.cluster.threads import threads_per_worker
+    from trainingkit.cli.recipe_options import workers_overrides
+    from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.config.recipe import source_overrides
     from trainingkit.core.status import Status
     from trainingkit.device import find_cuda
+    from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
     from trainingkit.trainer.memory.fits import check_fit
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING
 
-from trainingkit.cli.train.host_record import HostRecord
 from trainingkit.core import toml
 from trainingkit.core.files import short_path
+from trainingkit.launch.host_record import HostRecord
 
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder

@@ -106,9 +106,9 @@ def prints_full_message(error: BaseException) -> bool:
     place = _place()
     if place.world_size == 1:
         return True
-    from trainingkit.cluster.first_rank import is_first
+    from trainingkit.cluster.rendezvous import is_first_on_host
 
-    first = is_first(place, "failure")
+    first = is_first_on_host(place, "failure")
     if first is not None:
         return first
     return not isinstance(error, PeerLost) or (place.local_rank == 0 and _spans_hosts(place))

@@ -58,10 +58,10 @@ def tune(
     import tempfile
 
     from trainingkit.cli.output import print_table
-    from trainingkit.cli.train.cuda_workers import load_for_devices
     from trainingkit.config.recipe import source_overrides
     from trainingkit.core import decisions
     from trainingkit.core.runfolder import RunFolder
+    from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.report.tables import tuning_table
 
     overrides = [*([f"workers={workers}"] if workers is not None else []), *(set_ or [])]
@@ -119,10 +119,10 @@ def _check(recipe: Recipe) -> None:
 def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     """Run the tuning workers. Raises ClusterError if one fails."""
     from trainingkit.advise.run import failure_line
-    from trainingkit.cluster.launch import launch
-    from trainingkit.cluster.threads import threads_per_worker
+    from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.config.recipe import save_recipe
     from trainingkit.core.errors import ClusterError
+    from trainingkit.launch.pool import launch
 
     run.create()
     save_recipe(run, recipe)

@@ -10,8 +10,8 @@ from cyclopts import Parameter
 from pydantic import TypeAdapter
 
 from trainingkit.cli.output import write_json_file
-from trainingkit.cli.train.run import print_line
-from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cli.train.output import print_line
+from trainingkit.cluster.channel import printable
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.verify.result import CannotVerify, Result
@@ -66,11 +66,11 @@ def verify(
     """
     _check_options(steps, json)
     from trainingkit.cli.progress import progress
-    from trainingkit.cli.train.checks import check_start, show_warnings
-    from trainingkit.cli.train.recipe_options import workers_overrides
-    from trainingkit.cli.train.start import load_for_host
+    from trainingkit.cli.recipe_options import workers_overrides
     from trainingkit.config.compatibility import check_compatibility
     from trainingkit.config.recipe import source_overrides
+    from trainingkit.launch.checks import check_start, show_warnings
+    from trainingkit.launch.start import load_for_host
     from trainingkit.verify.run import Verification
 
     overrides = [

@@ -15,7 +15,7 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from trainingkit.cluster.limits import ROOT
+from trainingkit.cluster.machine import CGROUP_ROOT
 from trainingkit.core.errors import ClusterError, ConfigError
 
 PERIOD_US = 10_000
@@ -57,7 +57,7 @@ class CpuCap:
 
 
 @contextlib.contextmanager
-def capped(pid: int, share: float, *, root: Path = ROOT, proc: Path = Path("/proc")) -> Iterator[CpuCap]:
+def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Path("/proc")) -> Iterator[CpuCap]:
     """Limit a process to `share` cores for the duration of the context.
 
     Args:

@@ -10,7 +10,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from trainingkit.cluster.torchprivate import Store
+from trainingkit.compat.distributed import Store
 
 
 @dataclass(frozen=True)

@@ -1,28 +1,109 @@
-"""Create and track TrainingKit's process groups. Separate groups keep its collectives apart from a script's.
+"""Track TrainingKit's process groups, and interrupt their collectives when a peer is lost.
 
-They are closed when the process leaves its last job. Groups that the script created stay open.
+Separate groups keep TrainingKit's collectives apart from a script's. They are closed when the process leaves its last
+job. Groups that the script created stay open.
+
+Gloo's `abort()` does not wake a thread that waits in a collective or on a store, so the sockets underneath are shut
+down instead. PyTorch does not expose them. They are identified as the TCP connections that appear in this process while
+a group or a store client is being created.
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import os
+import socket
+import stat
+import threading
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.group_sockets import GROUP_SOCKETS
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
-from trainingkit.cluster.torchprivate import (
+from trainingkit.compat.distributed import (
     Store,
     default_store,
     master_address,
     nccl_backends,
     nccl_group_call,
     reset_group_names,
-    set_deadline,
+    set_group_timeout,
 )
+
+_Socket = tuple[int, int]
+"""A file descriptor, and the inode that tells whether its number has been reused."""
+
+
+class GroupSockets:
+    """Records the sockets of this process's groups while `enabled` is set."""
+
+    def __init__(self) -> None:
+        self.enabled = False
+        self._lock = threading.Lock()
+        self._recorded: set[_Socket] = set()
+        self._before: set[_Socket] | None = None
+        self._is_cut = False
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the connections that are opened in this context."""
+        if not self.enabled:
+            yield
+            return
+        self._before = _open_sockets()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._recorded |= _open_sockets() - self._before
+                self._before = None
+            if self._is_cut:
+                self.cut()
+
+    def cut(self) -> None:
+        """Shut down all recorded connections, and those recorded until `reset`. Safe on any thread."""
+        with self._lock:
+            self._is_cut = True
+            opening = _open_sockets() - self._before if self._before is not None else set[_Socket]()
+            for descriptor, inode in self._recorded | opening:
+                _shut_down(descriptor, inode)
+            self._recorded.clear()
+
+    def reset(self, *, enabled: bool = True) -> None:
+        """Forget all connections, before new groups are created."""
+        with self._lock:
+            self.enabled, self._is_cut = enabled, False
+            self._recorded.clear()
+
+
+GROUP_SOCKETS = GroupSockets()
+"""Process groups are global to a process, and so are their sockets."""
+
+
+def _open_sockets() -> set[_Socket]:
+    found = set()
+    for path in Path("/dev/fd").iterdir():
+        with contextlib.suppress(OSError):
+            status = os.fstat(int(path.name))
+            if stat.S_ISSOCK(status.st_mode):
+                found.add((int(path.name), status.st_ino))
+    return found
+
+
+def _shut_down(descriptor: int, inode: int) -> None:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        copy = os.dup(descriptor)
+        stack.callback(os.close, copy)
+        if os.fstat(copy).st_ino != inode:
+            return
+        connection = socket.socket(fileno=copy)
+        stack.callback(connection.detach)
+        if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():  # listeners have none
+            connection.shutdown(socket.SHUT_RDWR)
+
 
 _MADE: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
@@ -75,7 +156,7 @@ def _create(create: Callable[[datetime.timedelta], object], timeout_s: float) ->
     assert isinstance(made, dist.ProcessGroup)
     _MADE.append(made)
     if _CONNECT_S:
-        set_deadline(made, timeout_s)
+        set_group_timeout(made, timeout_s)
     return made
 
 

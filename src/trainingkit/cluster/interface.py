@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-VARIABLE = "GLOO_SOCKET_IFNAME"
+GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 ROUTES = Path("/proc/net/route")
 LOOPBACK = "127.0.0.1"
@@ -26,15 +26,15 @@ LOCAL = ("localhost", "127.0.0.1", "::1", "")
 @contextlib.contextmanager
 def reachable_interface(master_addr: str) -> Iterator[None]:
     """Make the process groups created in this context use the interface that routes to `master_addr`."""
-    name = None if VARIABLE in os.environ else find_interface(master_addr)
+    name = None if GLOO_VARIABLE in os.environ else find_interface(master_addr)
     if name is None:
         yield
         return
-    os.environ[VARIABLE] = name
+    os.environ[GLOO_VARIABLE] = name
     try:
         yield
     finally:
-        os.environ.pop(VARIABLE, None)
+        os.environ.pop(GLOO_VARIABLE, None)
 
 
 def select_nccl_interface(master_addr: str) -> None:
@@ -42,7 +42,7 @@ def select_nccl_interface(master_addr: str) -> None:
 
     The variable stays set, because NCCL reads it at the first collective and not when a group is created.
     """
-    name = os.environ.get(VARIABLE) or find_interface(master_addr)
+    name = os.environ.get(GLOO_VARIABLE) or find_interface(master_addr)
     if name and not _nccl_file_names_interface():
         os.environ.setdefault(NCCL_VARIABLE, f"={name}")
 
@@ -65,7 +65,7 @@ def find_interface(master_addr: str) -> str | None:
 
 def own_address(master_addr: str) -> str:
     """Return this host's address on the interface that Gloo uses."""
-    name = os.environ.get(VARIABLE, "").partition(",")[0] or find_interface(master_addr)
+    name = os.environ.get(GLOO_VARIABLE, "").partition(",")[0] or find_interface(master_addr)
     addresses = _interfaces().get(name, []) if name else []
     return addresses[0] if addresses else "127.0.0.1"
 
@@ -83,7 +83,7 @@ def interface_variables(address: str) -> dict[str, str]:
     wanted = LOOPBACK if ipaddress.ip_address(address).is_loopback else address
     for name, entries in psutil.net_if_addrs().items():
         if any(entry.address == wanted for entry in entries):
-            return {VARIABLE: name, NCCL_VARIABLE: f"={name}"}  # without "=", NCCL matches a prefix
+            return {GLOO_VARIABLE: name, NCCL_VARIABLE: f"={name}"}  # without "=", NCCL matches a prefix
     return {}
 
 

@@ -1,4 +1,4 @@
-"""Collectives for JSON values.
+"""Collectives for small control values: JSON, bytes and maxima.
 
 These replace the `*_object` collectives of `torch.distributed`, which unpickle the bytes that a peer sends. Every rank,
 the sender included, gets the decoded value: tuples become lists and dictionary keys become strings. Floats are exact,
@@ -110,3 +110,10 @@ def _checked_size(size: int, rank: int, max_bytes: int) -> int:
             next_step="Check that all hosts run the same version, and keep large state in tensors.",
         )
     return size
+
+
+def max_over_ranks(group: dist.ProcessGroup, *values: float) -> list[float]:
+    """Return the maximum of each value over all ranks, using an all-reduce on the CPU."""
+    tensor = torch.tensor(values, dtype=torch.float64)
+    dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group)
+    return tensor.tolist()

@@ -2,6 +2,15 @@
 
 If the script has called `init_process_group`, its ranks and store are reused and its groups are left alone. A process
 may join several times; the last `leave` closes the groups.
+
+The store may still hold the keys of dead processes: an elastic launcher can keep it across restarts, and its restart
+count differs between hosts (PyTorch issue 135712). Rank 0 therefore holds a roll call, in which each process has a
+unique token:
+
+    rank r     Writes its token, answers any roll call that lists it, and waits until that call is complete.
+    rank 0     Starts a new roll call whenever a token changes, and marks it complete once all ranks have answered.
+
+A roll call that lists a dead process never completes. It is replaced when the new process writes its token.
 """
 
 from __future__ import annotations
@@ -10,21 +19,98 @@ import contextlib
 import dataclasses
 import datetime
 import ipaddress
+import json
 import os
+import socket
 import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
 import torch.distributed as dist
 
 from trainingkit.cluster import groups
-from trainingkit.cluster.interface import VARIABLE
+from trainingkit.cluster.interface import GLOO_VARIABLE
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.rank import Place
-from trainingkit.cluster.rendezvous_round import join_round
 from trainingkit.cluster.store import serve_store
-from trainingkit.cluster.torchprivate import PrefixStore, Store, TCPStore, default_store
+from trainingkit.compat.distributed import PrefixStore, Store, TCPStore, default_store
 from trainingkit.core.errors import ClusterError
+
+POLL_S = (0.02, 0.5)
+"""The initial and maximum interval between polls of the store."""
+
+Missing = Callable[[list[int]], Exception]
+
+
+def join_round(store: Store, rank: int, world_size: int, *, deadline_s: float, missing: Missing) -> str:
+    """Wait for all ranks, and return a name that is unique to this round.
+
+    Args:
+        deadline_s: How long to wait.
+        missing: Builds the exception to raise from the list of missing ranks.
+    """
+    token = uuid.uuid4().hex
+    store.set(f"here/{rank}", token)
+    looks = _poll_until_deadline(deadline_s)
+    name = _lead(store, token, world_size, looks) if rank == 0 else _follow(store, token, rank, looks)
+    if name is None:
+        raise missing(_find_absent_ranks(store, world_size))
+    return name
+
+
+def _lead(store: Store, token: str, world_size: int, looks: Iterator[None]) -> str | None:
+    keys = [f"here/{rank}" for rank in range(world_size)]
+    called: list[str] = []
+    name = ""
+    for _ in looks:
+        if not store.check(keys):
+            continue
+        tokens = [value.decode() for value in store.multi_get(keys)]
+        if tokens != called:
+            called, name = tokens, uuid.uuid4().hex
+            store.set("roll", json.dumps({"name": name, "tokens": tokens}))
+            store.set(f"{name}/answer/0", token)
+        if store.check([f"{name}/answer/{rank}" for rank in range(world_size)]):
+            store.set(f"{name}/complete", "1")
+            return name
+    return None
+
+
+def _follow(store: Store, token: str, rank: int, looks: Iterator[None]) -> str | None:
+    for _ in looks:
+        if not store.check(["roll"]):
+            continue
+        roll = json.loads(store.get("roll"))
+        if rank >= len(roll["tokens"]) or roll["tokens"][rank] != token:
+            continue
+        store.set(f"{roll['name']}/answer/{rank}", token)
+        if store.check([f"{roll['name']}/complete"]):
+            return roll["name"]
+    return None
+
+
+def _poll_until_deadline(deadline_s: float) -> Iterator[None]:
+    end = time.monotonic() + deadline_s
+    pause, longest = POLL_S
+    yield
+    while time.monotonic() < end:
+        time.sleep(pause)
+        pause = min(longest, 1.5 * pause)
+        yield
+
+
+def _find_absent_ranks(store: Store, world_size: int) -> list[int]:
+    """Return the ranks that wrote no token or, if all did, those that did not answer the latest roll call."""
+    ranks = range(world_size)
+    silent = [rank for rank in ranks if not store.check([f"here/{rank}"])]
+    if silent or not store.check(["roll"]):
+        return silent or list(ranks)
+    name = json.loads(store.get("roll"))["name"]
+    return [rank for rank in ranks if not store.check([f"{name}/answer/{rank}"])] or list(ranks)
+
 
 MET = "met"
 """The store key that is set after the job's first rendezvous."""
@@ -124,7 +210,7 @@ def join(place: Place, *, join_s: float, timeout_s: float) -> JoinedRanks | None
 
 def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
     """Wait for all ranks, or return None without a launcher. Raises the same errors as `join`."""
-    place = _as_initialised(place)
+    place = _as_initialized(place)
     if place.alone:
         return None
     at_the_scripts = dist.is_initialized() and not place.agent_store
@@ -167,7 +253,7 @@ def leave() -> None:
         joined.leave()
 
 
-def _as_initialised(place: Place) -> Place:
+def _as_initialized(place: Place) -> Place:
     """Take rank and world size from the script's process group if they differ from the environment's."""
     if not dist.is_initialized():
         return place
@@ -223,7 +309,7 @@ def _serve_on_master_addr(place: Place) -> None:
     A host name is not resolved, because it can mean loopback here and a routable address on the other hosts. For the
     same reason, loopback is bound only if nothing suggests that there are other hosts.
     """
-    spans_hosts = place.local_world_size < place.world_size if place.hosts_known else VARIABLE in os.environ
+    spans_hosts = place.local_world_size < place.world_size if place.hosts_known else GLOO_VARIABLE in os.environ
     with contextlib.suppress(ValueError, OSError):
         if not (ipaddress.ip_address(place.master_addr).is_loopback and spans_hosts):
             _SERVED[place.master_port] = serve_store(place.master_addr, place.master_port)
@@ -275,3 +361,26 @@ def _missing_ranks_error(ranks: list[int], place: Place, join_s: float) -> Clust
         expected="the same command started on every host",
         next_step="Look at those hosts' output; raise sync.join_s if they are only slow to start.",
     )
+
+
+ASK_S = 3.0
+
+
+def is_first_on_host(place: Place, what: str) -> bool | None:
+    """Return whether this rank is its host's first to claim `what` in this attempt, or None without a store."""
+    if not (place.agent_store or dist.is_initialized()):
+        return None
+    try:
+        if not place.agent_store and place.rank != 0:
+            # Rank 0 may have died. TCPStore would retry its closed port and print native stack traces.
+            socket.create_connection((place.master_addr, place.master_port), timeout=ASK_S).close()
+        store = TCPStore(
+            place.master_addr,
+            place.master_port,
+            is_master=False,
+            timeout=datetime.timedelta(seconds=ASK_S),
+            wait_for_workers=False,
+        )
+        return PrefixStore(f"trainingkit/{place.attempt}", store).add(f"first/{host_key()}/{what}", 1) == 1
+    except (RuntimeError, OSError):
+        return None

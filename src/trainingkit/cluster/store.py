@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from trainingkit.cluster.torchprivate import TCPStore
+from trainingkit.compat.distributed import TCPStore
 
 
 def serve_store(address: str, port: int = 0) -> TCPStore:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab.plan import DEVICE, host_name
 from trainingkit.netlab.process import HostProcess

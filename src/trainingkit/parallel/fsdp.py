@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-from trainingkit.cluster.torchprivate import tree_flatten, tree_unflatten
+from trainingkit.compat.distributed import tree_flatten, tree_unflatten
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk

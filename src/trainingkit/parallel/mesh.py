@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.interface import reachable_interface
-from trainingkit.cluster.torchprivate import default_store, forget_meshes, master_address, set_deadline
+from trainingkit.compat.distributed import default_store, forget_meshes, master_address, set_group_timeout
 from trainingkit.parallel.degrees import AXES, Degrees
 
 EXPERT_AXES = ("replicate", "pipeline", "expert_shard", "expert")
@@ -39,7 +39,7 @@ class Mesh:
                 sizes = (degrees.replicate, degrees.pipeline, rest, degrees.expert)
                 self._experts = init_device_mesh(device_type, sizes, mesh_dim_names=EXPERT_AXES)
         for group in (*self.devices.get_all_groups(), *self._experts.get_all_groups()):
-            set_deadline(group, timeout_s)
+            set_group_timeout(group, timeout_s)
         on_gpu = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
         self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in on_gpu}
 

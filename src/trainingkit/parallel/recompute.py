@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from trainingkit.cluster.torchprivate import never_compiled
+from trainingkit.compat.distributed import never_compiled
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.parallel.module_state import ModuleState
 

@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.torchprivate import current_backward, root_mesh
+from trainingkit.compat.distributed import current_backward, root_mesh
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.early_exchange import EarlyExchange
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names

@@ -17,8 +17,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.torchprivate import broadcast_coalesced
 from trainingkit.cluster.transfer import collective_device, combined_digest, send_tensors, tensor_digest
+from trainingkit.compat.distributed import broadcast_coalesced
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from trainingkit.cluster.torchprivate import GradBucket
 from trainingkit.codec import Codec, Spec
 from trainingkit.codec.low_rank import for_matrix
 from trainingkit.codec.size import is_factorized
+from trainingkit.compat.distributed import GradBucket
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.clock import StageClock

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import nn
 
-from trainingkit.cluster.torchprivate import multiply
+from trainingkit.compat.distributed import multiply
 
 
 def clip_to_norm(parameters: Iterable[nn.Parameter], limit: float | None, found: torch.Tensor, scale: float) -> float:

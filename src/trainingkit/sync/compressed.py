@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.torchprivate import GradBucket, current_backward
+from trainingkit.compat.distributed import GradBucket, current_backward
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import device_clock
 from trainingkit.exchange.clock import StageClock

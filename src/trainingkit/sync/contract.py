@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.torchprivate import norms
+from trainingkit.compat.distributed import norms
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.models.walk import Walk
 from trainingkit.sync.clipping import clip_to_norm

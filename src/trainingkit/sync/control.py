@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.torchprivate import default_store
+from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import PeerLost
 
 MAX_DIRECT_RANKS = 16

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.torchprivate import default_store
+from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.device import HostCopy

@@ -15,11 +15,11 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.island_probe import probe_islands
 from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands
-from trainingkit.cluster.torchprivate import default_store
+from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.codec import Codec
 from trainingkit.codec.size import factor_spec, is_low_rank
+from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.exchange import EXCHANGES, pick_exchange

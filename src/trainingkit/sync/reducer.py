@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.torchprivate import current_backward, register_comm_hook
+from trainingkit.compat.distributed import current_backward, register_comm_hook
 from trainingkit.core.logging import LOG
 from trainingkit.device import HostCopy
 from trainingkit.sync.alignment import align_tensors

@@ -19,7 +19,7 @@ from concurrent.futures.process import BrokenProcessPool
 from itertools import chain
 from typing import Any, TypeVar
 
-from trainingkit.cluster.threads import usable_cores
+from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.errors import DataError
 
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """The worker that `trainingkit train` launches: `python -m trainingkit.trainer.worker RUN_FOLDER [RECIPE]`.
 
-Usually it is a fork that calls `main` directly (`cluster/fork_server.py`).
+Usually it is a fork that calls `main` directly (`launch/fork_server.py`).
 
 It exits with 0 even after a failure, which it reports in its outcome file. Any other code makes the elastic agent kill
 the remaining workers, which is wanted only before the rendezvous, when they would wait for this one. It uses `os._exit`
@@ -23,13 +23,13 @@ from trainingkit.cluster.garbage_collection import defer_full_collections, freez
 if __name__ == "__main__":  # before the slow imports
     defer_full_collections()
 
-from trainingkit.cluster.launch import die_with_parent
-from trainingkit.cluster.membership.elastic import Elastic
+from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.rank import apply_host_slot, find_place
 from trainingkit.cluster.rendezvous import has_joined
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.pool import die_with_parent
 from trainingkit.trainer.trainer import Trainer
 
 

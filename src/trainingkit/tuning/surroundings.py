@@ -10,8 +10,7 @@ from pathlib import Path
 
 import torch
 
-from trainingkit.cluster.machine import cpu_name, describe_versions
-from trainingkit.cluster.threads import usable_cores
+from trainingkit.cluster.machine import cpu_name, describe_versions, usable_cores
 from trainingkit.device import gpu_name
 
 DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.pyref import load_ref
 from trainingkit.core.units import format_bytes

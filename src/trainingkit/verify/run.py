@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from trainingkit.cluster.launch import launch
-from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.config.local_settings import as_overrides, flatten
 from trainingkit.config.recipe import Recipe, load_run_recipe, resolved_text, save_recipe
 from trainingkit.core import exitcodes, outcome, toml
@@ -24,6 +23,7 @@ from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.status import Show
+from trainingkit.launch.pool import launch
 from trainingkit.verify.compare import compare
 from trainingkit.verify.preflight import check_model_fits, check_reference
 from trainingkit.verify.reference import Reference, without_functional_dropout

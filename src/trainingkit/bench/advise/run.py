@@ -5,8 +5,8 @@ from __future__ import annotations
 from trainingkit.bench.advise.comparison import ComparisonSpec, from_json, summarise
 from trainingkit.bench.jobs import run_in_lab
 from trainingkit.bench.result import Result
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 

@@ -19,11 +19,11 @@ from trainingkit.bench.network.open_rank import open_rank
 from trainingkit.bench.network.rank import CLIP_NORM, PEAK_LR, ContenderState, Rank
 from trainingkit.bench.network.spec import REFERENCE
 from trainingkit.bench.paired import ContenderFailed, Turns, order
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check, choose
 from trainingkit.data.batch import gather
 from trainingkit.data.order import SampleOrder
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS
 from trainingkit.optim import OPTIMIZERS
 from trainingkit.sync.bucket_size import bucket_size_mb

@@ -10,8 +10,8 @@ from trainingkit.bench.jobs import run_here
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import job_folder
 
 WORKER = "trainingkit.bench.balance.worker"
 WORTH = 2.5

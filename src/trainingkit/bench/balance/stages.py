@@ -22,13 +22,13 @@ from trainingkit.bench.parallel.steps import Loop
 from trainingkit.bench.result import Result, make_check
 from trainingkit.bench.stats import median_interval
 from trainingkit.cluster.cpucap import capped
-from trainingkit.cluster.jobfolder import JobFolder, job_folder
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core import decisions
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.section import Section, check
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import JobFolder, job_folder
 from trainingkit.parallel.stage_cut import StagePartition
 from trainingkit.trainer.balance.stage_speeds import CHOICE
 
@@ -119,9 +119,11 @@ def measure(spec: StageSpec, folder: JobFolder) -> None:
             equal.step()
             rows = decisions.read(session.run.decisions)
             speeds = next((row["value"] for row in rows if row.get("choice") == CHOICE), [])
-            if largest(group, float(bool(speeds)))[0]:
+            if max_over_ranks(group, float(bool(speeds)))[0]:
                 break
-        speeds = [speed or 1.0 for speed in largest(group, *(speeds or [0.0] * len(SPEEDS)))]  # rank 0 has read them
+        speeds = [
+            speed or 1.0 for speed in max_over_ranks(group, *(speeds or [0.0] * len(SPEEDS)))
+        ]  # rank 0 has read them
         balanced = _loop(folder, "balanced", json.dumps(speeds))
         balanced.step()
         found = Found([_cut(equal), _cut(balanced)])
@@ -131,7 +133,7 @@ def measure(spec: StageSpec, folder: JobFolder) -> None:
             turns = [(equal, found.equal_s), (balanced, found.balanced_s)]
             for loop, seconds in turns if count % 2 else turns[::-1]:
                 seconds.append(loop.turn(group))
-        found.own_s = [largest(group, _own_s(equal) if each == rank else 0.0)[0] for each in range(len(SPEEDS))]
+        found.own_s = [max_over_ranks(group, _own_s(equal) if each == rank else 0.0)[0] for each in range(len(SPEEDS))]
     if rank == 0:
         folder.keep(json.dumps(asdict(found)))
 

@@ -23,8 +23,7 @@ from trainingkit.bench.training import STEPS, Training
 from trainingkit.cluster.cpucap import CpuCap, capped
 from trainingkit.cluster.disks import Disks
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.jobfolder import JobFolder
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.rank import ALONE
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.config.recipe import Recipe, load_recipe
@@ -32,6 +31,7 @@ from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.trainer.loop.step import WARM_STEPS
 from trainingkit.trainer.setup.session import Session, open_session
 
@@ -205,7 +205,7 @@ class Worker:
 
     def _largest(self, value: float) -> float:
         assert self._session.group is not None
-        return largest(self._session.group, value)[0]
+        return max_over_ranks(self._session.group, value)[0]
 
     def _tell(self, part: str, done: float) -> None:
         if self._session.rank == 0:

@@ -8,8 +8,8 @@ from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Pha
 from trainingkit.bench.jobs import run_in_lab
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 

@@ -19,10 +19,10 @@ from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Pha
 from trainingkit.bench.contenders.compressed import compressed
 from trainingkit.bench.network.open_rank import open_rank
 from trainingkit.bench.network.rank import ContenderState, Rank
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.level_changes import write_change

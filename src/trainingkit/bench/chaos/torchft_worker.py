@@ -22,7 +22,7 @@ import torch
 from trainingkit.bench.chaos.spec import RUN_FOLDER
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.store import serve_store
-from trainingkit.cluster.torchprivate import TCPStore
+from trainingkit.compat.distributed import TCPStore
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import RecordWriter, StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from trainingkit.bench.exchange.footprint import Footprint, Gradients, PeakRam, build, commit, layouts
 from trainingkit.bench.exchange.spec import Task
 from trainingkit.cluster.islands import Islands
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES, pick_exchange
 from trainingkit.exchange.communicator import Communicator
@@ -33,7 +33,7 @@ def real_footprint(task: Task, group: dist.ProcessGroup) -> Footprint:
             for stage in each.stages:
                 stage()
         commit(rounds)
-    sent, grown = largest(group, _sent_bytes(communicators) // task.steps, ram.grown)
+    sent, grown = max_over_ranks(group, _sent_bytes(communicators) // task.steps, ram.grown)
     return Footprint(round(sent), round(grown))
 
 

@@ -15,11 +15,11 @@ from trainingkit.bench.exchange.summary import Figures, summarise
 from trainingkit.bench.jobs import run_here, run_in_lab
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.codec import parse
 from trainingkit.codec.size import is_low_rank
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.status import Show, Status, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.rates import parse_rate
 

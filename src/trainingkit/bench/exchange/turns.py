@@ -16,9 +16,9 @@ import torch.distributed as dist
 from trainingkit.bench.exchange.footprint import Gradients, build, commit, layouts
 from trainingkit.bench.exchange.spec import FLAT, HIERARCHICAL, TWIN, Task
 from trainingkit.bench.paired import Plan, Turns, measure
-from trainingkit.cluster.island_probe import probe_islands
 from trainingkit.cluster.islands import Islands
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
@@ -42,7 +42,7 @@ class Contender:
     def turn(self) -> float:
         """Exchange all buckets once, and return the slowest rank's time."""
         self._gradients.fill()
-        begin_s = largest(self._group, time.monotonic() + LEAD_S)[0]
+        begin_s = max_over_ranks(self._group, time.monotonic() + LEAD_S)[0]
         time.sleep(max(0.0, begin_s - time.monotonic()))
         ended: SimpleQueue[BaseException | None] = SimpleQueue()
         for each in self._rounds:
@@ -51,7 +51,7 @@ class Contender:
             error = ended.get()
             if error is not None:
                 raise error
-        seconds = largest(self._group, time.monotonic())[0] - begin_s
+        seconds = max_over_ranks(self._group, time.monotonic())[0] - begin_s
         commit(self._rounds)
         return seconds
 
@@ -72,7 +72,7 @@ def take_turns(task: Task, group: dist.ProcessGroup, keep: Callable[[dict[str, A
     """
     before_s = time.monotonic()
     probed = probe_islands(group)
-    probe_s = largest(group, time.monotonic() - before_s)[0]
+    probe_s = max_over_ranks(group, time.monotonic() - before_s)[0]
     islands = Islands.from_groups(task.islands)
     flat = Islands.flat(task.ranks)
     Codec(task.codec).warm()
@@ -91,7 +91,7 @@ def take_turns(task: Task, group: dist.ProcessGroup, keep: Callable[[dict[str, A
         return {"turns": asdict(turns), "sent_bytes": warm, **facts}
 
     def has_time(_: str) -> bool:
-        return largest(group, time.monotonic() - before_s)[0] < task.most_s
+        return max_over_ranks(group, time.monotonic() - before_s)[0] < task.most_s
 
     turns = measure(
         plan,

@@ -15,12 +15,12 @@ import torch
 from trainingkit.bench.exchange.measure_footprint import real_footprint, simulated_footprint
 from trainingkit.bench.exchange.spec import ISLANDS, SIMULATED, Task
 from trainingkit.bench.exchange.turns import take_turns
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import join, leave
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 
 
 def main(folder: Path) -> None:

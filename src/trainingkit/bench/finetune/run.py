@@ -29,9 +29,7 @@ from trainingkit.bench.paired import order
 from trainingkit.bench.result import Check, Result, make_check, make_result, read, write
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
 from trainingkit.bench.time_limit import STOPPED
-from trainingkit.cluster.launch import describe_exit, reap_children
-from trainingkit.cluster.machine import VERSIONED, describe_versions, has_fast_bf16
-from trainingkit.cluster.threads import threads_per_worker
+from trainingkit.cluster.machine import VERSIONED, describe_versions, has_fast_bf16, threads_per_worker
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
 from trainingkit.core import hub
@@ -40,6 +38,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status
 from trainingkit.device import empty_cache, find_cuda, gpu_name, is_gpu
+from trainingkit.launch.pool import describe_exit, reap_children
 from trainingkit.precision.compute import choose_compute
 
 Case = Literal["lora", "full"]

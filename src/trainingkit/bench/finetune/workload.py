@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from trainingkit.cluster.probe_host import fastest
+from trainingkit.cluster.probe.compute import fastest
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.order import SampleOrder

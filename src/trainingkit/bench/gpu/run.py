@@ -8,11 +8,11 @@ from pathlib import Path
 
 from trainingkit.bench.gpu.report import CheckResult, Report
 from trainingkit.bench.gpu.spec import CHECKS
-from trainingkit.cluster.jobfolder import JobFolder, job_folder
-from trainingkit.cluster.launch import LaunchResult, launch
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Show, Status
 from trainingkit.device import find_cuda
+from trainingkit.launch.jobfolder import JobFolder, job_folder
+from trainingkit.launch.pool import LaunchResult, launch
 
 WORKER = "trainingkit.bench.gpu.worker"
 GRACE_S = 5.0

@@ -20,10 +20,10 @@ from trainingkit.bench.cache import read_kept
 from trainingkit.bench.headline.measurements import Run
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.headline.stock_rank import ALONE, StockRank
-from trainingkit.cluster.jobfolder import JobFolder, job_folder
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.jobfolder import JobFolder, job_folder
 from trainingkit.netlab.job import rank_variables
 from trainingkit.trainer.trainer import Trainer
 

@@ -12,9 +12,9 @@ from trainingkit.bench.headline.curves import read_run, run_folder
 from trainingkit.bench.headline.measurements import DELAY_S, FAST, FREE, Run, StepTimes
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.jobs import run_in_lab
-from trainingkit.cluster.jobfolder import OnReport, job_folder
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import OnReport, job_folder
 from trainingkit.netlab import Lab, LabSpec
 
 WORKER = "trainingkit.bench.headline.worker"

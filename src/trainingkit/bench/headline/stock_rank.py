@@ -19,9 +19,9 @@ from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import NetworkSpec, Scale
 from trainingkit.bench.timetoloss.curve import STOPPED_S
 from trainingkit.cluster.allocator import keep_freed_memory
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.data.batch import Batch, gather
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
 

@@ -18,9 +18,9 @@ from trainingkit.bench.headline.measurements import FAST, LINKS, StepTimes, tran
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.headline.stock_rank import ALONE, StockRank
 from trainingkit.bench.network.rank import ContenderState
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 
 DENSE_ELEMENT_BYTES = {"plain": 4, "ddp": 2, "local-sgd": 2}
 LONGEST_EXCHANGE_S = 3.0

@@ -23,9 +23,9 @@ from trainingkit.bench.memory.recipes import (
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.core.units import format_bytes
+from trainingkit.launch.jobfolder import job_folder
 
 WORKER = "trainingkit.bench.memory.worker"
 PREDICTIONS, PEAKS = 0.15, 0.35

@@ -17,13 +17,13 @@ import torch
 
 from trainingkit.bench.memory.recipes import WHOLE_RUNS, make_recipe, result_file_name
 from trainingkit.bench.training import Training
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.peak_memory import lifetime_peak_bytes, process_bytes
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.parallel.blocks import count_parameters
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.memory.budget import MemoryBudget

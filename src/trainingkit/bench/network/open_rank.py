@@ -12,10 +12,9 @@ import torch.distributed as dist
 from trainingkit.bench.network.rank import Rank
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.cluster.allocator import keep_freed_memory
-from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import join, leave
-from trainingkit.cluster.threads import threads_per_worker
 from trainingkit.core.errors import ClusterError
 from trainingkit.precision.compute import choose_compute
 from trainingkit.precision.section import PrecisionSection

@@ -22,8 +22,7 @@ from trainingkit.bench.naming import read_name
 from trainingkit.bench.network.interfaces import sent_bytes
 from trainingkit.bench.network.spec import AGAIN, NetworkSpec, Scale
 from trainingkit.bench.paired import ContenderFailed
-from trainingkit.cluster.jobfolder import JobFolder
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES
@@ -31,6 +30,7 @@ from trainingkit.data.batch import Batch, gather
 from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.data.order import SampleOrder
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS
 from trainingkit.optim import OPTIMIZERS
 from trainingkit.precision.compute import ComputePrecision, forward_context
@@ -151,7 +151,7 @@ class Rank:
             self.joined.store.set(f"failed/{entrant.name}", f"rank {self.joined.rank}: {problem}")
         own_s = time.monotonic() - start_s
         entrant.optimizer.zero_grad(set_to_none=True)
-        seconds, failed = largest(self.joined.group, own_s, 1.0 if problem else 0.0)
+        seconds, failed = max_over_ranks(self.joined.group, own_s, 1.0 if problem else 0.0)
         if failed:
             raise ContenderFailed(self.joined.store.get(f"failed/{entrant.name}").decode())
         entrant.said_bytes = reported / steps
@@ -222,7 +222,7 @@ class Rank:
     def _common_start(self) -> float:
         """Agree on a start time in the near future, and wait for it."""
         asked_s = time.monotonic()
-        start_s = largest(self.joined.group, asked_s + self._lead_s)[0]
+        start_s = max_over_ranks(self.joined.group, asked_s + self._lead_s)[0]
         now_s = time.monotonic()
         self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - asked_s), self._lead_s / 2))
         time.sleep(max(0.0, start_s - now_s))

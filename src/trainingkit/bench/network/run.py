@@ -13,10 +13,10 @@ from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import STOPPED
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.codec import parse
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC

@@ -17,10 +17,10 @@ from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import JUDGED, NO_TIME, REFERENCE, TWIN, NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.time_budget import TimeBudget
 from trainingkit.bench.paired import ContenderFailed, Plan, Turns, measure
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.netlab.rates import UNSHAPED
 from trainingkit.sync.section import AUTO_CODEC
 

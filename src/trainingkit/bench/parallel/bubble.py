@@ -17,8 +17,7 @@ import torch.distributed as dist
 
 from trainingkit.bench.parallel.spec import DECODER, Task, recipe_for
 from trainingkit.bench.parallel.steps import Loop
-from trainingkit.cluster.largest import largest
-from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.messages import all_gather_json, max_over_ranks
 from trainingkit.parallel.pipeline import Pipeline
 
 STAGES = 2
@@ -48,7 +47,7 @@ def measure(task: Task, folder: Path, group: dist.ProcessGroup) -> dict[str, Any
         for count, loop in loops.items():
             share, work[count] = _idle(loop, group)
             idle[count].append(share)
-        if largest(group, time.monotonic() - begun_s)[0] > task.most_s:
+        if max_over_ranks(group, time.monotonic() - begun_s)[0] > task.most_s:
             break
     return {"idle": idle, "work_s": work, "own_core": own_core}
 

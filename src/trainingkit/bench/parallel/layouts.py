@@ -15,9 +15,8 @@ from trainingkit.bench.paired import order
 from trainingkit.bench.parallel.parity import worst_differences
 from trainingkit.bench.parallel.spec import DECODER, SAMPLES, Task, recipe_for
 from trainingkit.bench.parallel.steps import Loop
-from trainingkit.cluster.largest import largest
-from trainingkit.cluster.messages import broadcast_json
-from trainingkit.cluster.probe import probe_cluster
+from trainingkit.cluster.messages import broadcast_json, max_over_ranks
+from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.planner.cluster import Cluster, probed_cluster
 from trainingkit.planner.launch import as_overrides, recipe_settings
@@ -64,7 +63,7 @@ def measure(
         for name in order(list(loops), number, 0):
             measured["measured_s"][name].append(loops[name].turn(group))
         keep(measured)
-        if largest(group, time.monotonic() - begun_s)[0] > task.most_s:
+        if max_over_ranks(group, time.monotonic() - begun_s)[0] > task.most_s:
             break
     return measured
 

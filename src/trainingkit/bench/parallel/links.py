@@ -16,9 +16,9 @@ import torch.distributed as dist
 from trainingkit.bench.paired import order
 from trainingkit.bench.parallel.spec import Task, recipe_for
 from trainingkit.bench.parallel.steps import Loop
-from trainingkit.cluster.jobfolder import JobFolder
-from trainingkit.cluster.largest import largest
-from trainingkit.cluster.probe import probe_cluster
+from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.cluster.probe.inventory import probe_cluster
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.planner.alternatives import CODEC, EVERY, FASTEST_ALONE, LORA_RANK, TAU
 from trainingkit.planner.launch import as_overrides, recipe_settings
 from trainingkit.planner.layout import Layout
@@ -88,7 +88,7 @@ def _rounds(
         calibration.turn(group, steps=2 if number else MIN_STEPS)
         for name in sorted(order(list(loops), number, 0), key=lambda name: not LAYOUTS[name].is_plain):
             measured[name].append(loops[name].turn(group, steps=LAYOUTS[name].every))
-        if largest(group, 2 * time.monotonic() - began_s - end_s)[0] > 0:
+        if max_over_ranks(group, 2 * time.monotonic() - began_s - end_s)[0] > 0:
             break
     return measured
 

@@ -13,8 +13,8 @@ from trainingkit.bench.parallel.spec import RANKS, Task
 from trainingkit.bench.parallel.summary import summarise
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Show, Status, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.rates import UNSHAPED
 

@@ -7,7 +7,7 @@ import time
 import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
-from trainingkit.cluster.largest import largest
+from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.config.recipe import Recipe
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.trainer.kit import Kit
@@ -42,4 +42,4 @@ class Loop:
         begun_s = time.perf_counter()
         for _ in range(steps):
             self.step()
-        return largest(group, time.perf_counter() - begun_s)[0] / steps
+        return max_over_ranks(group, time.perf_counter() - begun_s)[0] / steps

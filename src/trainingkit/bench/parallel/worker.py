@@ -16,13 +16,13 @@ import torch
 
 from trainingkit.bench.parallel import bubble, layouts, links, memory
 from trainingkit.bench.parallel.spec import Task
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import join
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.exitcodes import INTERRUPTED
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 
 JOIN_S = 120.0
 

@@ -11,9 +11,9 @@ from trainingkit.bench.precision.turns import INSIDE, PLAIN, SAMPLED, WATCHED
 from trainingkit.bench.precision.useful_steps import UsefulSteps, useful_steps
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, figure_interval, median_interval
-from trainingkit.cluster.jobfolder import job_folder
-from trainingkit.cluster.threads import usable_cores
+from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.status import Pace, Show, Status, ignore
+from trainingkit.launch.jobfolder import job_folder
 from trainingkit.precision.by_measurement import EVERY
 
 WORKER = "trainingkit.bench.precision.worker"

@@ -15,12 +15,12 @@ from trainingkit.bench.precision.models import MODELS
 from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
 from trainingkit.bench.precision.trainings import train_pair
 from trainingkit.bench.precision.turns import cost_of_choosing, speed_of_bf16
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.files import write_atomic
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.precision.section import PrecisionSection
 
 RECIPES = {"fp32": PrecisionSection(compute="fp32"), "few bits": PrecisionSection(compute="bf16", weights="bf16")}

@@ -11,9 +11,9 @@ from trainingkit.bench.cache import keep, read_kept, require_writable
 from trainingkit.bench.jobs import run_here
 from trainingkit.bench.quality.trial import Outcome, Trial
 from trainingkit.bench.quality.workload import read_text, token_rows
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.status import Show, Status
+from trainingkit.launch.jobfolder import job_folder
 
 WORKER = "trainingkit.bench.quality.worker"
 

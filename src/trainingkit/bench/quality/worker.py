@@ -25,12 +25,12 @@ from trainingkit.bench.quality.trial import LEARNING_RATES, START_STEPS, Outcome
 from trainingkit.bench.quality.workload import BATCH_ROWS, Workload, load_workload
 from trainingkit.bench.result import known
 from trainingkit.cluster.allocator import keep_all_freed_memory
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import join, leave
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.section import NO_CODEC
 

@@ -11,8 +11,8 @@ from trainingkit.bench.recovery.losses import Losses, measure_losses
 from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
-from trainingkit.cluster.jobfolder import job_folder
 from trainingkit.core.status import Pace, Show, ignore
+from trainingkit.launch.jobfolder import job_folder
 
 WORKER = "trainingkit.bench.recovery.worker"
 OVERHEAD_GOAL, RATE_GOAL, BYTES_GOAL, SIGMA_GOAL = "<= 0.02", ">= 10", "<= 0.6", "<= 2"

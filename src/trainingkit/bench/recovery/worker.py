@@ -19,13 +19,13 @@ import torch.distributed as dist
 
 from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, TrialTimes
 from trainingkit.bench.training import STEPS, Training
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
 from trainingkit.trainer.setup.session import open_session
 

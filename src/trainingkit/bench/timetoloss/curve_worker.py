@@ -18,10 +18,10 @@ from torch import nn
 from trainingkit.bench.network.open_rank import open_rank
 from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec
-from trainingkit.cluster.jobfolder import JobFolder
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder
 
 
 def train(rank: Rank, spec: CurveSpec, folder: JobFolder, steps: int) -> Curve:

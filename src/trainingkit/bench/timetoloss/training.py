@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from trainingkit.bench.jobs import run_here, run_in_lab
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec
-from trainingkit.cluster.jobfolder import JobFolder, job_folder
 from trainingkit.core.section import check
+from trainingkit.launch.jobfolder import JobFolder, job_folder
 from trainingkit.netlab import Lab
 
 WORKER = "trainingkit.bench.timetoloss.curve_worker"

@@ -9,22 +9,22 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from trainingkit.cli.train.elastic_job import ElasticJob
-from trainingkit.cli.train.host_record import HostRecord
-from trainingkit.cli.train.memory_kill import MemoryKills
-from trainingkit.cli.train.offer import Offer, shared_table
-from trainingkit.cli.train.restart import judge_elastic
-from trainingkit.cli.train.run import print_line
-from trainingkit.cluster.hosts.address import Address
-from trainingkit.cluster.hosts.channel import printable
-from trainingkit.cluster.hosts.join_server import JoinServer
-from trainingkit.cluster.membership.elastic import Elastic
+from trainingkit.cli.train.output import print_line
+from trainingkit.cluster.channel import printable
+from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.network import Address
 from trainingkit.cluster.rank import HostSlot
 from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.elastic import ElasticJob
+from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.lobby import JoinServer
+from trainingkit.launch.offer import Offer, shared_table
+from trainingkit.launch.supervisor import judge_elastic
+from trainingkit.launch.verdicts import MemoryKills
 
 
 def run_elastic_host(

@@ -12,17 +12,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from trainingkit.cli.train.checks import has_snapshots
 from trainingkit.cli.train.elastic_host import run_elastic_host
-from trainingkit.cli.train.host_record import HostRecord
-from trainingkit.cli.train.memory_kill import MemoryKills
-from trainingkit.cli.train.offer import Offer
-from trainingkit.cli.train.restart import Attempt, judge_launch, launch_workers, report_restart, stopped_by_signal
-from trainingkit.cli.train.run import conclude, ignore_stop_signals, print_line, report_changes
-from trainingkit.cluster.hosts.address import DEFAULT_PORT
-from trainingkit.cluster.hosts.channel import parse_body, printable
-from trainingkit.cluster.hosts.group import ANSWER_S, HostGroup
-from trainingkit.cluster.hosts.reachability import require_reachable
+from trainingkit.cli.train.output import conclude, ignore_stop_signals, print_line, report_changes
+from trainingkit.cluster.channel import parse_body, printable
+from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.cluster.rank import HostSlot
 from trainingkit.cluster.store import serve_store
 from trainingkit.config.changed_settings import SettingChange
@@ -33,6 +26,12 @@ from trainingkit.core import exitcodes, outcome
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.checks import has_snapshots
+from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
+from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.offer import Offer
+from trainingkit.launch.supervisor import Attempt, judge_launch, launch_workers, report_restart, stopped_by_signal
+from trainingkit.launch.verdicts import MemoryKills
 from trainingkit.recovery.history import read_history
 from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
@@ -220,7 +219,7 @@ class HostJob:
             group.abort()
         own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
         with ignore_stop_signals():
-            results = parse_body(list[_HostResult | None], group.all_gather(asdict(own), timeout_s=ANSWER_S))
+            results = parse_body(list[_HostResult | None], group.all_gather(asdict(own), timeout_s=GATHER_S))
         attempt = self._judge(results, host_of_rank)
         verdict = kills.explain_verdict(attempt.verdict, result.crashed)
         lost = {host for host in host_of_rank if results[host] is None}

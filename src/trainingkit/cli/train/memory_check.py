@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.worker_memory import PROCESS_BYTES, check_workers_fit
 from trainingkit.core.units import format_bytes, parse_bytes
 from trainingkit.device import find_cuda

@@ -1,24 +1,32 @@
-"""`Membership`: one worker's view of who belongs to the run."""
+"""One worker's view of who belongs to the run.
+
+`Elastic` holds the limits of a run whose members may change, and is how TrainingKit's launcher and its workers tell
+each other about it. `Membership` names silent peers, interrupts the collectives when a member is lost, and waits until
+the workers have agreed on a new roster.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import json
+import os
 import socket
 import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
 
 import torch
+from pydantic import TypeAdapter
 
-from trainingkit.cluster.group_sockets import GROUP_SOCKETS
-from trainingkit.cluster.groups import abort_collectives
-from trainingkit.cluster.hosts.address import Address
-from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.channel import printable
+from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.membership.elastic import Elastic
-from trainingkit.cluster.membership.heartbeats import Heartbeats, Peer
+from trainingkit.cluster.membership.liveness import Heartbeats, Peer
 from trainingkit.cluster.membership.roster import (
     Member,
     Phase,
@@ -29,11 +37,73 @@ from trainingkit.cluster.membership.roster import (
     next_status,
     was_dropped,
 )
+from trainingkit.cluster.network import Address
 from trainingkit.cluster.store import serve_store
-from trainingkit.cluster.torchprivate import TCPStore
+from trainingkit.compat.distributed import TCPStore
 from trainingkit.core.errors import ClusterError, PeerLost
+from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
 from trainingkit.device import is_gpu
+
+ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
+"""The environment variable that passes an `Elastic` to the workers, as JSON."""
+JOIN = "TRAININGKIT_JOIN"
+"""The environment variable that makes a script join a running job, at a member's IP:PORT."""
+
+
+@dataclass(frozen=True)
+class Elastic:
+    """Describes a run whose members may change.
+
+    Args:
+        max_hosts: 0 means no limit.
+        host_id: Equal for the workers of one launcher. Empty without TrainingKit's launcher.
+        join: The addresses of running members, for a worker that joins them.
+        reports: The folder in which workers leave reports for their launcher.
+    """
+
+    min_hosts: int = 1
+    max_hosts: int = 0
+    min_workers: int = 1
+    host_id: str = ""
+    join: tuple[Address, ...] = ()
+    reports: str = ""
+
+    @staticmethod
+    def from_environment() -> Elastic | None:
+        """Return what this worker's launcher has passed, if anything."""
+        return (
+            TypeAdapter(Elastic).validate_json(os.environ[ELASTIC_VARIABLE]) if ELASTIC_VARIABLE in os.environ else None
+        )
+
+    def environment(self) -> dict[str, str]:
+        """Return the variable from which `from_environment` reads this."""
+        return {ELASTIC_VARIABLE: json.dumps(asdict(self))}
+
+    def shortage(self, members: Sequence[Member]) -> str | None:
+        """Say why these members are too few to train, or return None."""
+        hosts = len({member.host_id for member in members})
+        for found, least, unit in ((hosts, self.min_hosts, "hosts"), (len(members), self.min_workers, "workers")):
+            if found < least:
+                return f"{found} of at least {least} {unit}"
+        return None
+
+    def has_room(self, members: Sequence[Member], joiner: Member) -> bool:
+        """Return whether `joiner` may be added to `members`."""
+        return not self.max_hosts or len({member.host_id for member in (*members, joiner)}) <= self.max_hosts
+
+    def report(self, kind: str, value: Any) -> None:
+        """Leave a JSON value for this worker's launcher, replacing the previous one of its kind."""
+        if self.reports:
+            with contextlib.suppress(OSError):
+                write_atomic(Path(self.reports, f"{os.getpid()}.{kind}"), json.dumps(value))
+
+    def read_report(self, pid: int, kind: str) -> Any:
+        """Return a worker's latest report of this kind, or None."""
+        with contextlib.suppress(OSError, ValueError):
+            return json.loads(Path(self.reports, f"{pid}.{kind}").read_bytes())
+        return None
+
 
 NAME_AFTER_S = 3.0
 """The silence after which a peer is named on screen."""

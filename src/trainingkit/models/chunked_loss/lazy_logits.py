@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from trainingkit.cluster.torchprivate import tree_flatten, tree_unflatten
+from trainingkit.compat.distributed import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.chunked_loss.cross_entropy import Projection, chunked_cross_entropy, fused_cross_entropy
 

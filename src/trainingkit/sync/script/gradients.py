@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.cluster.torchprivate import current_backward
+from trainingkit.compat.distributed import current_backward
 from trainingkit.sync.hooks import ModuleHook, register_step_hooks
 from trainingkit.sync.script.model import ScriptModel, local_shard
 

@@ -13,7 +13,7 @@ import time
 
 import torch
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.peak_memory import peak_bytes, process_bytes, reset_peak
 from trainingkit.device import allocated_bytes, empty_cache, reserved_bytes, unreserved_bytes
 

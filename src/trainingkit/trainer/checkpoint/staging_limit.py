@@ -6,7 +6,7 @@ import functools
 import math
 from collections.abc import Callable
 
-from trainingkit.cluster.staging_memory import staging_limit
+from trainingkit.cluster.machine import staging_limit
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
 from trainingkit.trainer.setup.session import Session

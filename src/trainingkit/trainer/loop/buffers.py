@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.torchprivate import copy_all
+from trainingkit.compat.distributed import copy_all
 from trainingkit.models.walk import Walk
 from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.control import detect_lost_peers

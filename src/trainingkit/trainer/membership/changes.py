@@ -20,10 +20,9 @@ from typing import Any, Protocol, TypeVar
 from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
-from trainingkit.cluster.hosts.address import Address
-from trainingkit.cluster.membership.elastic import JOIN
-from trainingkit.cluster.membership.membership import Dropped, Membership
+from trainingkit.cluster.membership.membership import JOIN, Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Roster
+from trainingkit.cluster.network import Address
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes

@@ -25,10 +25,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.membership.membership import Membership, own_store
 from trainingkit.cluster.membership.roster import Member, Status
-from trainingkit.cluster.torchprivate import PrefixStore, Store, TCPStore, detached_gloo_group
+from trainingkit.compat.distributed import PrefixStore, Store, TCPStore, detached_gloo_group
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.sync.residual_state import on_host

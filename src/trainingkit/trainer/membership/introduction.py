@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
-from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.channel import printable
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.codec import Codec

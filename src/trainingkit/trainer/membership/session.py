@@ -8,10 +8,10 @@ import datetime
 
 from trainingkit.cluster import groups
 from trainingkit.cluster.disks import detect_disks
-from trainingkit.cluster.group_sockets import GROUP_SOCKETS
+from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.membership.membership import Membership
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.torchprivate import PrefixStore, TCPStore
+from trainingkit.compat.distributed import PrefixStore, TCPStore
 from trainingkit.core.logging import restore_stdout
 from trainingkit.device import is_gpu
 from trainingkit.recovery.mirror import reconcile_folders

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from trainingkit.cluster.torchprivate import tree_leaves
+from trainingkit.compat.distributed import tree_leaves
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.trainer.memory.convolutions import ConvolutionCall, convolution_calls
 from trainingkit.trainer.memory.heap import Heap, NoHeap

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.cluster.torchprivate import never_compiled, tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.distributed import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.device import synchronize
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.parallel.module_state import ModuleState

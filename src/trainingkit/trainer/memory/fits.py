@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import torch
 
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import parse_bytes
 from trainingkit.device import unreserved_bytes

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from trainingkit.cluster.machine import has_fast_bf16
-from trainingkit.cluster.staging_memory import staging_limit
+from trainingkit.cluster.machine import has_fast_bf16, staging_limit
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers

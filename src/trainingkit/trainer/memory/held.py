@@ -7,8 +7,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.peak_memory import peak_bytes, process_bytes
-from trainingkit.cluster.staging_memory import staging_limit
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_memory

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.cluster.torchprivate import tree_leaves
+from trainingkit.compat.distributed import tree_leaves
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.trainer.memory.footprint import Footprint
 

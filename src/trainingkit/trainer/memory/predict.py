@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.allocator import return_free_pages
-from trainingkit.cluster.limits import available_memory
+from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.peak_memory import process_bytes
 from trainingkit.codec import Codec
 from trainingkit.config.compatibility import check_compatibility, checkpointing_mode

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.messages import broadcast_json
-from trainingkit.cluster.probe import probe_cluster
+from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.worker_memory import worker_bytes
 from trainingkit.config.compatibility import allows_layout

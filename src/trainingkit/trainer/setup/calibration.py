@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from trainingkit.cluster.hosts.channel import printable
+from trainingkit.cluster.channel import printable
 from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.records import StartRecord, StepRecord, read_records

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.probe_links import PairLink, ProbeEffort, measure_pair, share
+from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, gather_links, measure_pair
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, total_bytes
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named
@@ -42,7 +42,7 @@ def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[R
     for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
         if dist.get_rank(group) in pair:
             own += measure_pair(group, *pair, EFFORT)
-    return gpus, share(group, own)
+    return gpus, gather_links(group, own)
 
 
 def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:

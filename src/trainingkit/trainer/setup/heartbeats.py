@@ -11,16 +11,15 @@ from dataclasses import asdict
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.hosts.address import DEFAULT_PORT, parse_address
-from trainingkit.cluster.hosts.channel import parse_body
-from trainingkit.cluster.interface import VARIABLE, interface_variables, own_address
+from trainingkit.cluster.channel import parse_body
+from trainingkit.cluster.interface import GLOO_VARIABLE, interface_variables, own_address
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.membership.elastic import JOIN, Elastic
-from trainingkit.cluster.membership.membership import Membership, Notify
+from trainingkit.cluster.membership.membership import JOIN, Elastic, Membership, Notify
 from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.network import DEFAULT_PORT, parse_address
 from trainingkit.cluster.rank import OWN_LAUNCH, Place, find_place
 from trainingkit.cluster.rendezvous import Rendezvous
-from trainingkit.cluster.torchprivate import master_address
+from trainingkit.compat.distributed import master_address
 from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.recipe import KitConfig
 from trainingkit.core.errors import ConfigError
@@ -83,8 +82,8 @@ def joining_membership(config: KitConfig, elastic: Elastic, place: Place, device
 
 def _create(config: KitConfig, elastic: Elastic | None, place: Place, peer: str, device: torch.device) -> Membership:
     ip = own_address(peer)
-    if elastic is not None and VARIABLE not in os.environ:  # later groups meet at other hosts, or at this one
-        os.environ[VARIABLE] = interface_variables(ip)[VARIABLE]
+    if elastic is not None and GLOO_VARIABLE not in os.environ:  # later groups meet at other hosts, or at this one
+        os.environ[GLOO_VARIABLE] = interface_variables(ip)[GLOO_VARIABLE]
     is_joined_directly = elastic is not None and not elastic.host_id
     return Membership(
         ip,

@@ -12,7 +12,7 @@ import faulthandler
 import torch
 
 from trainingkit.cluster.groups import abort_collectives
-from trainingkit.cluster.peerwatch import lost_rank_error
+from trainingkit.cluster.membership.liveness import lost_rank_error
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
 

@@ -18,18 +18,15 @@ import torch.distributed as dist
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
-from trainingkit.cluster.group_sockets import GROUP_SOCKETS
-from trainingkit.cluster.groups import close_groups, new_group
+from trainingkit.cluster.groups import GROUP_SOCKETS, close_groups, new_group
 from trainingkit.cluster.interface import own_address
-from trainingkit.cluster.machine import has_fast_bf16, host_key
-from trainingkit.cluster.membership.elastic import Elastic
-from trainingkit.cluster.membership.membership import Membership
+from trainingkit.cluster.machine import has_fast_bf16, host_key, threads_per_worker
+from trainingkit.cluster.membership.liveness import PeerWatch
+from trainingkit.cluster.membership.membership import Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
-from trainingkit.cluster.peerwatch import PeerWatch
 from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks
-from trainingkit.cluster.threads import threads_per_worker
-from trainingkit.cluster.torchprivate import default_store, master_address
+from trainingkit.compat.distributed import default_store, master_address
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions, outcome, records
 from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.cluster.torchprivate import tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.distributed import tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.recompute import disable_kv_cache
 from trainingkit.precision.override import weights_in_fp32

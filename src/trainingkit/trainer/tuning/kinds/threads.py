@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.cluster.threads import usable_cores
+from trainingkit.cluster.machine import usable_cores
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.trainer.tuning.run_choice import RUN_CHOICES
 from trainingkit.tuning import Choice, Winner

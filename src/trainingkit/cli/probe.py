@@ -1,0 +1,158 @@
+"""`trainingkit probe`: measure hosts and links, print them with any outliers, and write cluster.toml."""
+
+from __future__ import annotations
+
+import json as json_module
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from trainingkit.cli.output import print_table
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.report.tables import Table
+
+
+def probe(
+    *, workers: int | None = None, output: Path = Path("cluster.toml"), json: Path | None = None, seconds: float = 60.0
+) -> int:
+    """Measure the machines of a cluster and the network between them, and write cluster.toml for `trainingkit plan`.
+
+    Started alone, it measures this host only. Start it with torchrun or srun to measure several hosts. It reports each
+    host's speed and memory, the bandwidth and latency between each pair, and hosts or links that are 1.5 times worse
+    than the median.
+
+    Examples:
+      trainingkit probe
+      trainingkit probe --workers 3 --output cluster.toml
+      torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit probe
+      trainingkit netlab --hosts 4 --links 100mbit,100mbit,20mbit,100mbit -- python -m trainingkit probe
+
+    Parameters
+    ----------
+    workers
+        Number of worker processes on this host.
+    output
+        Where to write the measurements, as TOML.
+    json
+        Where to write them as JSON as well.
+    seconds
+        How long to measure links; pairs that remain after this time are skipped.
+    """
+    from trainingkit.cluster.rank import find_place
+
+    place = find_place()
+    if workers is not None and place.alone:
+        return _print_and_save(_launch(workers, seconds), output, json)
+    from trainingkit.cluster.probe.inventory import probe as measure
+    from trainingkit.cluster.rendezvous import leave
+
+    table = measure(place, budget_s=seconds, join_s=60.0, timeout_s=120.0).table()
+    leave()
+    return _print_and_save(table, output, json) if place.rank == 0 else 0
+
+
+def _launch(workers: int, seconds: float) -> dict[str, Any]:
+    import tempfile
+
+    from trainingkit.cluster.machine import threads_per_worker
+    from trainingkit.core.errors import ClusterError
+    from trainingkit.launch.pool import launch
+
+    with tempfile.TemporaryDirectory(prefix="trainingkit-probe-") as folder:
+        file = Path(folder) / "inventory.json"
+        arguments = ("-m", "trainingkit.cluster.probe.inventory", str(file), str(seconds))
+        result = launch(arguments, workers=workers, threads=threads_per_worker(workers), grace_s=5.0)
+        if result.crashed or not file.exists():
+            how = (
+                ", ".join(f"rank {rank}: {end}" for rank, end in result.crashed.items())
+                or "no measurements were written"
+            )
+            raise ClusterError(
+                "The probe's workers failed.",
+                field="workers",
+                found=how,
+                expected="every worker to finish its measurements",
+                next_step="Try fewer workers; the full error is printed above.",
+            )
+        return json_module.loads(file.read_text(encoding="utf-8"))
+
+
+def _print_and_save(table: dict[str, Any], output: Path, json: Path | None) -> int:
+    from trainingkit.core import toml
+    from trainingkit.core.errors import ConfigError
+    from trainingkit.core.files import write_atomic
+
+    print_inventory(table)
+    try:
+        write_atomic(output, toml.dump(table))
+        if json is not None:
+            write_atomic(json, json_module.dumps(table, indent=1) + "\n")
+    except OSError as error:
+        raise ConfigError(
+            f"The measurements cannot be written: {error.strerror}.",
+            field="--output",
+            found=str(output if json is None else f"{output}, {json}"),
+            expected="a file name in a folder that can be written",
+            next_step="Make the folder, or choose another file.",
+        ) from error
+    sys.stdout.write(f"Written: {output}\n")
+    return 0
+
+
+def print_inventory(table: dict[str, Any]) -> None:
+    """Print the probe's results to stdout."""
+    print_table(_hosts(table["hosts"]))
+    ranks = [host["rank"] for host in table["hosts"]]
+    if table["links"]:
+        links = {(link["source"], link["target"]): link for link in table["links"]}
+        print_table(_matrix("Mbit/s, from row to column", ranks, links, _rate))
+        print_table(_matrix("Latency, one way", ranks, links, _latency))
+    if table["collectives"]:
+        print_table(_collectives(table["collectives"]))
+    for one, other in table["not_measured"]:
+        sys.stdout.write(f"Skipped ranks {one} and {other} for lack of time: raise --seconds.\n")
+    for sentence in table["odd"] or ["No host or link is unusually slow."] if len(ranks) > 2 else []:
+        sys.stdout.write(sentence + "\n")
+
+
+def _hosts(hosts: list[dict[str, Any]]) -> Table:
+    columns = ("rank", "host", "cores", "threads", "memory", "fp32 GFLOP/s", "bf16 GFLOP/s", "copy GB/s")
+    rows = tuple(
+        (
+            str(host["rank"]),
+            host["name"],
+            str(host["cores"]),
+            str(host["threads"]),
+            format_bytes(host["ram_bytes"]),
+            f"{host['gemm_fp32_gflops']:.4g}",
+            f"{host['gemm_bf16_gflops']:.4g}",
+            f"{host['copy_gb_per_s']:.3g}",
+        )
+        for host in hosts
+    )
+    return Table("Hosts", columns, rows)
+
+
+def _matrix(title: str, ranks: list[int], links: dict[tuple[int, int], Any], show: Callable[[Any], str]) -> Table:
+    rows = tuple(
+        (str(source), *(show(links[source, target]) if (source, target) in links else "-" for target in ranks))
+        for source in ranks
+    )
+    return Table(title, ("rank", *map(str, ranks)), rows)
+
+
+def _rate(link: dict[str, Any]) -> str:
+    return f"{link['bandwidth_bps'] / 1e6:.4g}"
+
+
+def _latency(link: dict[str, Any]) -> str:
+    return format_seconds(link["latency_s"])
+
+
+def _collectives(collectives: list[dict[str, Any]]) -> Table:
+    rows = tuple(
+        (format_bytes(each["n_bytes"]), format_seconds(each["seconds"]), f"{each['rate_bps'] / 1e6:.4g}")
+        for each in collectives
+    )
+    return Table("All-reduce by size", ("size", "time", "Mbit/s"), rows)

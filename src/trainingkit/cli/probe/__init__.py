@@ -1,1 +1,0 @@
-"""The `probe` command, which measures hosts and links and writes cluster.toml."""

@@ -1,0 +1,215 @@
+"""The options of `trainingkit train`, `join` and `resume`. The package `launch` does the work."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+
+def train(
+    recipe: str = "default",
+    *,
+    model: str | None = None,
+    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
+    validation_data: str | None = None,
+    task: str | None = None,
+    hosts: int | str = 1,
+    listen: str | None = None,
+    resume: Annotated[bool, Parameter(negative="")] = False,
+    workers: str | None = None,
+    grace: str | None = None,
+    plan: str | None = None,
+    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    dry_run: Annotated[bool, Parameter(negative="")] = False,
+    tune: Annotated[bool, Parameter(name="--tune", negative="--no-tune")] = True,
+) -> int:
+    """Train or fine-tune a model from a recipe, on one machine or several, and write an HTML report.
+
+    Under torchrun or srun, the command joins that job instead of starting workers.
+
+    Examples:
+      trainingkit train quickstart
+      trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
+      trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --hosts 2
+      trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
+      trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
+      trainingkit train my.toml --hosts 2:4
+      trainingkit train my.toml --workers 2:4 --grace 90s
+      trainingkit train my.toml --plan plan.toml
+      trainingkit train --data books/ --dry-run
+      srun trainingkit train my.toml --resume
+
+    Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by SIGTERM, SIGUSR1, Ctrl-C, or a file
+    named stop in the run folder).
+
+    Parameters
+    ----------
+    recipe
+        A TOML file or a bundled recipe: default (a small decoder trained on Python's source), quickstart (a smaller
+        one, with compression and a text sample), finetune (LoRA on a pretrained model), or datacentre,
+        lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links.
+    model
+        A pretrained model: a Hugging Face Hub name or a folder.
+    data
+        The training data: a file, a folder, a glob pattern or a Hub dataset. Repeat it to add local paths.
+    validation_data
+        Separate validation data. By default, a part of the training data is held out.
+    task
+        causal_lm, sft, masked_lm, text_classification, seq2seq or image_classification. By default, the task is
+        inferred from the model and the data's columns.
+    hosts
+        The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
+        With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
+    listen
+        With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
+    resume
+        Continue the run if it has a snapshot, and start it otherwise; useful for jobs that are requeued. The run folder
+        is run.folder, or runs/NAME with the recipe's name.
+    workers
+        Worker processes on this machine. Default: the number in your own recipe file, else one per GPU; without a GPU,
+        the bundled recipe's number, or one with --hosts. A range such as 2:4 starts four and continues with the
+        survivors when one dies, down to two.
+    grace
+        Time that workers get to finish a step and save after a signal before they are killed, such as 90s.
+    plan
+        A file from `trainingkit plan -o`, which sets workers, parallelism, batch size and gradient accumulation.
+    set_
+        Override a setting of the recipe, as section.key=value. May be repeated.
+    dry_run
+        Validate the input, print the resolved recipe and a summary of the model and data, and exit.
+    tune
+        Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
+        --no-tune uses fixed defaults.
+    """
+    from trainingkit.cli.recipe_options import (
+        grace_override,
+        host_options,
+        path_overrides,
+        plan_overrides,
+        workers_overrides,
+    )
+
+    multi_host = host_options(hosts, listen)
+    count = multi_host.count if multi_host else 1
+    from trainingkit.config.recipe import source_overrides
+    from trainingkit.launch.start import load_for_host, start_or_resume, start_run
+
+    overrides = [
+        *source_overrides(recipe, model=model, data=data),
+        *path_overrides({"data.validation_path": validation_data}),
+        *([] if task is None else [f"data.task={task}"]),
+        *plan_overrides(plan, count),
+        *workers_overrides(workers),
+        *grace_override(grace),
+        *([] if tune else ["run.tune=false"]),
+        *(set_ or []),
+    ]
+    if resume and not dry_run:
+        return start_or_resume(recipe, overrides, multi_host)
+    loaded = load_for_host(recipe, overrides, multi_host)
+    if dry_run:
+        from trainingkit.cli.train.dry_run import show
+
+        return show(loaded, hosts=count, resuming=resume)
+    return start_run(loaded, multi_host)
+
+
+def join(
+    address: str,
+    *,
+    model: str | None = None,
+    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
+    validation_data: str | None = None,
+    folder: Path | None = None,
+    workers: int | None = None,
+    allow_code: Annotated[bool, Parameter(negative="")] = False,
+    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+) -> int:
+    """Join a run that another machine started with `train --hosts N` or `resume --hosts N`.
+
+    Receives the recipe, shows it, and trains. No shared disk is needed: this machine gets its own run folder. It needs
+    its own copy of the data, which is looked for in the current folder and then at the first machine's path. A model
+    from the Hugging Face Hub is downloaded. The exit codes are those of `train`.
+
+    A run with `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep training while
+    this one starts and downloads the state.
+
+    Examples:
+      trainingkit join 192.168.1.10:29400
+      trainingkit join 192.168.1.10 --data /datasets/chats.jsonl --folder /scratch/my-run
+
+    Parameters
+    ----------
+    address
+        The address that a machine of the run printed, as IP[:PORT]. The default port is 29400.
+    model
+        The model's folder on this machine.
+    data
+        The data's location on this machine. If the run has several paths, repeat it for each, in the same order.
+    validation_data
+        The validation data's location on this machine.
+    folder
+        The run folder on this machine. Default: runs/NAME, with the first machine's run name.
+    workers
+        Worker processes on this machine. Default: one per GPU, or one without a GPU.
+    allow_code
+        Allow the received recipe to import and run Python code (model.ref, data.ref).
+    set_
+        Override a setting that may differ between machines, such as run.threads=8. May be repeated.
+    """
+    from trainingkit.cli.recipe_options import path_overrides, prepare_multi_host
+    from trainingkit.cluster.network import parse_address
+
+    parsed = parse_address(address, field="ADDRESS")
+    prepare_multi_host("join")
+    from trainingkit.launch.hosts import join_run
+
+    overrides = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
+    overrides += [] if workers is None else [f"workers={workers}"]
+    return join_run(parsed, [*overrides, *(set_ or [])], folder=folder, allow_code=allow_code)
+
+
+def resume(
+    run: Path,
+    *,
+    hosts: int | str = 1,
+    listen: str | None = None,
+    workers: str | None = None,
+    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+) -> int:
+    """Continue a run from its latest complete snapshot (checkpoint), at the same position in the data.
+
+    A damaged snapshot is reported, and the previous one is used. The number of workers or machines may change. Any
+    machine of a multi-host run can resume it. The exit codes are those of `train`.
+
+    Examples:
+      trainingkit resume runs/default-20261130-120000
+      trainingkit resume runs/default-20261130-120000 --set run.steps=800 --set snapshot.every=20
+      trainingkit resume runs/default-20261130-120000 --workers 3
+      trainingkit resume runs/finetune-20261130-120000 --hosts 2
+
+    Parameters
+    ----------
+    run
+        The run folder.
+    hosts
+        The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
+        With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
+    listen
+        With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
+    workers
+        Worker processes on this machine, as a number or a range such as 2:4 (see `train`). If the number changes, the
+        journal is not replayed.
+    set_
+        Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
+        or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
+    """
+    from trainingkit.cli.options import run_folder
+    from trainingkit.cli.recipe_options import host_options, workers_overrides
+
+    folder, multi_host = run_folder(run), host_options(hosts, listen)
+    from trainingkit.launch.start import resume_run
+
+    return resume_run(folder, [*workers_overrides(workers), *(set_ or [])], multi_host)

@@ -1,0 +1,283 @@
+"""Measure links through torch.distributed: each pair of ranks, and all-reduces by message size.
+
+Latency is half the median round trip of 8 bytes. The receiver times only the second half of a long transfer, which
+excludes the effect of buffers and token-bucket bursts.
+
+`measure_links` measures one pair at a time, thoroughly. `probe_islands` spends a few milliseconds on each pair and
+measures disjoint pairs concurrently, so that pairs that share a link compete for it, as they do in training.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import statistics
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands, find_islands, transfer_seconds
+from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.messages import max_over_ranks
+
+PINGS = 12
+BLOCKS = 8
+FIRST_BYTES = 256 << 10
+MOST_BYTES = 64 << 20
+ENOUGH_S = 0.3
+LONG_TRANSFERS = 3
+COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
+COLLECTIVE_TRIES = 3
+COLLECTIVE_LIMIT_S = 3.0
+
+
+@dataclass(frozen=True)
+class ProbeEffort:
+    """Controls how thoroughly one pair is measured.
+
+    Args:
+        pings: The number of round trips, including two for warm-up.
+        first_bytes, most_bytes: The initial and maximum transfer size.
+        enough_s: The size stops doubling once a transfer takes this long.
+        transfers: The number of transfers at the final size. The fastest is used.
+    """
+
+    pings: int = PINGS
+    first_bytes: int = FIRST_BYTES
+    most_bytes: int = MOST_BYTES
+    enough_s: float = ENOUGH_S
+    transfers: int = LONG_TRANSFERS
+
+
+THOROUGH = ProbeEffort()
+
+
+@dataclass(frozen=True)
+class PairLink:
+    """The measured link from rank `source` to rank `target`."""
+
+    source: int
+    target: int
+    latency_s: float
+    bandwidth_bps: float
+
+
+@dataclass(frozen=True)
+class AllReduceTiming:
+    """The median time of an all-reduce of `n_bytes`, and its throughput in bits per second."""
+
+    n_bytes: int
+    seconds: float
+    rate_bps: float
+
+
+def measure_links(group: dist.ProcessGroup, *, budget_s: float) -> tuple[list[PairLink], list[tuple[int, int]]]:
+    """Measure all pairs in both directions. All ranks must call this.
+
+    Args:
+        budget_s: No new pair is started after this many seconds.
+
+    Returns:
+        The measurements, which are equal on all ranks, and the pairs that were skipped.
+    """
+    rank, ranks = dist.get_rank(group), dist.get_world_size(group)
+    pairs = [(a, b) for a in range(ranks) for b in range(a + 1, ranks)]
+    own: list[PairLink] = []
+    left: list[tuple[int, int]] = []
+    began_s = time.monotonic()
+    for one, other in pairs:
+        if max_over_ranks(group, time.monotonic() - began_s)[0] > budget_s:
+            left.append((one, other))
+            continue
+        if rank in (one, other):
+            own += measure_pair(group, one, other, THOROUGH)
+    return gather_links(group, own), left
+
+
+def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
+    """Time fp32 all-reduces of increasing size, skipping those that would take too long. All ranks must call this."""
+    found: list[AllReduceTiming] = []
+    for n_bytes in COLLECTIVE_BYTES:
+        if found and COLLECTIVE_TRIES * found[-1].seconds * n_bytes / found[-1].n_bytes > COLLECTIVE_LIMIT_S:
+            break
+        values = torch.ones(n_bytes // 4)
+        tries = [_timed_all_reduce(group, values) for _ in range(COLLECTIVE_TRIES)]
+        seconds = max_over_ranks(group, statistics.median(tries))[0]
+        found.append(AllReduceTiming(n_bytes, seconds, 8 * n_bytes / seconds))
+    return found
+
+
+def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
+    """Measure both directions between two ranks, and return the incoming one. Both ranks must call this."""
+    rank = dist.get_rank(group)
+    first = rank == one
+    peer = other if first else one
+    latency_s = _ping(group, peer, effort.pings) if first else _pong(group, peer, effort.pings)
+    links = []
+    for source, target in ((one, other), (other, one)):
+        if rank == source:
+            _send_until_enough(group, target, effort)
+        else:
+            links.append(PairLink(source, target, latency_s, _receive_until_enough(group, source, effort)))
+    return links
+
+
+def _ping(group: dist.ProcessGroup, peer: int, pings: int) -> float:
+    """Measure half the median round trip, and send the result to the peer."""
+    byte = torch.zeros(1, dtype=torch.float64)
+    trips = []
+    for _ in range(pings):
+        before = time.perf_counter()
+        dist.send(byte, group=group, group_dst=peer)
+        dist.recv(byte, group=group, group_src=peer)
+        trips.append(time.perf_counter() - before)
+    latency_s = statistics.median(trips[2:]) / 2
+    dist.send(torch.tensor([latency_s], dtype=torch.float64), group=group, group_dst=peer)
+    return latency_s
+
+
+def _pong(group: dist.ProcessGroup, peer: int, pings: int) -> float:
+    value = torch.zeros(1, dtype=torch.float64)
+    for _ in range(pings):
+        dist.recv(value, group=group, group_src=peer)
+        dist.send(value, group=group, group_dst=peer)
+    dist.recv(value, group=group, group_src=peer)
+    return float(value)
+
+
+def _send_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> None:
+    """Send transfers of the sizes that the receiver asks for; zero ends it."""
+    wanted = torch.tensor([effort.first_bytes])
+    while n_bytes := int(wanted):
+        block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
+        for _ in range(BLOCKS):
+            dist.send(block, group=group, group_dst=peer)
+        dist.recv(wanted, group=group, group_src=peer)
+
+
+def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> float:
+    """Double the transfer size until it can be timed, and return the best rate in bits per second."""
+    n_bytes, rates = effort.first_bytes, list[float]()
+    while n_bytes:
+        later_s = _receive(group, peer, n_bytes)
+        if 2 * later_s >= effort.enough_s or n_bytes >= effort.most_bytes:
+            rates.append(4 * n_bytes / max(later_s, 1e-9))
+            n_bytes = 0 if len(rates) == effort.transfers else n_bytes
+        else:
+            n_bytes *= 2
+        dist.send(torch.tensor([n_bytes]), group=group, group_dst=peer)
+    return max(rates)
+
+
+def _receive(group: dist.ProcessGroup, peer: int, n_bytes: int) -> float:
+    """Receive one transfer and return the duration of its second half."""
+    block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
+    times = []
+    for _ in range(BLOCKS):
+        dist.recv(block, group=group, group_src=peer)
+        times.append(time.perf_counter())
+    return times[-1] - times[BLOCKS // 2 - 1]
+
+
+def _timed_all_reduce(group: dist.ProcessGroup, values: torch.Tensor) -> float:
+    before = time.perf_counter()
+    dist.all_reduce(values, group=group)
+    return time.perf_counter() - before
+
+
+def gather_links(group: dist.ProcessGroup, own: list[PairLink]) -> list[PairLink]:
+    """Gather all links on every rank through a [ranks, ranks, 2] table, in which each receiver fills its entries."""
+    ranks = dist.get_world_size(group)
+    table = torch.zeros(ranks, ranks, 2, dtype=torch.float64)
+    for link in own:
+        table[link.source, link.target] = torch.tensor([link.latency_s, link.bandwidth_bps], dtype=torch.float64)
+    dist.all_reduce(table, group=group)
+    found = []
+    for source in range(ranks):
+        for target in range(ranks):
+            latency_s, bandwidth_bps = table[source, target].tolist()
+            if bandwidth_bps > 0:
+                found.append(PairLink(source, target, latency_s, bandwidth_bps))
+    return found
+
+
+QUICK = ProbeEffort(pings=5, first_bytes=32 << 10, most_bytes=1 << 20, enough_s=0.04, transfers=2)
+SWEEPS = 3
+BUDGET_S = 15.0
+"""The time limit of the probe. If it is exceeded, all ranks are treated as one island."""
+
+
+def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
+    """Measure the links and group the ranks into islands. All ranks must call this, and get the same result.
+
+    Args:
+        group: A Gloo group that is not in use during the call.
+    """
+    ranks = dist.get_world_size(group)
+    if ranks < FEWEST_RANKS:
+        return DetectedIslands(Islands.flat(ranks), f"{ranks} ranks are too few for islands of several ranks each")
+    if _on_one_host(group):
+        return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
+    links = measure_quickly(group, budget_s=BUDGET_S)
+    if links is None:
+        return DetectedIslands(Islands.flat(ranks), f"the links are too slow to be measured within {BUDGET_S:g} s")
+    return find_islands(cost_matrix(links, ranks))
+
+
+def measure_quickly(group: dist.ProcessGroup, *, budget_s: float) -> list[PairLink] | None:
+    """Measure all pairs repeatedly in both directions, or return None on timeout. All ranks must call this."""
+    rank, ranks = dist.get_rank(group), dist.get_world_size(group)
+    began_s = time.monotonic()
+    own: list[PairLink] = []
+    for pairs in SWEEPS * tournament(ranks):
+        if max_over_ranks(group, time.monotonic() - began_s)[0] > budget_s:
+            return None
+        for one, other in pairs:
+            if rank in (one, other):
+                own += measure_pair(group, one, other, QUICK)
+    return gather_links(group, best_measurements(own))
+
+
+def best_measurements(links: Sequence[PairLink]) -> list[PairLink]:
+    """Keep the lowest latency and highest bandwidth seen in each direction, since noise only slows a link down."""
+    found: dict[tuple[int, int], PairLink] = {}
+    for link in links:
+        way = (link.source, link.target)
+        seen = found.get(way, link)
+        latency_s = min(seen.latency_s, link.latency_s)
+        found[way] = PairLink(*way, latency_s, max(seen.bandwidth_bps, link.bandwidth_bps))
+    return list(found.values())
+
+
+def cost_matrix(links: Sequence[PairLink], ranks: int) -> list[list[float]]:
+    """Return the [ranks][ranks] matrix of `transfer_seconds`, with zeros on the diagonal."""
+    table = [[0.0] * ranks for _ in range(ranks)]
+    for link in links:
+        table[link.source][link.target] = transfer_seconds(link.latency_s, link.bandwidth_bps)
+    return table
+
+
+def tournament(ranks: int) -> list[list[tuple[int, int]]]:
+    """Schedule all pairs in the fewest rounds, with each rank in at most one pair per round (circle method).
+
+    >>> tournament(4)
+    [[(0, 3), (1, 2)], [(0, 2), (1, 3)], [(0, 1), (2, 3)]]
+    """
+    seats = list(range(ranks + ranks % 2))
+    turns = []
+    for _ in range(len(seats) - 1):
+        half = len(seats) // 2
+        pairs = zip(seats[:half], reversed(seats[half:]), strict=True)
+        turns.append([(min(pair), max(pair)) for pair in pairs if max(pair) < ranks])
+        seats = [seats[0], seats[-1], *seats[1:-1]]
+    return turns
+
+
+def _on_one_host(group: dist.ProcessGroup) -> bool:
+    name = hashlib.sha256(host_key().encode()).digest()
+    own = torch.frombuffer(bytearray(name[:8]), dtype=torch.int64)
+    everybody = [torch.zeros_like(own) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(everybody, own, group=group)
+    return len({int(each) for each in everybody}) == 1

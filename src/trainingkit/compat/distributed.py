@@ -1,0 +1,210 @@
+"""Wrappers for private PyTorch APIs, with fallbacks for versions that lack them.
+
+TrainingKit supports PyTorch 2.11 and later. The private methods of DistributedDataParallel are in `sync/reducer.py`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import functools
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch._C._distributed_c10d import GradBucket, PrefixStore, Store, TCPStore
+from torch._C._distributed_c10d import _broadcast_coalesced as broadcast_coalesced
+from torch._C._distributed_c10d import _register_comm_hook as register_comm_hook
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.launcher.api import LaunchConfig
+
+__all__ = [
+    "GradBucket",
+    "PrefixStore",
+    "Store",
+    "TCPStore",
+    "broadcast_coalesced",
+    "copy_all",
+    "cuda_lost_in_fork",
+    "current_backward",
+    "default_device_is_set",
+    "default_store",
+    "detached_gloo_group",
+    "forget_meshes",
+    "launch_config",
+    "master_address",
+    "nccl_backends",
+    "nccl_group_call",
+    "norms",
+    "register_comm_hook",
+    "replace_worker_popen",
+    "reset_group_names",
+    "root_mesh",
+    "set_group_timeout",
+    "tree_flatten",
+    "tree_leaves",
+    "tree_unflatten",
+]
+"""The classes have public names in `torch.distributed`, which type checkers do not find."""
+
+
+def current_backward() -> int:
+    """Return the unique ID of the backward pass running on this thread, or -1 outside backward."""
+    return torch._C._current_graph_task_id()
+
+
+def norms(tensors: list[torch.Tensor]) -> list[float]:
+    """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
+    found = getattr(torch, "_foreach_norm", lambda each: [torch.linalg.vector_norm(tensor) for tensor in each])(tensors)
+    return torch.stack(tuple(found)).tolist()
+
+
+def multiply(tensors: list[torch.Tensor], factors: Sequence[float]) -> None:
+    """Multiply each tensor by its factor in place, using a foreach kernel if available."""
+    together = getattr(torch, "_foreach_mul_", None)
+    if together is not None and tensors:
+        together(tensors, list(factors))
+        return
+    for tensor, factor in zip(tensors, factors, strict=True):
+        tensor.mul_(factor)
+
+
+def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
+    """Copy each source into its target, using a foreach kernel if available."""
+    together = getattr(torch, "_foreach_copy_", None)
+    if together is not None and sources:
+        together(targets, sources)
+        return
+    for source, target in zip(sources, targets, strict=True):
+        target.copy_(source)
+
+
+def default_device_is_set() -> bool:
+    """Return whether a default device may be set. This is much faster than `torch.get_default_device`.
+
+    Returns True if this PyTorch version cannot tell.
+    """
+    return bool(_function_modes())
+
+
+_function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
+
+
+def default_store() -> Store:
+    """Return the store of the default process group, which `attach` needs in order to join a script's job."""
+    from torch.distributed.distributed_c10d import _get_default_store
+
+    return _get_default_store()
+
+
+def master_address(store: Store) -> str:
+    """Return the host that serves a store, or "" for a file store.
+
+    On PyTorch versions without `underlying_store`, the result is always "" and Gloo selects its own interface.
+    """
+    while (inner := getattr(store, "underlying_store", None)) is not None:
+        store = inner
+    return str(getattr(store, "host", ""))
+
+
+def forget_meshes() -> None:
+    """Clear DTensor's sharding caches, which are keyed by mesh shape only.
+
+    Otherwise, a process whose rank changes in its next process group would keep using its old shards.
+    """
+    from torch.distributed.tensor import DTensor
+
+    dispatcher: Any = getattr(DTensor, "_op_dispatcher", None)
+    if dispatcher is not None:
+        dispatcher.sharding_propagator.propagate_op_sharding.cache_clear()
+    getattr(torch._C, "_clear_DTensor_sharding_propagator_cache", lambda: None)()
+
+
+def root_mesh(mesh: DeviceMesh) -> DeviceMesh:
+    """Return the mesh from which a submesh such as `mesh["shard"]` was sliced, or the mesh itself."""
+    return getattr(mesh, "_get_root_mesh", lambda: mesh)()
+
+
+def set_group_timeout(group: ProcessGroup, timeout_s: float) -> None:
+    """Set the timeout of a group that PyTorch created, for example in `init_device_mesh`."""
+    from torch.distributed import distributed_c10d
+
+    distributed_c10d._set_pg_timeout(datetime.timedelta(seconds=timeout_s), group)
+
+
+def detached_gloo_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:
+    """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
+    from torch._C._distributed_c10d import ProcessGroupGloo
+
+    group: Any = ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s))
+    group._set_default_timeout(datetime.timedelta(seconds=timeout_s))
+    return group
+
+
+def reset_group_names() -> None:
+    """Restart the counter from which groups get their store keys. A failed `init_process_group` leaves it raised."""
+    from torch.distributed.distributed_c10d import _world
+
+    _world.group_count = 0
+
+
+def nccl_backends(device: torch.device) -> list[Any]:
+    """Return the NCCL backend of each of this process's groups that has one, newest first."""
+    from torch.distributed.distributed_c10d import _world
+
+    groups = [group for group, config in list(_world.pg_backend_config.items()) if "nccl" in config]
+    return [group._get_backend(device) for group in reversed(groups)]
+
+
+@contextlib.contextmanager
+def nccl_group_call(backends: Sequence[Any]) -> Iterator[None]:
+    """Enclose this thread's NCCL calls in `ncclGroupStart` and `ncclGroupEnd`, if a backend exposes them."""
+    backend = next((each for each in backends if hasattr(each, "_group_start")), None)
+    with contextlib.ExitStack() as stack:
+        if backend is not None:
+            backend._group_start()
+            stack.callback(backend._group_end)
+        yield
+
+
+def launch_config(*, shutdown_timeout: int, **settings: Any) -> LaunchConfig:
+    """Build the `LaunchConfig` of an elastic launch.
+
+    Args:
+        shutdown_timeout: Seconds between a signal and SIGKILL. PyTorch 2.11 ignores it and always waits 30 s.
+    """
+    from torch.distributed.launcher.api import LaunchConfig
+
+    if any(field.name == "shutdown_timeout" for field in dataclasses.fields(LaunchConfig)):
+        settings["shutdown_timeout"] = shutdown_timeout
+    return LaunchConfig(**settings)
+
+
+@contextlib.contextmanager
+def replace_worker_popen(popen: Callable[..., Any]) -> Iterator[None]:
+    """Make torchrun's subprocess handler call `popen(Popen, args, **options)` instead of `Popen(args, **options)`."""
+    from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
+
+    names: Any = vars(subprocess_handler)
+    original = names.get("Popen", subprocess.Popen)
+    names["Popen"] = functools.partial(popen, original)
+    try:
+        yield
+    finally:
+        names["Popen"] = original
+
+
+def cuda_lost_in_fork() -> bool:
+    """Return whether this process is a fork of one that had initialized CUDA, and therefore cannot use it."""
+    return bool(getattr(torch._C, "_cuda_isInBadFork", bool)())
+
+
+def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorate a function like `torch.compiler.disable`, but import Dynamo only when it is first called."""
+    return torch._disable_dynamo(function)  # pyright: ignore[reportPrivateImportUsage]

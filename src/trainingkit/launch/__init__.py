@@ -1,0 +1,1 @@
+"""Start a run's workers on one host or several, and supervise them until the run ends."""

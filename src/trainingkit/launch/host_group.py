@@ -1,0 +1,270 @@
+"""The launchers of a running job, and the check that their hosts can reach each other.
+
+Launchers keep their connections to the coordinator (see `lobby`), and send two kinds of messages in both directions:
+
+    gather    worker counts before each launch, outcomes after it
+    abort     a host's workers have failed
+
+Workers do not use these connections; they communicate through torch.distributed. Before they start, `require_reachable`
+checks that every host can connect to every other on the interface that its workers will use, and explains failures.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import queue
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from trainingkit.cluster.channel import CLOSED, Channel, Message, parse_body
+from trainingkit.cluster.interface import GLOO_VARIABLE, interface_address
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.probe.tcp import LinkServer, translated_address
+from trainingkit.core.errors import ClusterError
+
+GATHER_S = 60.0
+"""How long a launcher waits for the other launchers before and after a launch."""
+ABORT_DELAY_S = 10.0
+"""Time that workers get to report a failure on another host themselves, before their launcher kills them."""
+
+
+class HostGroup:
+    """Exchanges JSON values between launchers through the coordinator. Use it from one thread at a time.
+
+    Args:
+        index: This host's position in `names`. The coordinator is 0.
+        names: The name and IP address of each host, for messages.
+        channels: On the coordinator, the channels to hosts 1, 2, ...; elsewhere, the one to the coordinator.
+        local_ip: This host's address, if it is the only host and has no channels.
+    """
+
+    def __init__(
+        self,
+        index: int,
+        names: Sequence[str],
+        channels: Sequence[Channel],
+        inbox: queue.Queue[Message],
+        local_ip: str = "",
+    ) -> None:
+        self.index = index
+        self.names = tuple(names)
+        self.local_ip = channels[0].local_ip if channels else local_ip
+        self.coordinator_ip = channels[0].peer_ip if index else self.local_ip
+        self._channels = tuple(channels)
+        self._inbox = inbox
+        self._values: dict[Channel, Any] = {}
+        self._disconnected_at: dict[Channel, float] = {}
+        self._aborted_at = math.inf
+
+    def all_gather(self, value: Any, *, timeout_s: float) -> list[Any]:
+        """Return every host's value, with None for hosts that disconnected or did not answer in time."""
+        if self.index == 0:
+            values = [value, *self._collect(timeout_s)]
+            self._send("gather", values)
+        else:
+            self._send("gather", value)
+            (answer,) = self._collect(2 * timeout_s)  # the coordinator may itself be waiting for a lost host
+            alone = [value if index == self.index else None for index in range(len(self.names))]
+            values = parse_body(list[Any], answer or alone)
+        self._aborted_at = math.inf
+        return values
+
+    def gather_from_all(self, value: Any, *, among: Sequence[int] | None = None) -> list[Any]:
+        """Return every host's value. Raise `ClusterError` if any host, or one `among` those given, does not answer."""
+        values = self.all_gather(value, timeout_s=GATHER_S)
+        if among is not None and self.index == 0:  # hosts that a restart leaves out no longer count as disconnected
+            for host in set(range(1, len(values))) - set(among):
+                self._disconnected_at[self._channels[host - 1]] = math.inf
+        if lost := [host for host in among or range(len(values)) if values[host] is None]:
+            raise ClusterError(
+                f"Lost the connection to {self.names[min(lost)]}.",
+                next_step="Check that host's output and the network, then start again on all hosts.",
+            )
+        return values
+
+    def abort(self) -> None:
+        """Tell all hosts that the current launch has failed, so that their workers do not wait for a timeout."""
+        if self._aborted_at == math.inf:
+            self._aborted_at = time.monotonic()
+            self._send("abort", None)
+
+    def should_kill_workers(self, grace_s: float) -> bool:
+        """Return whether this host's workers have outlived a failure on another host.
+
+        Args:
+            grace_s: Time to wait after a launcher disconnects. Its workers may still be saving a snapshot.
+        """
+        while self._receive(0.0):
+            pass
+        disconnected_at = min(self._disconnected_at.values(), default=math.inf)
+        return time.monotonic() > min(self._aborted_at + ABORT_DELAY_S, disconnected_at + grace_s)
+
+    def _send(self, kind: str, body: Any) -> None:
+        for channel in self._channels:
+            channel.send(kind, body)
+
+    def _collect(self, timeout_s: float) -> list[Any]:
+        deadline = time.monotonic() + timeout_s
+        while set(self._channels) - self._values.keys() - self._disconnected_at.keys():
+            if not self._receive(max(0.0, deadline - time.monotonic())):
+                break
+        return [self._values.pop(channel, None) for channel in self._channels]
+
+    def _receive(self, timeout_s: float) -> bool:
+        """Handle one message. Return False if none arrived in time."""
+        try:
+            sender, kind, body = self._inbox.get(timeout=timeout_s)
+        except queue.Empty:
+            return False
+        if sender not in self._channels:
+            return True
+        if kind == "gather":
+            self._values[sender] = body
+        elif kind == "abort":
+            self._aborted_at = min(self._aborted_at, time.monotonic())
+            if self.index == 0:
+                self._send("abort", None)
+        elif kind == CLOSED:
+            self._disconnected_at.setdefault(sender, time.monotonic())
+        return True
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A diagnosed problem.
+
+    Args:
+        kind: A stable identifier for scripts, such as "nat".
+        fatal: Whether training cannot work. Other findings are warnings.
+    """
+
+    kind: str
+    problem: str
+    next_step: str
+    fatal: bool = True
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """Where a host answers link tests.
+
+    Args:
+        address: None if the host cannot listen on `forced_interface`.
+        forced_interface: The interface in GLOO_SOCKET_IFNAME, if it is not the one over which the host joined.
+    """
+
+    address: Address | None
+    token: str = ""
+    forced_interface: str = ""
+
+
+@dataclass(frozen=True)
+class Connection:
+    """The result of connecting from host `source` to host `target`.
+
+    Args:
+        error: Empty if the connection succeeded.
+        translated: The address to which NAT translated the source's, if any.
+    """
+
+    source: int
+    target: int
+    error: str = ""
+    translated: str = ""
+
+
+def require_reachable(group: HostGroup) -> None:
+    """Raise the same `ClusterError` on all hosts unless each can connect to all others. All hosts must call this."""
+    with open_endpoints(group) as endpoints:
+        findings = diagnose_connections(group.names, endpoints, connect_all(group, endpoints))
+    if findings:
+        raise ClusterError(
+            "\n".join(finding.problem for finding in findings),
+            next_step=" ".join(dict.fromkeys(finding.next_step for finding in findings))
+            + f" Check the result with `trainingkit doctor --hosts {len(group.names)}`.",
+        )
+
+
+@contextlib.contextmanager
+def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
+    """Answer link tests on this host, and yield the endpoints of all hosts."""
+    forced = os.environ.get(GLOO_VARIABLE, "").partition(",")[0]
+    ip = interface_address(forced) if forced else group.local_ip
+    with contextlib.ExitStack() as stack:
+        own = Endpoint(None, forced_interface=forced)
+        if ip is not None:
+            with contextlib.suppress(OSError):  # reported on all hosts, as an endpoint without an address
+                server = stack.enter_context(contextlib.closing(LinkServer(ip)))
+                own = Endpoint(server.address, server.token, "" if ip == group.local_ip else forced)
+        yield parse_body(list[Endpoint], group.gather_from_all(asdict(own)))
+
+
+def connect_all(group: HostGroup, endpoints: Sequence[Endpoint]) -> list[Connection]:
+    """Connect to all other hosts at once, and return the results of all hosts."""
+
+    def connect(target: int) -> Connection:
+        endpoint = endpoints[target]
+        if endpoint.address is None:
+            return Connection(group.index, target, error="not listening")
+        try:
+            return Connection(group.index, target, translated=translated_address(endpoint.address, endpoint.token))
+        except OSError as error:
+            return Connection(group.index, target, error=error.strerror or str(error))
+
+    targets = [index for index in range(len(endpoints)) if index != group.index]
+    with ThreadPoolExecutor(len(targets)) as pool:
+        own = [asdict(connection) for connection in pool.map(connect, targets)]
+    return [each for row in parse_body(list[list[Connection]], group.gather_from_all(own)) for each in row]
+
+
+def diagnose_connections(
+    names: Sequence[str], endpoints: Sequence[Endpoint], connections: Sequence[Connection]
+) -> list[Finding]:
+    """Return one finding for each host that another host cannot reach."""
+    findings = []
+    for host, (name, endpoint) in enumerate(zip(names, endpoints, strict=True)):
+        failed = [each for each in connections if each.target == host and each.error]
+        if not failed:
+            continue
+        sources = ", ".join(names[each.source] for each in failed)
+        translated = next((each.translated for each in connections if each.source == host and each.translated), "")
+        failure = f"{sources} cannot connect to {name} at {endpoint.address} ({failed[0].error})."
+        findings.append(_explain(name, endpoint, failure, translated))
+    return findings
+
+
+def unusable_interface(host: str, interface: str) -> Finding:
+    """Return the finding for an interface that is missing or has no address."""
+    return Finding(
+        "interface",
+        f"{host} cannot listen on the interface {interface or 'over which it joined'}.",
+        f"Unset {GLOO_VARIABLE} there, or set it to an active interface with an IP address.",
+    )
+
+
+def _explain(host: str, endpoint: Endpoint, failure: str, translated: str) -> Finding:
+    if endpoint.address is None:
+        return unusable_interface(host, endpoint.forced_interface)
+    if endpoint.forced_interface:
+        return Finding(
+            "interface",
+            f"{failure} That address belongs to the interface {endpoint.forced_interface}, which {GLOO_VARIABLE} selects.",
+            f"Unset {GLOO_VARIABLE} on {host}, or set it to an interface that the other hosts can reach.",
+        )
+    if translated:
+        return Finding(
+            "nat",
+            f"{failure} That host is behind NAT: its connections arrive from {translated}.",
+            "Connect the hosts with WireGuard or Tailscale, and pass the first host's tunnel address to --listen. "
+            "Start containers with --network host.",
+        )
+    return Finding(
+        "blocked",
+        f"{failure} A firewall blocks the port, or there is no route.",
+        "Allow all TCP ports between the hosts, in both directions: Gloo and NCCL listen on random ports.",
+    )

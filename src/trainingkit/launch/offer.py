@@ -1,0 +1,167 @@
+"""The recipe that the first host offers, and how `join` adapts it to its own host.
+
+A received recipe is not trusted. It cannot choose where this host writes, and it cannot run code without permission.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from trainingkit.cluster.network import Address
+from trainingkit.config.changed_settings import LOCKED, find_resume_rule
+from trainingkit.config.local_settings import (
+    as_overrides,
+    find_moved,
+    flatten,
+    input_exists,
+    input_paths,
+    setting_of,
+    with_inputs_at,
+)
+from trainingkit.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
+from trainingkit.core import toml
+from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
+from trainingkit.launch.checks import folder_taken, has_snapshots
+from trainingkit.trainer.setup.agreement import settings_fingerprint
+
+_NEVER_TAKEN = ("workers", "trackers")
+_KEPT_ON_RESUME = (
+    "run.threads",
+    "run.device",
+    "batch.threads",
+    "batch.depth",
+    "memory.budget",
+    "snapshot.keep",
+    "snapshot.staging",
+)
+_CODE_KEYS = ("ref", "trust_remote_code")
+_PATH_OPTIONS = {
+    "data.path": "--data ",
+    "data.extra_paths": "--data FIRST_PATH --data ",
+    "data.validation_path": "--validation-data ",
+    "model.path": "--model ",
+}
+
+
+@dataclass(frozen=True)
+class Offer:
+    """What the first host sends to each joining host.
+
+    Args:
+        recipe: The resolved recipe, with the first host's absolute paths.
+        run_name: The name of the run folder, without its location.
+        resuming: Whether existing snapshots are continued instead of refused.
+        min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number.
+        members: If the run is already training, the addresses of its workers.
+    """
+
+    recipe: dict[str, Any]
+    run_name: str
+    launch_id: str
+    resuming: bool
+    min_hosts: int = 0
+    max_hosts: int = 0
+    members: list[Address] = field(default_factory=list)
+
+
+def shared_table(recipe: Recipe) -> dict[str, Any]:
+    """Return the resolved recipe without the settings that stay on this host. Tracker URIs may contain passwords."""
+    return {key: value for key, value in tomllib.loads(resolved_text(recipe)).items() if key not in _NEVER_TAKEN}
+
+
+def local_run_folder(offer: Offer, folder: Path | None) -> RunFolder:
+    """Return `folder`, or runs/NAME with the offered name. Refuse it if a new run would overwrite snapshots."""
+    name = offer.run_name
+    if folder is None and (not name or name.startswith(".") or "/" in name or not name.isprintable()):
+        raise ConfigError(
+            "The run's name cannot be used as a folder name.",
+            field="--folder",
+            found=repr(name),
+            next_step="Choose the run folder with --folder PATH.",
+        )
+    run = RunFolder((folder or Path("runs", name)).absolute())
+    if has_snapshots(run) and not offer.resuming:
+        raise folder_taken(run, option="--folder")
+    return run
+
+
+def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allow_code: bool) -> Recipe:
+    """Adapt the offered recipe to this host. A resumed run keeps this host's paths, resources and trackers.
+
+    Raises:
+        ConfigError: If the recipe names Python code without `allow_code`, or an input is missing on this host.
+        RunFolderError: If `run` holds a different run.
+    """
+    if not allow_code:
+        _refuse_code(offer.recipe)
+    resumed = has_snapshots(run) and run.recipe.is_file()
+    stored = toml.apply_overrides(toml.load(run.recipe), as_saved(run)) if resumed else {}
+    table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_TAKEN}
+    table |= {key: stored[key] for key in _NEVER_TAKEN if key in stored}
+    kept = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
+    typed = flatten(toml.apply_overrides({}, overrides))
+    previous = input_paths(stored)
+    if "data.path" in typed:  # `--data` names all of this host's data
+        table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
+    per_host = bool(flatten(table).get("data.per_host"))
+    inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in typed}
+    found = {key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()}
+    kept |= with_inputs_at(table, found)
+    for section in ("model", "data"):
+        key = f"{section}.path"
+        if key in previous and key not in kept and input_exists(previous[key]):
+            kept[key] = str(previous[key])  # a local copy that replaced a Hub name
+        if (typed | kept).get(key, flatten(table).get(key)) != flatten(table).get(key):
+            table[section] = {name: value for name, value in table.get(section, {}).items() if name != "revision"}
+    table = toml.apply_overrides(table, [*as_overrides(kept), *overrides, *as_overrides({"run.folder": str(run.root)})])
+    recipe = resolve_recipe(check(Recipe, table, options=True))
+    if resumed:
+        _check_same_run(check(Recipe, stored), recipe, run)
+    return recipe
+
+
+def _refuse_code(table: Mapping[str, Any]) -> None:
+    code = {key: value for key, value in flatten(table).items() if key.rpartition(".")[2] in _CODE_KEYS and value}
+    if code:
+        raise ConfigError(
+            "The received recipe would run Python code on this host.",
+            field=repr(next(iter(code))),
+            found=", ".join(map(repr, code.values())),
+            next_step="If you trust the first host and this code, join again with --allow-code.",
+        )
+
+
+def _locate(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path:
+    """Find an input: where this host had it before, below the current folder, or at the first host's path."""
+    if previous is not None and input_exists(previous):
+        return previous
+    # Per-host data is not compared with the first host's, so the first host must not choose it from the whole disk.
+    at_same_path = not (per_host and key.startswith("data.")) and input_exists(path)
+    found = find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
+    if found is None:
+        raise ConfigError(
+            f"Cannot find {path.name!r} on this host.",
+            field=key,
+            found=f"nothing in {Path.cwd()}; the first host reads {str(path)!r}",
+            next_step=f"Copy it here and join again, or join with {_PATH_OPTIONS.get(key, f'--set {key}=')}PATH.",
+        )
+    return found
+
+
+def _check_same_run(stored: Recipe, offered: Recipe, run: RunFolder) -> None:
+    before, after = settings_fingerprint(stored), settings_fingerprint(offered)
+    for key in before | after:
+        if find_resume_rule(key) in LOCKED and before.get(key) != after.get(key):
+            raise RunFolderError(
+                f"{run.root} holds a different run.",
+                field=key,
+                found=repr(before.get(key)),
+                expected=f"{after.get(key)!r}, as in the run to resume",
+                next_step="Join again with --folder PATH, naming this run's folder or a new one.",
+            )
