@@ -11,13 +11,13 @@ import torch.distributed as dist
 
 from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto import released_levels as released
 from trainingkit.sync.auto.controller import ASKED_WORTH, Controller
 from trainingkit.sync.auto.level_changes import read_changes
 from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, all_levels, initial_level
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoPolicy, ReplayPolicy
+from trainingkit.sync.auto.released_levels import MAX_RATIO, MIN_DENSITY, released_levels
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.policy import FixedPolicy, Policy
@@ -83,7 +83,7 @@ def build_policy(
     if auto.replay is not None:
         changes = read_changes(auto.replay)
         # The released levels determine how messages are aligned, whichever of them the run used.
-        levels = tuple(dict.fromkeys((*released.released_levels(1), *(change.level for change in changes))))
+        levels = tuple(dict.fromkeys((*released_levels(1), *(change.level for change in changes))))
         for level in levels:
             _check_known(level, local_steps=local_steps)
         return ReplayPolicy(changes, levels, prepare, embeddings=embeddings)
@@ -108,9 +108,9 @@ def _controllers(
     )
     max_every = auto.max_every if local_steps else 1
     return build(all_levels(max_every), max_ratio=auto.max_ratio, min_density=auto.min_density), build(
-        released.released_levels(1 if auto.for_script else max_every),
-        max_ratio=auto.max_ratio or released.MAX_RATIO,
-        min_density=auto.min_density or released.MIN_DENSITY,
+        released_levels(1 if auto.for_script else max_every),
+        max_ratio=auto.max_ratio or MAX_RATIO,
+        min_density=auto.min_density or MIN_DENSITY,
     )
 
 

@@ -22,11 +22,10 @@ from trainingkit.codec.size import factor_spec, is_low_rank
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.exchange import EXCHANGES, pick_exchange
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.meter import WireMeter
 from trainingkit.exchange.parts import HOST
-from trainingkit.exchange.registry import HIERARCHICAL
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.sync.control import next_group_key
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS, IslandChoice

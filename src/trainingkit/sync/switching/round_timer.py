@@ -17,9 +17,6 @@ from torch import nn
 from trainingkit.device import device_clock
 from trainingkit.exchange.meter import Transfer
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, fit
-from trainingkit.sync.contract import SyncStats
-
-CODING = ("encode", "decode")
 
 
 @dataclass
@@ -50,10 +47,11 @@ class RoundTimer:
         self._began: Any = None
         self._last_gradient: Any = None
 
-    def add(self, stats: SyncStats, spent_s: float, transfers: Sequence[Transfer]) -> None:
+    def add(self, code_s: float, spent_s: float, transfers: Sequence[Transfer]) -> None:
         """Record a finished step.
 
         Args:
+            code_s: Seconds of encoding and decoding.
             spent_s: Seconds that the training thread spent in `commit` or `abort`.
             transfers: The transfers that finished during the step.
         """
@@ -64,7 +62,7 @@ class RoundTimer:
                 sums.steps += 1
                 sums.window_s += ready_s - began_s
         sums.exposed_s += spent_s
-        sums.code_s += sum(kind.get(stage, 0.0) for kind in (stats.hidden, stats.exposed) for stage in CODING)
+        sums.code_s += code_s
         sums.transfers += transfers
         self._began = None
 

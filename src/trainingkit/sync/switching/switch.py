@@ -232,7 +232,9 @@ class SwitchingSync(Sync):
         spent_s = time.perf_counter() - begin
         measurement = Measurement()
         if self._timer is not None:
-            self._timer.add(stats, spent_s, self.gradients.take_transfers())
+            phases = (stats.hidden, stats.exposed)
+            code_s = sum(phase.get(stage, 0.0) for phase in phases for stage in ("encode", "decode"))
+            self._timer.add(code_s, spent_s, self.gradients.take_transfers())
             ends_round = rounds.steps % rounds.spec.every.steps == 0 or self.policy.is_starting
             measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
         self.gradients.record_local_step(measurement, _shapes(rounds))
