@@ -1,7 +1,7 @@
-"""Registries that discover their entries, so that adding an entry takes only one new file.
+"""Registries that discover their entries, so that adding an entry takes only one decorator.
 
-The first lookup imports every module of the registry's package, which runs their `@registry.register("name")`
-decorators.
+The first lookup imports the place where the entries live, which runs their `@registry.register("name")` decorators.
+That place is a package with one file per entry or, for a family of small entries, a single module.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ import pkgutil
 from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
-from trainingkit.core.choices import match_choice, nearest
+from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.nearest import nearest
 
 T = TypeVar("T")
 Entry = TypeVar("Entry")
@@ -23,7 +24,7 @@ class Registry(Generic[T]):
 
     Args:
         kind: What error messages call an entry, for example "data source".
-        package: Dotted name of the package whose modules register entries.
+        package: Dotted name of the module that registers the entries, or of a package whose modules do.
     """
 
     def __init__(self, kind: str, package: str) -> None:
@@ -73,7 +74,7 @@ class Registry(Generic[T]):
     def _scan(self) -> None:
         if self._scanned:
             return
-        package = importlib.import_module(self.package)
-        for module in pkgutil.iter_modules(package.__path__, prefix=f"{self.package}."):
+        folders = getattr(importlib.import_module(self.package), "__path__", [])  # a plain module has none
+        for module in pkgutil.iter_modules(folders, prefix=f"{self.package}."):
             importlib.import_module(module.name)
         self._scanned = True
