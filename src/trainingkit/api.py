@@ -20,13 +20,12 @@ from trainingkit.optim.optimizers.muon import muon
 from trainingkit.optim.small_states import small_states
 from trainingkit.parallel.sharded_script import compress_sharded, is_sharded
 from trainingkit.planner import plan
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.build import AutoSettings, build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.every.build import follow_script
-from trainingkit.sync.placement import check_residuals
+from trainingkit.sync.local_steps.build import build_for_script
 from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.sync.transport import check_residuals
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
@@ -117,7 +116,7 @@ def compress(
     if is_sharded(model):
         sync = compress_sharded(model, codec, replicas=replicas, optimizer=optimizer, **settings)
     elif takes_local_steps(codec):
-        sync = follow_script(model, optimizer, codec, **settings)
+        sync = build_for_script(model, optimizer, codec, **settings)
     else:
         sync = build_sync(model, codec, optimizer=optimizer, auto=AutoSettings(for_script=True), **settings)
     if codec == AUTO_CODEC and sync.ranks > 1 and torch.distributed.get_rank() == 0:

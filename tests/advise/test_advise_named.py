@@ -13,7 +13,7 @@ from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START, Level, all_levels
-from trainingkit.sync.buckets import BucketShape
+from trainingkit.sync.gradients.buckets import BucketShape
 
 LADDER = all_levels()
 RANKS = 4

@@ -30,7 +30,7 @@ from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
-from trainingkit.sync.buckets import BucketShape
+from trainingkit.sync.gradients.buckets import BucketShape
 
 SIZES = {"first": 70_000, "norm": 300, "second": 9_000}
 SHAPE = BucketShape(tuple(SIZES), SIZES)

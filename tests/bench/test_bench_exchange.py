@@ -17,7 +17,7 @@ from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.result import read, write
 from trainingkit.codec.size import message_bytes
 from trainingkit.core.errors import ConfigError
-from trainingkit.exchange.header import HEADER_BYTES
+from trainingkit.exchange.messages import HEADER_BYTES
 
 TASK = Task(how=SIMULATED, ranks=4, elements=100_000, bucket_elements=40_000)
 

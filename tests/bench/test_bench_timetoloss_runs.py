@@ -22,7 +22,7 @@ from trainingkit.bench.timetoloss.learning_rates import sweep_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.sync.every.local_steps import LocalStepsSync
+from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
 
 pytestmark = pytest.mark.long
 

@@ -25,7 +25,7 @@ from ranks import Context, Pool
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES
-from trainingkit.exchange.header import HEADER_BYTES
+from trainingkit.exchange.messages import HEADER_BYTES
 
 Built = tuple[str, Islands]
 SPECS = (INT4, TOPK, INT8, TOPK, INT4)

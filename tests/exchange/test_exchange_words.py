@@ -14,11 +14,10 @@ from hypothesis import strategies as st
 
 from ranks import Context, Pool
 from trainingkit.codec import Codec
-from trainingkit.exchange.clock import KINDS, StageClock
 from trainingkit.exchange.communicator import Communicator
-from trainingkit.exchange.header import HEADER_BYTES, read_header, write_header
-from trainingkit.exchange.messages import mean_factors, read_headers
+from trainingkit.exchange.messages import HEADER_BYTES, mean_factors, read_header, read_headers, write_header
 from trainingkit.exchange.parts import Layout, Residuals
+from trainingkit.exchange.timing import KINDS, StageClock
 
 FP32 = st.floats(width=32, min_value=0.0, allow_infinity=False)
 

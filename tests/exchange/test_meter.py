@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 from ranks import Context, Pool
-from trainingkit.exchange.meter import WireMeter
+from trainingkit.exchange.timing import WireMeter
 
 ROUNDS = 300
 

@@ -15,10 +15,10 @@ from ranks import Context, Pool
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES, pick_exchange
-from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
-from trainingkit.exchange.header import HEADER_BYTES
+from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values
+from trainingkit.exchange.timing import StageClock
 
 GRANULE = 4096
 STEPS = 3

@@ -14,7 +14,7 @@ from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.placing import place
-from trainingkit.sync.every.build import build_local_steps
+from trainingkit.sync.local_steps.build import build_local_steps
 
 STEPS = 5
 

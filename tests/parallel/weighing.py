@@ -15,9 +15,8 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.placing import place
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.plain import wrap
-from trainingkit.sync.single_process import SingleProcess
-from trainingkit.sync.step_ddp import StepDDP
+from trainingkit.sync.gradients.plain import SingleProcess, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.trainer.loop.loss_weights import StepWeights
 
 ROWS = 16

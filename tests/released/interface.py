@@ -123,7 +123,7 @@ def _names() -> dict[str, Any]:
     from trainingkit.config.recipe import bundled_recipes
     from trainingkit.planner.cluster.catalogue import gpu_names
     from trainingkit.planner.models.presets import preset_names
-    from trainingkit.sync.every.presets import PRESETS
+    from trainingkit.sync.every import PRESETS
     from trainingkit.tasks import TASKS
 
     return {

@@ -39,7 +39,7 @@ class Record:
 
     Args:
         thread: "training" for the main thread and autograd's threads, otherwise the thread's name.
-        location: The innermost frame outside PyTorch, such as "trainingkit/sync/clipping.py:22".
+        location: The innermost frame outside PyTorch, such as "trainingkit/sync/contract.py:22".
         stack: All frames as "path:line function", the innermost first.
         clock: For each stream, the number of its operations up to and including this one.
     """

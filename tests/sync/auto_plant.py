@@ -7,10 +7,8 @@ from dataclasses import dataclass, field
 
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.level_changes import LevelChange, LevelSchedule
-from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, LevelSchedule, released_levels
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.auto.released_levels import released_levels
 
 LEVELS = released_levels(1)
 """Levels that never change and cost no extra steps, so that the best one follows from step times alone."""

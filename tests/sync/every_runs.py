@@ -11,8 +11,8 @@ from compressed_models import batch, loss_of, net
 from torch import nn
 
 from ranks import Context
-from trainingkit.sync.every.build import build_local_steps
-from trainingkit.sync.every.local_steps import LocalStepsSync
+from trainingkit.sync.local_steps.build import build_local_steps
+from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
 
 LR = 0.05
 

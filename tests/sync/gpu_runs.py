@@ -12,7 +12,7 @@ from torch import nn
 from ranks import Context
 from trainingkit.device import set_current_device, to_device
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.every.build import build_local_steps
+from trainingkit.sync.local_steps.build import build_local_steps
 
 
 def device_of(context: Context, kind: str) -> torch.device:

@@ -10,17 +10,24 @@ import pytest
 from trainingkit.codec import message_bytes
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.bucket_formats import FIRST_STEPS, RENEW_STEPS, SAMPLE_EVERY, BucketFormats, BucketId
-from trainingkit.sync.auto.format_errors import CANDIDATES, ValueStats
-from trainingkit.sync.auto.level_changes import (
+from trainingkit.sync.auto.bucket_formats import (
+    CANDIDATES,
+    FIRST_STEPS,
+    RENEW_STEPS,
+    SAMPLE_EVERY,
+    BucketFormats,
+    BucketId,
+    ValueStats,
+)
+from trainingkit.sync.auto.levels import (
     LEARN_STEPS,
     FormatChoice,
+    Level,
     LevelChange,
     read_changes,
     write_change,
-    write_choice,
+    write_format_choice,
 )
-from trainingkit.sync.auto.levels import Level
 
 INT2, INT3, INT4 = CANDIDATES[:3]
 THREE, FOUR = Level(INT3, normalise=True), Level(INT4, normalise=True)
@@ -140,7 +147,7 @@ def test_buckets_that_were_cut_anew_never_take_more_bytes() -> None:
 
 def test_a_choice_is_written_beside_the_moves(tmp_path: Path) -> None:
     path = tmp_path / "decisions.jsonl"
-    write_choice(path, FormatChoice(10, {"a": INT4}, "for a test"))
+    write_format_choice(path, FormatChoice(10, {"a": INT4}, "for a test"))
     with pytest.raises(ConfigError):
         read_changes(path)
     write_change(path, LevelChange(0, THREE, "begin"))

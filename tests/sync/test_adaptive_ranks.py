@@ -14,8 +14,8 @@ from ranks import Context, Pool
 from trainingkit.recovery.jsonstate import dumps, loads
 from trainingkit.recovery.treestate import attach_tensors, detach_tensors
 from trainingkit.sync.auto.bucket_formats import FIRST_STEPS, RENEW_STEPS
-from trainingkit.sync.auto.level_changes import FormatChoice
-from trainingkit.sync.residual_state import extract_residuals, sum_pending_error
+from trainingkit.sync.auto.levels import FormatChoice
+from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_error
 
 pytestmark = pytest.mark.long
 

@@ -12,19 +12,19 @@ from hypothesis import strategies as st
 
 from trainingkit.codec import Codec, message_bytes
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.bucket_formats import block_statistics
-from trainingkit.sync.auto.format_errors import (
+from trainingkit.sync.auto.bucket_formats import (
     CANDIDATES,
     CRESTS,
     ERRORS,
     INT2,
     SPREADS,
     BucketErrors,
-    between,
+    block_statistics,
     check_adaptive,
-    choose,
+    choose_formats,
+    interpolate,
     supports_bucket_formats,
-    total,
+    total_bytes,
     total_expected_error,
 )
 from trainingkit.sync.auto.levels import Level
@@ -66,7 +66,10 @@ def decoded(values: torch.Tensor, spec: str) -> torch.Tensor:
 
 def judged(energy: float, crest: float, elements: int) -> BucketErrors:
     return BucketErrors(
-        energy, crest, between(crest, CRESTS, SPREADS), {codec: message_bytes(codec, elements) for codec in CANDIDATES}
+        energy,
+        crest,
+        interpolate(crest, CRESTS, SPREADS),
+        {codec: message_bytes(codec, elements) for codec in CANDIDATES},
     )
 
 
@@ -113,10 +116,10 @@ numbers = st.lists(st.tuples(st.floats(1e-6, 1e6), st.floats(1.0, 64.0), st.inte
 def test_the_budget_is_kept_and_nothing_gets_worse(rows, base, random) -> None:
     buckets = [judged(energy, crest, 256 * blocks) for energy, crest, blocks in rows]
     before = [random.choice(CANDIDATES) for _ in buckets]
-    found = choose(buckets, base, before)
+    found = choose_formats(buckets, base, before)
     same = [base] * len(buckets)
-    assert total(buckets, found) <= total(buckets, same)
-    kept = before if total(buckets, before) <= total(buckets, same) else same
+    assert total_bytes(buckets, found) <= total_bytes(buckets, same)
+    kept = before if total_bytes(buckets, before) <= total_bytes(buckets, same) else same
     assert total_expected_error(buckets, found) <= total_expected_error(buckets, kept)
 
 
@@ -129,45 +132,47 @@ def test_it_is_nearly_the_best_of_all_choices(rows, base) -> None:
     elements = 1024
     buckets = [judged(energy, crest, elements) for energy, crest in rows]
     same = [base] * len(buckets)
-    found = total_expected_error(buckets, choose(buckets, base, same))
+    found = total_expected_error(buckets, choose_formats(buckets, base, same))
     spare = message_bytes(INT8, elements) - message_bytes(INT4, elements)
-    within = total(buckets, same) - spare
-    fitting = [c for c in itertools.product(CANDIDATES, repeat=len(buckets)) if total(buckets, c) <= within]
+    within = total_bytes(buckets, same) - spare
+    fitting = [c for c in itertools.product(CANDIDATES, repeat=len(buckets)) if total_bytes(buckets, c) <= within]
     assert found <= min((total_expected_error(buckets, c) for c in fitting), default=math.inf) / 0.97
 
 
 def test_the_heavy_bucket_gets_bits_from_the_even_one() -> None:
     """The larger a bucket's gradients and the farther its peaks, the more bits it gets."""
     large, even, small = judged(4.0, 12.0, 4096), judged(1.0, 2.9, 4096), judged(0.05, 2.9, 4096)
-    assert choose([large, even, small], INT3, [INT3] * 3) == [INT4, INT3, INT2]
+    assert choose_formats([large, even, small], INT3, [INT3] * 3) == [INT4, INT3, INT2]
     far, near = judged(1.0, 17.0, 4096), judged(0.5, 2.9, 4096)
-    assert choose([far, near], INT3, [INT3] * 2) == [INT4, INT2]
-    assert choose([judged(1.0, 2.9, 4096), near], INT3, [INT3] * 2) == [INT3, INT3]
+    assert choose_formats([far, near], INT3, [INT3] * 2) == [INT4, INT2]
+    assert choose_formats([judged(1.0, 2.9, 4096), near], INT3, [INT3] * 2) == [INT3, INT3]
 
 
 def test_far_larger_gradients_get_eight_bits() -> None:
     buckets = [judged(100.0, 7.0, 4096), judged(1.0, 7.0, 4096), judged(0.01, 7.0, 4096)]
-    assert choose(buckets, INT4, [INT4] * 3) == [INT8, INT2, INT2]
+    assert choose_formats(buckets, INT4, [INT4] * 3) == [INT8, INT2, INT2]
 
 
 def test_buckets_that_are_alike_have_nothing_to_trade() -> None:
     """From four bits the next step up is twice the bytes, so crests alone never pay for it."""
     for base in (INT3, INT4, INT8):
         buckets = [judged(1.0, crest, 4096) for crest in (2.9, 4.7, 7.0, 12.0, 24.0)]
-        assert choose(buckets, base, [base] * 5) == [base] * 5
+        assert choose_formats(buckets, base, [base] * 5) == [base] * 5
 
 
 def test_a_change_must_be_worth_it() -> None:
     alike = [judged(1.0, 7.0, 4096), judged(1.01, 7.1, 4096)]
-    assert choose(alike, INT4, [INT4, INT4]) == [INT4, INT4]
-    assert choose(alike, INT4, [INT8, INT8]) == [INT4, INT4], "what does not fit cannot stay"
+    assert choose_formats(alike, INT4, [INT4, INT4]) == [INT4, INT4]
+    assert choose_formats(alike, INT4, [INT8, INT8]) == [INT4, INT4], "what does not fit cannot stay"
 
 
 def test_small_floats_win_only_where_errors_are_tiny() -> None:
     """In eight bits: a block of 64 has a crest of at most 64, where int8's error is that of a level in 127."""
-    assert all(between(c, CRESTS, ERRORS[INT8]) < between(c, CRESTS, ERRORS[E4M3]) for c in (2.9, 12.0, 32.3, 42.7))
-    assert choose([judged(1.0, 60.0, 4096)], INT8, [INT8]) == [E4M3]
-    assert choose([judged(1.0, 12.0, 4096)], INT8, [INT8]) == [INT8]
+    assert all(
+        interpolate(c, CRESTS, ERRORS[INT8]) < interpolate(c, CRESTS, ERRORS[E4M3]) for c in (2.9, 12.0, 32.3, 42.7)
+    )
+    assert choose_formats([judged(1.0, 60.0, 4096)], INT8, [INT8]) == [E4M3]
+    assert choose_formats([judged(1.0, 12.0, 4096)], INT8, [INT8]) == [INT8]
 
 
 def test_which_rungs_adapt() -> None:

@@ -9,8 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.sync.auto.advice import AUTO, HIDDEN_SHARE, JobProfile, advise
-from trainingkit.sync.auto.choose_level import SLACK, pick
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
+from trainingkit.sync.auto.forecast import SLACK, ComputeWindow, ExchangeLoad, Link, forecast, pick_least_lossy
 from trainingkit.sync.auto.levels import LEVELS, PLAIN
 
 PARAMETERS = 10_000_000
@@ -112,7 +111,7 @@ def test_the_best_rung_is_the_one_that_the_controller_picks(mbit, compute_s, cod
         for level, load in zip(asked.levels, asked.loads, strict=True)
     ]
     found = advise(asked)
-    assert found.best in (pick(times, slack=SLACK), 0)
+    assert found.best in (pick_least_lossy(times, slack=SLACK), 0)
     if found.best == 0:
         assert max(row.vs_plain / (1 + row.level.extra_steps) for row in found.rows) < 1.06
 

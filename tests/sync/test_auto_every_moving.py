@@ -13,11 +13,9 @@ from compressed_models import batch, digest, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
-from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.switching.switch import SwitchingSync
+from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelChange, all_levels, read_changes, write_change
+from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.local_steps.switching import SwitchingSync
 
 STEPS = 30
 TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)

@@ -13,13 +13,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.sync.auto.advice import JobProfile, advise
-from trainingkit.sync.auto.choose_level import SLACK, pick, pick_level
-from trainingkit.sync.auto.controller import ASKED_WORTH, STABLE_STEPS, Controller
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.level_changes import LevelSchedule
-from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS, LOCAL_STEPS_WORTH, PLAIN, START, Level, all_levels
+from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH, STABLE_STEPS, Controller
+from trainingkit.sync.auto.forecast import (
+    SLACK,
+    ComputeWindow,
+    ExchangeLoad,
+    Link,
+    forecast,
+    pick_least_lossy,
+    pick_level,
+)
+from trainingkit.sync.auto.levels import (
+    LEVELS,
+    LOCAL_STEPS,
+    LOCAL_STEPS_WORTH,
+    PLAIN,
+    START,
+    Level,
+    LevelSchedule,
+    all_levels,
+    released_levels,
+)
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.auto.released_levels import released_levels
 from trainingkit.sync.every import parse_every
 
 CODE_S = 0.25
@@ -51,7 +66,9 @@ class ApartPlant(Plant):
     def __post_init__(self) -> None:
         super().__post_init__()
         limits: dict[str, Any] = {"max_ratio": 10.0, "min_density": 0.05, "local_steps_worth": self.worth}
-        self.controller = Controller(self.levels, shared=1.0, try_local_steps=self.worth == ASKED_WORTH, **limits)
+        self.controller = Controller(
+            self.levels, shared=1.0, try_local_steps=self.worth == REQUESTED_LOCAL_STEPS_WORTH, **limits
+        )
         self.controller.loads = lambda: [load(level) for level in self.levels]
         self.course = LevelSchedule(self.controller.level)
         self._since = 0
@@ -123,11 +140,13 @@ def test_apart_only_where_all_gradients_are_longer_by_more_than_it_is_worth() ->
     assert pick_level([5.0, 1.15, 1.0, 0.99], local_steps, slack=0.02, worth=0.2) == 1
     assert pick_level([5.0, 1.25, 1.0, 0.99], local_steps, slack=0.02, worth=0.2) == 2
     assert pick_level([None, 1.25, None, 0.9], local_steps, slack=0.02, worth=0.2) == 3
-    assert pick_level([1.0, 0.9, 0.95, 0.95], local_steps, slack=0.02, worth=0.2) == pick([1.0, 0.9], slack=0.02)
+    assert pick_level([1.0, 0.9, 0.95, 0.95], local_steps, slack=0.02, worth=0.2) == pick_least_lossy(
+        [1.0, 0.9], slack=0.02
+    )
 
 
 @pytest.mark.parametrize("mbit", [10.0, 25.0, 60.0, 100.0, 300.0, 1000.0, 20000.0])
-@pytest.mark.parametrize("worth", [LOCAL_STEPS_WORTH, ASKED_WORTH])
+@pytest.mark.parametrize("worth", [LOCAL_STEPS_WORTH, REQUESTED_LOCAL_STEPS_WORTH])
 def test_the_least_lossy_that_hides_is_found_and_kept(mbit: float, worth: float) -> None:
     plant = ApartPlant(mbit, worth=worth)
     plant.run(60)
@@ -139,7 +158,7 @@ def test_the_least_lossy_that_hides_is_found_and_kept(mbit: float, worth: float)
 
 
 def test_where_it_is_dear_to_code_and_the_person_asked_ranks_train_apart_at_100_mbit() -> None:
-    asked, decided = ApartPlant(100.0, worth=ASKED_WORTH), ApartPlant(100.0)
+    asked, decided = ApartPlant(100.0, worth=REQUESTED_LOCAL_STEPS_WORTH), ApartPlant(100.0)
     for plant in (asked, decided):
         plant.run(60)
     assert asked.controller.level.local_steps
@@ -150,7 +169,7 @@ def test_where_it_is_dear_to_code_and_the_person_asked_ranks_train_apart_at_100_
 @pytest.mark.parametrize("byte_s", [0.0, 5e-9, 20e-9, 40e-9])
 def test_where_bytes_cost_the_processor_a_try_finds_the_best_rung(mbit: float, byte_s: float) -> None:
     """No forecast knows what they cost; a person who asked for speed gets the level that is best by the true cost."""
-    plant = ApartPlant(mbit, worth=ASKED_WORTH, byte_s=byte_s, noise=0.002)
+    plant = ApartPlant(mbit, worth=REQUESTED_LOCAL_STEPS_WORTH, byte_s=byte_s, noise=0.002)
     plant.run(80)
     assert plant.controller.settled
     assert plant.controller.level == plant.best(), plant.changes
@@ -191,7 +210,7 @@ def test_a_loss_spike_leads_back_to_a_rung_within_the_limits() -> None:
 
 
 def test_nobody_goes_back_for_a_try() -> None:
-    plant = ApartPlant(60.0, worth=ASKED_WORTH)
+    plant = ApartPlant(60.0, worth=REQUESTED_LOCAL_STEPS_WORTH)
     plant.run(60)
     local_steps = [change.level.local_steps for change in plant.changes]
     assert True in local_steps
@@ -217,5 +236,5 @@ def test_advice_shows_rungs_apart_and_takes_them_by_the_same_rule() -> None:
     assert row.sent_bytes == pytest.approx(2 * (RANKS - 1) / RANKS * 4 * PARAMETERS / Level(START).ratio / 2)
     quick = JobProfile(RANKS, Link(100e6 / 8, 0.002), WINDOW, 0.1, loads, levels)
     assert not advise(quick, max_ratio=10.0).chosen.level.local_steps
-    assert advise(quick, max_ratio=10.0, local_steps_worth=ASKED_WORTH).chosen.level.local_steps
+    assert advise(quick, max_ratio=10.0, local_steps_worth=REQUESTED_LOCAL_STEPS_WORTH).chosen.level.local_steps
     assert BUCKETS > 1 and math.isfinite(slow.rho)

@@ -9,8 +9,7 @@ from compressed_models import net, wrapped
 
 import trainingkit as tk
 from ranks import Context, Pool
-from trainingkit.sync.auto.level_changes import LevelChange
-from trainingkit.sync.auto.levels import LEVELS
+from trainingkit.sync.auto.levels import LEVELS, LevelChange
 
 
 class Heard(logging.Handler):

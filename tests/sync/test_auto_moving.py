@@ -14,17 +14,20 @@ from compressed_models import SMALL_MB, batch, compressed, digest, gradients, lo
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.level_changes import (
+from trainingkit.sync.auto.levels import (
     LEARN_STEPS,
+    LEVELS,
+    PLAIN,
+    START,
+    Level,
     LevelChange,
     LevelSchedule,
     read_changes,
     write_change,
-    write_continued,
+    write_resume,
 )
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, Level
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.residual_state import sum_pending_error
+from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.gradients.residuals import sum_pending_error
 
 STEPS = 30
 INT3 = Level("all|int3(block=64)", normalise=True)
@@ -213,7 +216,7 @@ def test_moves_are_read_as_they_were_written(tmp_path: Path) -> None:
     path = tmp_path / "decisions.jsonl"
     for change in COURSE[:4]:
         write_change(path, change)
-    write_continued(path, 8)
+    write_resume(path, 8)
     write_change(path, LevelChange(12, TOPK, "after the return"))
     assert [(change.step, change.level) for change in read_changes(path)] == [
         *((change.step, change.level) for change in COURSE[:3]),

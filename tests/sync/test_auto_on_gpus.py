@@ -16,15 +16,12 @@ from gpu_runs import Run, device_of
 
 from ranks import Context, Pool
 from trainingkit import attach, compress
-from trainingkit.exchange.clock import StageClock
-from trainingkit.exchange.meter import WireMeter
+from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.sync.auto import policy
 from trainingkit.sync.auto.controller import Controller
-from trainingkit.sync.auto.level_changes import LevelSchedule, read_changes
-from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, combine_measurements
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.step_timer import StepTimer
+from trainingkit.sync.auto.levels import PLAIN, Level, LevelSchedule, read_changes
+from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, StepTimer, combine_measurements
+from trainingkit.sync.build import AutoSettings
 
 SETTINGS = AutoSettings(max_ratio=8.0, max_every=1)
 

@@ -6,14 +6,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from trainingkit.exchange.meter import Transfer
+from trainingkit.exchange.timing import Transfer
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.level_changes import LevelSchedule
-from trainingkit.sync.auto.levels import PLAIN, START, Level, all_levels
+from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelSchedule, all_levels
 from trainingkit.sync.auto.link_probe import Network
-from trainingkit.sync.auto.measurement import Measurement, fit
-from trainingkit.sync.auto.trusted_rate import MAX_UNTRUSTED_STEPS
+from trainingkit.sync.auto.measurement import Measurement, fit_link
+from trainingkit.sync.auto.observations import MAX_UNTRUSTED_STEPS
 
 FULL, LORA = 82_000_000, 600_000
 BUCKETS = 16
@@ -125,7 +124,7 @@ def test_a_link_that_became_fast_is_noticed_although_all_messages_are_small() ->
 
 def test_queueing_is_not_mistaken_for_latency() -> None:
     """Twenty buckets of 1 MB are ready within 0.2 s, and a link of 1 MB/s delivers them one after the other."""
-    link = fit([Transfer(0.01 * index, index + 1.02, 1_000_000) for index in range(20)])
+    link = fit_link([Transfer(0.01 * index, index + 1.02, 1_000_000) for index in range(20)])
     assert link is not None and link.bytes_per_s == pytest.approx(1e6, rel=0.01) and link.latency_s < 0.03
 
 

@@ -20,11 +20,10 @@ from ranks import Context, Pool
 from trainingkit.sync import build
 from trainingkit.sync.auto import link_probe, policy
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
-from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.build import AutoSettings
 
 VOCABULARY, WIDTH = 512, 128
 FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH

@@ -9,20 +9,35 @@ from compressed_models import batch, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, START, initial_level, within_limits
-from trainingkit.sync.auto.released_levels import MAX_RATIO, MIN_DENSITY
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.auto.levels import (
+    LEVELS,
+    PLAIN,
+    RELEASED_MAX_RATIO,
+    RELEASED_MIN_DENSITY,
+    START,
+    initial_level,
+    within_limits,
+)
+from trainingkit.sync.build import AutoSettings, build_sync
 
 INT8, BF16 = "all|int8(block=64)", "all|bf16"
 
 
 @pytest.mark.parametrize(
     ("max_ratio", "codec"),
-    [(1e9, START), (MAX_RATIO, START), (7.6, START), (7.4, INT8), (4.0, INT8), (2.0, BF16), (1.5, PLAIN), (1.0, PLAIN)],
+    [
+        (1e9, START),
+        (RELEASED_MAX_RATIO, START),
+        (7.6, START),
+        (7.4, INT8),
+        (4.0, INT8),
+        (2.0, BF16),
+        (1.5, PLAIN),
+        (1.0, PLAIN),
+    ],
 )
 def test_a_run_begins_on_the_fewest_bytes_within_its_limits(max_ratio: float, codec: str) -> None:
-    for min_density in (MIN_DENSITY, 1.0):
+    for min_density in (RELEASED_MIN_DENSITY, 1.0):
         first = initial_level(max_ratio=max_ratio, min_density=min_density)
         assert first.codec == codec and within_limits(first, max_ratio=max_ratio, min_density=min_density)
         worse = LEVELS[LEVELS.index(first) + 1 : 4]

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from trainingkit.sync.bucket_layout import BucketPart, Segment, split_bucket
+from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, split_bucket
 from trainingkit.sync.parameters import TINY_ELEMENTS, compressed_names, sparse_names, unsupported_names
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.sync.bucket_size import MAX_BUCKET_MB, MIN_BUCKET_MB, TARGET_BUCKETS, bucket_size_mb
+from trainingkit.sync.footprint import MAX_BUCKET_MB, MIN_BUCKET_MB, TARGET_BUCKETS, bucket_size_mb
 
 
 @pytest.mark.parametrize(

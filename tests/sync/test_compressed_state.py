@@ -17,10 +17,16 @@ from ranks import Context, Pool, RankFailed
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.jsonstate import dumps, loads
 from trainingkit.recovery.treestate import attach_tensors, detach_tensors
-from trainingkit.sync.bucket_layout import BucketPart, Segment
-from trainingkit.sync.plain import PlainDDP
-from trainingkit.sync.residual_state import Pieces, ResidualState, export, fill, redistribute, sum_pending_error
-from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment
+from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
+from trainingkit.sync.gradients.residuals import (
+    Pieces,
+    ResidualState,
+    load_residuals,
+    redistribute_residuals,
+    residual_views,
+    sum_pending_error,
+)
 
 TOTAL = 9
 
@@ -167,7 +173,7 @@ def carried(ranks: int, rank: int) -> BucketPart:
 
 
 def states_of(ranks: int) -> list[ResidualState]:
-    return [export([carried(ranks, rank)], rank) for rank in range(ranks)]
+    return [residual_views([carried(ranks, rank)], rank) for rank in range(ranks)]
 
 
 def test_what_is_pending_is_the_mean_of_own_plus_answers() -> None:
@@ -184,7 +190,7 @@ def test_redistribution_keeps_what_is_pending() -> None:
     before = sum_pending_error(states)
     assert all(values.any() for name, values in before.items() if name != "b")
     for ranks in (2, 3, 1, 5):
-        states = redistribute(states, ranks)
+        states = redistribute_residuals(states, ranks)
         assert len(states) == ranks
         placed = []
         for rank, state in enumerate(states):
@@ -192,8 +198,8 @@ def test_redistribution_keeps_what_is_pending() -> None:
             part.residuals.own.zero_()
             assert part.residuals.reply is not None
             part.residuals.reply.zero_()
-            assert fill(part, rank, state) == 0, "nothing found no place"
-            placed.append(export([part], rank))
+            assert load_residuals(part, rank, state) == 0, "nothing found no place"
+            placed.append(residual_views([part], rank))
         for name, values in sum_pending_error(placed).items():
             assert torch.equal(values, before[name]), f"{name} over {ranks} ranks"
 
@@ -202,7 +208,7 @@ def test_rounding_in_redistribution_is_half_a_unit() -> None:
     generator = torch.Generator().manual_seed(3)
     states = [ResidualState(own={"a": torch.randn(500, generator=generator)}, answer={"a": []}) for _ in range(3)]
     before = sum_pending_error(states)["a"]
-    after = sum_pending_error(redistribute(states, 7))["a"]
+    after = sum_pending_error(redistribute_residuals(states, 7))["a"]
     assert ((after - before).abs() <= before.abs() * 2.0**-24).all()
 
 
@@ -211,11 +217,11 @@ def test_rounding_in_redistribution_is_half_a_unit() -> None:
 def test_answers_that_another_rank_owns_now_are_counted(ranks: int) -> None:
     """A state placed in the same part loses nothing; in a part of other parameters, exactly what moved away."""
     for rank, state in enumerate(states_of(ranks)):
-        assert fill(carried(ranks, rank), rank, state) == 0
+        assert load_residuals(carried(ranks, rank), rank, state) == 0
         part = BucketPart([Segment("d", 0, 0, SIZES["d"])], owners=ranks, granule=8)
         held = sum(values.numel() for _, values in state["answer"].get("d", ()))
-        lost = fill(part, rank, state)
-        assert lost == held - _kept(export([part], rank)["answer"].get("d", []), state["answer"].get("d", []))
+        lost = load_residuals(part, rank, state)
+        assert lost == held - _kept(residual_views([part], rank)["answer"].get("d", []), state["answer"].get("d", []))
 
 
 def _kept(now: Pieces, before: Pieces) -> int:

@@ -16,7 +16,7 @@ from torch import nn
 
 from ranks import Context, Pool
 from trainingkit.codec import Codec
-from trainingkit.sync.residual_state import sum_pending_error
+from trainingkit.sync.gradients.residuals import sum_pending_error
 
 STEPS = 50
 

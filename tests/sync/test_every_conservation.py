@@ -12,8 +12,7 @@ from test_conservation import Linears
 from torch import nn
 
 from ranks import Context, Pool
-from trainingkit.sync.every.state import apply_pending_rounds
-from trainingkit.sync.every.state_conversion import final_model, outstanding_updates, redistribute
+from trainingkit.sync.local_steps.state import apply_pending_rounds, final_model, outstanding_updates, redistribute
 
 STEPS = 13
 

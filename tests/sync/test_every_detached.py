@@ -13,12 +13,10 @@ from log_lines import log_lines
 
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import START, Level
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.every.state_conversion import final_model, outstanding_updates
-from trainingkit.sync.switching.switch import SwitchingSync
+from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.local_steps.state import final_model, outstanding_updates
+from trainingkit.sync.local_steps.switching import SwitchingSync
 
 H = 3
 DROPPED = "the snapshot's residuals were dropped: local steps cannot use gradient residuals"

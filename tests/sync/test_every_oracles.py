@@ -12,7 +12,7 @@ from every_runs import adamw, agreed, fresh, local_step, local_steps, parameters
 from torch import nn
 
 from ranks import Context, Pool
-from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.gradients.plain import SingleProcess
 
 STEPS = 6
 

@@ -9,9 +9,8 @@ from hypothesis import strategies as st
 from trainingkit.codec import message_bytes
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.every.fragment import cut, deal, layer_name
-from trainingkit.sync.every.presets import PRESETS
+from trainingkit.sync.every import PRESETS, parse_every, takes_local_steps
+from trainingkit.sync.local_steps.fragment import assign_layers, group_into_buckets, layer_name
 
 
 @pytest.mark.parametrize(
@@ -100,20 +99,20 @@ def test_the_layer_of_a_parameter(name: str, layer: str) -> None:
 
 def test_layers_are_dealt_in_turn() -> None:
     names = ["embed.weight", *(f"layers.{i}.{part}" for i in range(4) for part in ("a", "b")), "head.weight"]
-    assert deal(names, 3) == [
+    assert assign_layers(names, 3) == [
         ["embed.weight", "layers.2.a", "layers.2.b"],
         ["layers.0.a", "layers.0.b", "layers.3.a", "layers.3.b"],
         ["layers.1.a", "layers.1.b", "head.weight"],
     ]
     with pytest.raises(ConfigError, match="fewer layers than fragments"):
-        deal(names, 7)
+        assign_layers(names, 7)
 
 
 @given(st.lists(st.integers(0, 60), max_size=30), st.integers(1, 200))
 @settings(deadline=None, max_examples=60)
 def test_parcels_hold_each_parameter_once(sizes: list[int], bucket_bytes: int) -> None:
     named = {str(index): size for index, size in enumerate(sizes)}
-    buckets = cut(list(named), named, bucket_bytes)
+    buckets = group_into_buckets(list(named), named, bucket_bytes)
     assert [name for bucket in buckets for name in bucket] == list(named)
     for bucket in buckets:
         assert 4 * sum(named[name] for name in bucket[:-1]) < bucket_bytes

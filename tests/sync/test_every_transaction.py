@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Fault, Pool, RankFailed
 from trainingkit.core.errors import ConfigError, PeerLost, StepError
-from trainingkit.sync.every.build import build_local_steps
-from trainingkit.sync.every.state import apply_pending_rounds
+from trainingkit.sync.local_steps.build import build_local_steps
+from trainingkit.sync.local_steps.state import apply_pending_rounds
 
 H = 3
 

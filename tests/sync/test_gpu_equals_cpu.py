@@ -19,10 +19,9 @@ from ranks import Context, Pool
 from trainingkit import compress
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import allocated_bytes
-from trainingkit.sync import placement
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync import transport
+from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
+from trainingkit.sync.build import AutoSettings
 
 ISLANDS = [[0, 1], [2, 3]]
 DILOCO = f"every(2, tau=1, outer_lr=0.7, outer_momentum=0.9, decay=0.5)|{INT4}"
@@ -138,7 +137,7 @@ def with_little_memory(context: Context, codec: str) -> tuple[float, list[str]]:
     """Return the GPU bytes per parameter and the notices. Rank 0 is told that its GPU is nearly full."""
     with pytest.MonkeyPatch.context() as patch:
         if context.rank == 0:
-            patch.setattr(placement, "unreserved_bytes", lambda _device: 500_000)
+            patch.setattr(transport, "unreserved_bytes", lambda _device: 500_000)
         gc.collect()
         device = device_of(context, "cuda")
         before = allocated_bytes(device)

@@ -14,7 +14,7 @@ import trainingkit as tk
 from ranks import Context, Pool, RankFailed
 from trainingkit.core.errors import ClusterError, StepError
 from trainingkit.sync.build import _not_in_ddp, build_sync
-from trainingkit.sync.drift import exceeds_rounding
+from trainingkit.sync.script.drift import exceeds_rounding
 
 
 def bare(context: Context, codec: str) -> str:

@@ -22,19 +22,18 @@ from ranks import Context, Pool, RankFailed
 from trainingkit.codec import Codec, parse
 from trainingkit.recovery.jsonstate import dumps, loads
 from trainingkit.recovery.treestate import attach_tensors, detach_tensors
-from trainingkit.sync.bucket_layout import BucketPart, Segment
-from trainingkit.sync.build_policy import default_warmup
-from trainingkit.sync.residual_state import (
+from trainingkit.sync.build import default_warmup
+from trainingkit.sync.gradients.bucket_parts import FLOOR, BucketPart, SecondMoment, Segment, normalization_unit
+from trainingkit.sync.gradients.plain import SingleProcess
+from trainingkit.sync.gradients.residuals import (
     ResidualState,
-    export,
     extract_residuals,
-    fill,
-    redistribute,
+    load_residuals,
+    redistribute_residuals,
+    residual_views,
     sum_pending_error,
     to_gradient_units,
 )
-from trainingkit.sync.second_moment import FLOOR, SecondMoment, normalization_unit
-from trainingkit.sync.single_process import SingleProcess
 
 INT2 = "all|int2"
 SHAPES = {"first": (64, 128), "second": (128, 128)}
@@ -351,15 +350,15 @@ def part_with_state(ranks: int, rank: int) -> BucketPart:
 
 
 def test_another_number_of_ranks_owes_the_same_in_gradients() -> None:
-    states = [export([part_with_state(4, rank)], rank) for rank in range(4)]
+    states = [residual_views([part_with_state(4, rank)], rank) for rank in range(4)]
     before, square = sum_pending_error(states), states[0].get("moment", {})
     for ranks in (3, 2, 5):
-        states = redistribute(states, ranks)
+        states = redistribute_residuals(states, ranks)
         placed = []
         for rank, state in enumerate(states):
             part = BucketPart(part_with_state(2, 0).segments, owners=ranks, granule=8, normalise=True)
-            assert fill(part, rank, state) == 0
-            placed.append(export([part], rank))
+            assert load_residuals(part, rank, state) == 0
+            placed.append(residual_views([part], rank))
             assert digest(placed[-1].get("moment", {})) == digest(square)
         for name, owed in sum_pending_error(placed).items():
             assert torch.allclose(owed, before[name], rtol=1e-6, atol=0.0)
@@ -385,7 +384,7 @@ def test_one_rank_alone_pays_gradients() -> None:
     square = torch.linspace(0.0, 9.0, 12)
     state = ResidualState(own={"weight": torch.ones(12)}, answer={}, moment={"weight": square})
     sync = SingleProcess(model)
-    sync.load_state_dict({"steps": 2, **redistribute([state, state], 1)[0]})
+    sync.load_state_dict({"steps": 2, **redistribute_residuals([state, state], 1)[0]})
     (model.weight * 0.0).sum().backward()
     assert model.weight.grad is not None
     assert torch.allclose(model.weight.grad.flatten(), normalization_unit(square), rtol=1e-6, atol=0.0)

@@ -10,8 +10,7 @@ from compressed_models import INT4, TOPK, batch, compressed, digest, gradients, 
 from torch import nn
 
 from ranks import Context, Pool
-from trainingkit.sync.plain import PlainDDP
-from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 
 STEPS = range(5)
 

@@ -10,9 +10,8 @@ import torch
 from compressed_models import batch, compressed, digest, gradients, loss_of, net, wrapped
 
 from ranks import Context, Pool
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
+from trainingkit.sync.build import AutoSettings
 
 STEPS = 4
 

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 from ranks import Context, Pool
 from trainingkit import compress
 from trainingkit.codec.size import message_bytes
-from trainingkit.exchange.header import HEADER_BYTES
+from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.queue import OrderedQueue
 
 LARGE = 8 << 10

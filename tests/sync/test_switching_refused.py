@@ -12,17 +12,13 @@ from test_auto_every_plant import ApartPlant, load
 
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.choose_level import SLACK, pick
-from trainingkit.sync.auto.controller import ASKED_WORTH, LOCAL_STEPS_WORTH, Controller
-from trainingkit.sync.auto.forecast import forecast
-from trainingkit.sync.auto.level_changes import LevelChange, read_changes, write_change
-from trainingkit.sync.auto.levels import START, Level
+from trainingkit.sync.auto.controller import LOCAL_STEPS_WORTH, REQUESTED_LOCAL_STEPS_WORTH, Controller
+from trainingkit.sync.auto.forecast import SLACK, forecast, pick_least_lossy
+from trainingkit.sync.auto.levels import START, Level, LevelChange, read_changes, released_levels, write_change
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.auto.released_levels import released_levels
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.every.state_conversion import outstanding_updates
-from trainingkit.sync.switching.switch import SwitchingSync
+from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.local_steps.state import outstanding_updates
+from trainingkit.sync.local_steps.switching import SwitchingSync
 
 TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
 OFFERED = Level(START, every=4, tau=1)
@@ -221,11 +217,17 @@ class Refused(ApartPlant):
 def best_of_gradients(plant: ApartPlant) -> Level:
     allowed = [level for level in released_levels(1) if level.ratio <= 10.0]
     times = [forecast(plant.window, plant.link, load(level)).step_s for level in allowed]
-    return allowed[pick(times, slack=SLACK)]
+    return allowed[pick_least_lossy(times, slack=SLACK)]
 
 
 @pytest.mark.parametrize(
-    ("mbit", "worth"), [(10.0, LOCAL_STEPS_WORTH), (25.0, LOCAL_STEPS_WORTH), (25.0, ASKED_WORTH), (60.0, ASKED_WORTH)]
+    ("mbit", "worth"),
+    [
+        (10.0, LOCAL_STEPS_WORTH),
+        (25.0, LOCAL_STEPS_WORTH),
+        (25.0, REQUESTED_LOCAL_STEPS_WORTH),
+        (60.0, REQUESTED_LOCAL_STEPS_WORTH),
+    ],
 )
 def test_the_controller_asks_once_and_goes_on_among_gradients(mbit: float, worth: float) -> None:
     plant = Refused(mbit, worth=worth)

@@ -19,18 +19,15 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.placing import place
 from trainingkit.parallel.replica_sync import ReplicaSync
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import Level
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.compressed import CompressedSync
+from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+from trainingkit.sync.build import AutoSettings, build_sync
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every.build import build_local_steps
-from trainingkit.sync.every.local_steps import LocalStepsSync
-from trainingkit.sync.plain import PlainDDP, wrap
-from trainingkit.sync.single_process import SingleProcess
-from trainingkit.sync.step_ddp import StepDDP
-from trainingkit.sync.switching.switch import SwitchingSync
+from trainingkit.sync.gradients.compressed import CompressedSync
+from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.local_steps.build import build_local_steps
+from trainingkit.sync.local_steps.switching import SwitchingSync
+from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
 
 H = 2
 

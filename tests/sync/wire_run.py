@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.codec import message_bytes
 from trainingkit.codec.size import granule
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.exchange.header import HEADER_BYTES
+from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.models.kinds.llama import LlamaSection
 from trainingkit.sync.build import EXEMPT_CODEC, build_sync
 from trainingkit.sync.parameters import compressed_names

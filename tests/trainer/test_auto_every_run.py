@@ -14,8 +14,7 @@ from torch import nn
 from ranks import Context, Fault, Pool, RankFailed
 from trainingkit.core import decisions
 from trainingkit.recovery import load_new, newest_good
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import START, Level
+from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 18

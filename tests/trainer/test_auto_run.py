@@ -13,8 +13,7 @@ from torch import nn
 
 from ranks import Context, Pool
 from trainingkit.core import decisions
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import START, Level
+from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.trainer.loop.update import BETA, LAMBDA, WARM_UP, AdaptiveClipper, Clipper
 
 

@@ -19,7 +19,7 @@ from support.tensor_meter import TensorMeter
 from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
-from trainingkit.sync.every.fragment import Fragment
+from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.memory.block import Block

@@ -7,7 +7,7 @@ import pytest
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.sync.auto.levels import Level
-from trainingkit.sync.policy import FixedPolicy
+from trainingkit.sync.auto.policy import FixedPolicy
 from trainingkit.trainer.setup.open_data import open_data, open_data_once
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from ranks import Context, Pool
 from trainingkit.data import SampleOrder
 from trainingkit.data.loader import Loader
-from trainingkit.sync.residual_state import extract_residuals, sum_pending_error
+from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_error
 from trainingkit.trainer.kit import Kit
 
 INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"

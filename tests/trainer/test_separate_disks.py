@@ -20,8 +20,7 @@ from trainingkit.recovery import diskspace, find, layout, load_new, newest_good
 from trainingkit.recovery.best import best_snapshot
 from trainingkit.recovery.journal import roll_back
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
-from trainingkit.sync.auto.level_changes import LevelChange, write_change
-from trainingkit.sync.auto.levels import START, Level
+from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.rng import seed_all
 

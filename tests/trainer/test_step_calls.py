@@ -12,7 +12,7 @@ import torch
 from small_runs import config, open_alone
 from torch import nn
 
-from trainingkit.sync import step_ddp
+from trainingkit.sync.gradients import step_ddp
 from trainingkit.trainer.kit import Kit
 
 MOST_CALLS = 260

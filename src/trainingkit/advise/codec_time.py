@@ -17,17 +17,16 @@ from torch import nn
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
-from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.registry import EXCHANGES, pick_exchange
+from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.advice import RecipeCodecForecast
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.build import EXEMPT_CODEC
-from trainingkit.sync.every import EverySpec, parse_every, takes_local_steps
-from trainingkit.sync.every.build import DENSE_CODEC, exempt_codec
-from trainingkit.sync.every.spec import AUTO
+from trainingkit.sync.every import AUTO, EverySpec, parse_every, takes_local_steps
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
+from trainingkit.sync.local_steps.build import DENSE_CODEC, exempt_codec
 from trainingkit.sync.parameters import compressed_names, matrix_shapes
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
 

@@ -25,18 +25,18 @@ from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, S
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.codec import Codec
 from trainingkit.core.ring import ring_bytes
-from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.parts import Layout, Part, Residuals, Values
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.registry import EXCHANGES, Round
+from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
 from trainingkit.sync.auto.levels import PLAIN, START, Level
-from trainingkit.sync.buckets import BucketShape
-from trainingkit.sync.exchange_setup import set_up_exchange
+from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.parameters import compressed_names, matrix_shapes
 from trainingkit.sync.section import NO_ISLANDS
+from trainingkit.sync.transport import set_up_exchange
 
 CODEC = "all|int8(block=64)"
 LONGEST_S = 4.0

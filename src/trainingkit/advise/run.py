@@ -44,7 +44,7 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
-from trainingkit.sync.plain import wrap
+from trainingkit.sync.gradients.plain import wrap
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
 

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.compat.distributed import GradBucket
 from trainingkit.precision.compute import forward_context
-from trainingkit.sync.buckets import BucketShape
+from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.hooks import register_bucket_hook
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.loop.loss import call_model, find_loss

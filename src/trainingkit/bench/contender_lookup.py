@@ -8,8 +8,7 @@ from trainingkit.bench.contender import CONTENDERS, Builder
 from trainingkit.bench.contenders.compressed import of_codec
 from trainingkit.bench.contenders.local_steps import of_text
 from trainingkit.codec import parse
-from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.every.presets import PRESETS
+from trainingkit.sync.every import PRESETS, parse_every, takes_local_steps
 
 BAR = "|"
 """The character that distinguishes a codec string from a registered contender's name."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trainingkit.advise.facts import Facts, Numbers
     from trainingkit.config.recipe import Recipe
     from trainingkit.netlab import LabSpec
-    from trainingkit.sync.auto.advice import Advice, Row
+    from trainingkit.sync.auto.advice import Advice, LevelForecast
     from trainingkit.sync.auto.forecast import Link
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
@@ -144,12 +144,12 @@ def _run_measurements(recipe: Recipe, asked: AdviseOptions) -> Facts | None:
 
 def _say(facts: Facts, recipe: Recipe | None, json: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
-    from trainingkit.sync.auto.controller import ASKED_WORTH
+    from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH
     from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
     from trainingkit.sync.section import SyncSection
 
     section = SyncSection() if recipe is None else recipe.sync
-    worth = LOCAL_STEPS_WORTH if section.max_every is None else ASKED_WORTH
+    worth = LOCAL_STEPS_WORTH if section.max_every is None else REQUESTED_LOCAL_STEPS_WORTH
     found = advice_of(
         facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
     )
@@ -404,7 +404,7 @@ def _rate(link: Link, notes: Mapping[str, Any]) -> str:
     return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
 
 
-def _cells(row: Row, *, best: bool, unrated: bool) -> tuple[str, ...]:
+def _cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
     marks = [mark for mark, holds in ((BEST, best), (OWN, row.own)) if holds]
     return (
         ", ".join(marks),
@@ -419,7 +419,7 @@ def _cells(row: Row, *, best: bool, unrated: bool) -> tuple[str, ...]:
     )
 
 
-def _name(row: Row) -> str:
+def _name(row: LevelForecast) -> str:
     if row.level.codec == PLAIN:
         return "plain DDP, fp32"
     name = row.own or str(row.level)

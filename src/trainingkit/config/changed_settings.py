@@ -26,7 +26,7 @@ from trainingkit.config.recipe import (
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.sync.auto.released_levels import MAX_RATIO, MIN_DENSITY
+from trainingkit.sync.auto.levels import RELEASED_MAX_RATIO, RELEASED_MIN_DENSITY
 
 NEUTRAL = (
     "run.log_every",
@@ -192,7 +192,7 @@ def _check_changes(
     if after.get("optimizer.ns_form") == "auto":  # keeps whichever form the snapshot has
         differing = [name for name in differing if name != "optimizer.ns_form"]
     # A run that stored the limits of version 0.1 keeps them, although they are no longer the defaults.
-    kept = {"sync.max_ratio": MAX_RATIO, "sync.min_density": MIN_DENSITY}
+    kept = {"sync.max_ratio": RELEASED_MAX_RATIO, "sync.min_density": RELEASED_MIN_DENSITY}
     differing = [name for name in differing if after.get(name) is not None or before.get(name) != kept.get(name)]
     return [_check_change(name, before.get(name), after.get(name), anew(name)) for name in differing]
 

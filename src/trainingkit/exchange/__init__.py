@@ -6,8 +6,8 @@ three ranks in one process (see `memory`). Real ranks use one `communicator.Comm
     >>> import torch
     >>> from trainingkit.cluster.islands import Islands
     >>> from trainingkit.codec import Codec
-    >>> from trainingkit.exchange.clock import StageClock
-    >>> from trainingkit.exchange.memory import drive, memory_communicators
+    >>> from trainingkit.exchange.timing import StageClock
+    >>> from trainingkit.exchange.in_process import drive, memory_communicators
     >>> from trainingkit.exchange.parts import Layout, Part, Residuals, Values
     >>> kind, codec = EXCHANGES.get("sharded"), Codec("all|bf16")
     >>> layout = Layout(elements=6, owners=3, granule=codec.granule)

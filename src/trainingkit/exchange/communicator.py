@@ -1,18 +1,40 @@
 """All-to-all and all-gather of uint8 tensors on a dedicated process group, which only one thread uses.
 
-Gloo, NCCL and torchft process groups all support both. A communicator also counts the bytes that this rank sends.
+Gloo, NCCL and torchft process groups all support both. The collectives are asynchronous and return a handle to wait on.
+A communicator also counts the bytes that this rank sends.
 """
 
 from __future__ import annotations
 
 import functools
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
 
 from trainingkit.device import Event, SideStream
-from trainingkit.exchange.meter import WireMeter
-from trainingkit.exchange.work import Waitable
+from trainingkit.exchange.timing import WireMeter
+
+
+class Waitable(Protocol):
+    """A collective in progress: a `torch.distributed.Work` or its in-process equivalent."""
+
+    def wait(self) -> object:
+        """Block until the data has arrived."""
+        ...
+
+
+class Pending:
+    """Keeps a Work and its buffers alive until `wait`. Freeing them early corrupts the data (nanochat issue 843)."""
+
+    def __init__(self, work: Waitable) -> None:
+        self._work: Waitable | None = work
+
+    def wait(self) -> None:
+        """Block until the data has arrived. Raise RuntimeError if a peer is lost."""
+        assert self._work is not None
+        self._work.wait()
+        self._work = None
 
 
 class Communicator:

@@ -1,8 +1,13 @@
 """Encode, reduce and decode the messages of a round. Reducing averages over ranks and re-encodes the mean.
 
-A message consists of a header followed by each part's encoded bytes for one shard. Means are computed in fp32 in rank
-order, so they are bitwise equal on all ranks. A part is encoded for all owners at once: a shard is a whole number of
-granules, so its encoding is a byte range of the part's encoding.
+A message consists of an eight-byte header followed by each part's encoded bytes for one shard.
+
+    byte 0      flags: bit 0 is set when the sender's values were not finite
+    bytes 1-3   zero
+    bytes 4-7   the sender's weight in the mean, fp32 little-endian (an owner's reply carries 0)
+
+Means are computed in fp32 in rank order, so they are bitwise equal on all ranks. A part is encoded for all owners at
+once: a shard is a whole number of granules, so its encoding is a byte range of the part's encoding.
 
 Messages are in host memory, where Gloo and the journal read them. The codec runs on the parts' device. On a GPU these
 functions copy only the packed bytes, and block the calling thread until its stream has done the work.
@@ -11,15 +16,30 @@ functions copy only the packed bytes, and block the calling thread until its str
 from __future__ import annotations
 
 import contextlib
+import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
 from trainingkit.device import HostCopy, host_buffer
-from trainingkit.exchange.header import HEADER_BYTES, read_header, write_header
 from trainingkit.exchange.parts import Part, Piece, device_of
 from trainingkit.kernels import new_flag
+
+HEADER_BYTES = 8
+_LAYOUT = "<B3xf"
+
+
+def write_header(message: torch.Tensor, *, finite: bool, weight: float) -> None:
+    """Fill the first HEADER_BYTES of a [bytes] uint8 message."""
+    packed = struct.pack(_LAYOUT, 0 if finite else 1, weight)
+    message[:HEADER_BYTES] = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
+
+
+def read_header(message: torch.Tensor) -> tuple[bool, float]:
+    """Return a message's finite flag and weight."""
+    flags, weight = struct.unpack(_LAYOUT, bytes(message[:HEADER_BYTES].tolist()))
+    return not flags & 1, weight
 
 
 class Headers(NamedTuple):

@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
     from trainingkit.cluster.islands import Islands
     from trainingkit.device import Event
-    from trainingkit.exchange.clock import StageClock
     from trainingkit.exchange.communicator import Communicator
     from trainingkit.exchange.parts import Part
+    from trainingkit.exchange.timing import StageClock
 
 Grouping = tuple[tuple[int, ...], ...]
 """A partition of all ranks into the process groups of one communicator."""

@@ -15,7 +15,7 @@ from torch.distributed.pipelining import PipelineStage
 
 from trainingkit.codec import Codec
 from trainingkit.kernels import new_flag
-from trainingkit.sync.exchange_setup import compile_on_one_rank
+from trainingkit.sync.transport import compile_on_one_rank
 
 PLAIN = "none"
 

@@ -18,7 +18,7 @@ from torch import nn
 
 from trainingkit.device import Event, is_gpu
 from trainingkit.parallel.local_shards import LocalShards
-from trainingkit.sync.step_ddp import StepDDP
+from trainingkit.sync.gradients.step_ddp import StepDDP
 
 
 class EarlyExchange:

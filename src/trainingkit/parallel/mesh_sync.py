@@ -17,9 +17,8 @@ from trainingkit.parallel.early_exchange import EarlyExchange
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.placing import ParallelModel
 from trainingkit.parallel.replica_sync import ReplicaSync
-from trainingkit.sync.clipping import clip_to_norm
-from trainingkit.sync.contract import Sync
-from trainingkit.sync.step_ddp import StepDDP, backward
+from trainingkit.sync.contract import Sync, clip_to_norm
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 
 
 class MeshSync(ReplicaSync):

@@ -10,8 +10,8 @@ from torch import nn
 from trainingkit.sync.contract import Sync, SyncStats
 
 if TYPE_CHECKING:
-    from trainingkit.sync.auto.level_changes import FormatChoice, LevelChange
-    from trainingkit.sync.policy import Policy
+    from trainingkit.sync.auto.levels import FormatChoice, LevelChange
+    from trainingkit.sync.auto.policy import Policy
 
 
 class ReplicaSync(Sync):

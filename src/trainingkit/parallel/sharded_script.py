@@ -33,14 +33,14 @@ from trainingkit.recovery.dtensors import own_part
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.every.build import build_local_steps
+from trainingkit.sync.gradients.plain import wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import ModuleHook
-from trainingkit.sync.loop_checks import check_weight
+from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.plain import wrap
 from trainingkit.sync.reducer import after_backward
-from trainingkit.sync.script.model import BeforeGradient, ScriptModel
-from trainingkit.sync.step_ddp import StepDDP
+from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
 
 Replicas = dist.ProcessGroup | DeviceMesh
 

@@ -1,15 +1,15 @@
 """`Sync`, the base class of all synchronizers, which keep the gradients or weights of all ranks in agreement.
 
 A subclass implements `describe` and overrides `micro_batch`, `commit`, `abort` and `state_dict` as needed. The other
-members support compression, local steps and policies, and do nothing by default. Callers never check a synchronizer's
-type. `tests/sync/test_sync_contract.py` tests the shared behavior.
+members support compression, local steps and policies, and do nothing by default. Clipping removes the loss scale in the
+same multiplication. `tests/sync/test_sync_contract.py` tests the shared behavior.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -17,18 +17,46 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.compat.distributed import norms
+from trainingkit.compat.distributed import multiply, norms
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.models.walk import Walk
-from trainingkit.sync.clipping import clip_to_norm
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.script.model import ScriptModel
+from trainingkit.sync.script.steps import ScriptModel
 
 if TYPE_CHECKING:
-    from trainingkit.sync.auto.level_changes import FormatChoice, LevelChange
-    from trainingkit.sync.every.round_messages import RoundMessages
-    from trainingkit.sync.gradient_messages import GradientMessages
-    from trainingkit.sync.policy import Policy
+    from trainingkit.sync.auto.levels import FormatChoice, LevelChange
+    from trainingkit.sync.auto.policy import Policy
+    from trainingkit.sync.protocols import GradientMessages, RoundMessages
+
+
+def clip_to_norm(parameters: Iterable[nn.Parameter], limit: float | None, found: torch.Tensor, scale: float) -> float:
+    """Unscale and clip gradients, matching `clip_grad_norm_` bitwise. Returns the unscaled norm before clipping.
+
+    Args:
+        limit: Maximum norm, or None for no clipping.
+        found: The norm of the scaled gradients.
+        scale: The loss scale, a power of two.
+    """
+    norm = found / scale if scale != 1.0 else found
+    value = float(norm)  # on a GPU, this is where a step waits
+    if not math.isfinite(value):
+        return value
+    if scale == 1.0:
+        if limit is not None:
+            torch.nn.utils.clip_grads_with_norm_(parameters, limit, norm)
+        return value
+    norm = torch.tensor(value, dtype=norm.dtype, device="cpu")
+    factor = torch.ones_like(norm) if limit is None else torch.clamp(limit / (norm + 1e-6), max=1.0)
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    multiply(gradients, [float(factor) / scale] * len(gradients))
+    return value
+
+
+def multiply_each(gradients: Mapping[str, torch.Tensor], factors: Mapping[str, float], scale: float = 1.0) -> None:
+    """Multiply each gradient by its own factor, and divide all of them by the loss scale."""
+    chosen = [(gradient, factors[name] / scale) for name, gradient in gradients.items()]
+    chosen = [(gradient, factor) for gradient, factor in chosen if factor != 1.0]
+    multiply([gradient for gradient, _ in chosen], [factor for _, factor in chosen])
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Compute the memory that one rank's synchronizer needs, without torch.
+"""Choose the size of a model's buckets, and compute the memory that one rank's synchronizer needs, without torch.
 
 DDP's buckets are not counted, because the trainer keeps the gradients in them. Padding and headers are ignored.
 The messages of `lowrank` are counted at their upper bound, as if no matrix were factorized.
@@ -12,8 +12,24 @@ from dataclasses import dataclass, replace
 from trainingkit.codec import Spec
 from trainingkit.codec.size import is_low_rank, message_bytes
 from trainingkit.sync.auto.levels import PLAIN
-from trainingkit.sync.bucket_size import bucket_size_mb
 from trainingkit.sync.every import Every, EverySpec, parse_every, takes_local_steps
+
+MIN_BUCKET_MB = 2.0
+MAX_BUCKET_MB = 25.0
+TARGET_BUCKETS = 24
+
+
+def bucket_size_mb(parameters: int, asked: float | None = None) -> float:
+    """Return the bucket size in MB of fp32.
+
+    Args:
+        parameters: Number of trainable elements.
+        asked: The user's setting, which takes precedence.
+    """
+    if asked is not None:
+        return asked
+    return min(MAX_BUCKET_MB, max(MIN_BUCKET_MB, 4 * parameters / 2**20 / TARGET_BUCKETS))
+
 
 RECOMPUTE_ELEMENTS = 1 << 25
 """The fragment size from which a blocking sync round recomputes its intermediate results instead of storing them."""

@@ -20,9 +20,8 @@ from trainingkit.bench.result import Check, Result, known, make_check, make_resu
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import Section
-from trainingkit.sync.auto.advice import Advice, Row, advise
-from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.auto.released_levels import MAX_RATIO, released_levels
+from trainingkit.sync.auto.advice import Advice, LevelForecast, advise
+from trainingkit.sync.auto.levels import PLAIN, RELEASED_MAX_RATIO, Level, released_levels
 
 GOAL = "<= 0.15"
 PROVED = released_levels(1)[:7]
@@ -75,7 +74,7 @@ class Comparison:
     @property
     def advice(self) -> Advice:
         """The advice that `trainingkit advise` gives for these measurements."""
-        return advise(Facts.from_json(self.facts).situation, max_ratio=MAX_RATIO)
+        return advise(Facts.from_json(self.facts).situation, max_ratio=RELEASED_MAX_RATIO)
 
 
 def to_json(comparisons: list[Comparison]) -> str:
@@ -143,7 +142,7 @@ def facts_of(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _row(comparison: Comparison, row: Row) -> dict[str, Any]:
+def _row(comparison: Comparison, row: LevelForecast) -> dict[str, Any]:
     name = name_of(row.level)
     return {
         "link": comparison.link,

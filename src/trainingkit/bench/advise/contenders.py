@@ -9,10 +9,10 @@ from torch import nn
 from trainingkit.bench.contender import Builder, Contender, Setting, data_parallel, dense_ring_bytes
 from trainingkit.bench.contenders.local_steps import of_text
 from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.bucket_size import bucket_size_mb
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.every import parse_every
-from trainingkit.sync.plain import trainable
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.gradients.plain import trainable_elements
 
 
 def of_level(level: Level) -> Builder:
@@ -26,14 +26,14 @@ def _plain(model: nn.Module, setting: Setting) -> Contender:
     """Build plain DDP with the same buckets as the compressed levels."""
     sent_bytes = dense_ring_bytes(model, setting.ranks)
     ddp = data_parallel(
-        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable(model)), gradient_as_bucket_view=True
+        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable_elements(model)), gradient_as_bucket_view=True
     )
     return Contender("plain DDP", ddp, finish=lambda: sent_bytes)
 
 
 def _compressed(model: nn.Module, setting: Setting, *, level: Level) -> Contender:
     ddp = data_parallel(
-        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable(model)), gradient_as_bucket_view=True
+        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable_elements(model)), gradient_as_bucket_view=True
     )
     sync = build_sync(ddp, level.codec, timeout_s=setting.timeout_s, warmup_steps=0, normalise=level.normalise)
     return Contender(str(level), ddp, finish=lambda: sync.commit().wire_bytes, close=sync.close, sync=sync)

@@ -26,8 +26,8 @@ from trainingkit.data.order import SampleOrder
 from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS
 from trainingkit.optim import OPTIMIZERS
-from trainingkit.sync.bucket_size import bucket_size_mb
-from trainingkit.sync.plain import trainable
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.gradients.plain import trainable_elements
 from trainingkit.trainer.loop.rng import seed_all
 
 WARM_STEPS = 3
@@ -108,7 +108,7 @@ class Worker:
             optimizer=choose(OPTIMIZERS, {"kind": "adamw", "lr": PEAK_LR}, field="optimizer").build(model),
             batches=[gather(rank.corpus.train, samples.indices(first, size)) for first in offsets],
             wrap=lambda module, group: data_parallel(
-                module, group, bucket_cap_mb=bucket_size_mb(trainable(module)), gradient_as_bucket_view=True
+                module, group, bucket_cap_mb=bucket_size_mb(trainable_elements(module)), gradient_as_bucket_view=True
             ),
             clip_norm=CLIP_NORM,
             compute=rank.compute,

@@ -25,9 +25,9 @@ from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.netlab.rates import UNSHAPED, parse_rate
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.level_changes import write_change
+from trainingkit.sync.auto.levels import write_change
 from trainingkit.sync.auto.policy import AutoPolicy
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.build import AutoSettings
 
 
 class Worker:

@@ -7,10 +7,9 @@ from functools import partial
 from torch import nn
 
 from trainingkit.bench.contender import CONTENDERS, Contender, Setting, data_parallel
-from trainingkit.sync.bucket_size import bucket_size_mb
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
-from trainingkit.sync.plain import trainable
+from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.gradients.plain import trainable_elements
 from trainingkit.sync.section import AUTO_CODEC
 
 
@@ -26,7 +25,7 @@ def compressed(
 ) -> Contender:
     """Wrap the model in DDP and compress its gradients with `codec`."""
     ddp = data_parallel(
-        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable(model)), gradient_as_bucket_view=True
+        model, setting.group, bucket_cap_mb=bucket_size_mb(trainable_elements(model)), gradient_as_bucket_view=True
     )
     sync = build_sync(
         ddp, codec, timeout_s=setting.timeout_s, normalise=normalise, auto=auto, optimizer=setting.optimizer

@@ -9,7 +9,7 @@ from torch import nn
 from trainingkit.bench.contender import Contender, Setting
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import Every, EverySpec
-from trainingkit.sync.every.build import build_local_steps
+from trainingkit.sync.local_steps.build import build_local_steps
 
 
 def of_text(text: str, spec: EverySpec) -> partial[Contender]:

@@ -13,10 +13,10 @@ import torch
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES
-from trainingkit.exchange.clock import StageClock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.parts import Layout, Part, Residuals, Values
 from trainingkit.exchange.registry import Round
+from trainingkit.exchange.timing import StageClock
 
 STATUS = Path("/proc/self/status")
 CLEAR = Path("/proc/self/clear_refs")

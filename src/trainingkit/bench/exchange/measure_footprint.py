@@ -13,7 +13,7 @@ from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES, pick_exchange
 from trainingkit.exchange.communicator import Communicator
-from trainingkit.exchange.memory import drive, memory_communicators
+from trainingkit.exchange.in_process import drive, memory_communicators
 
 
 def real_footprint(task: Task, group: dist.ProcessGroup) -> Footprint:

@@ -19,8 +19,7 @@ from torch import Tensor
 
 from trainingkit.codec import Codec, message_bytes
 from trainingkit.exchange.parts import Piece
-from trainingkit.sync.auto.bucket_formats import BucketFormats, BucketId, block_statistics, sample_blocks
-from trainingkit.sync.auto.format_errors import CANDIDATES
+from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, BucketId, block_statistics, sample_blocks
 from trainingkit.sync.auto.levels import Level
 
 FP32_BITS = 32

@@ -20,7 +20,7 @@ from trainingkit.bench.stats import Interval
 from trainingkit.core.section import choose
 from trainingkit.device import find_cuda, synchronize
 from trainingkit.optim import OPTIMIZERS
-from trainingkit.sync.single_process import SingleProcess
+from trainingkit.sync.gradients.plain import SingleProcess
 
 KIT, FUSED, TWIN, LOOP, SMALL = (
     "recipe",

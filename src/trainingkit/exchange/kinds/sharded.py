@@ -16,11 +16,10 @@ import torch
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange import messages
-from trainingkit.exchange.clock import StageClock
-from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.communicator import Communicator, Pending
 from trainingkit.exchange.parts import Part
 from trainingkit.exchange.registry import EXCHANGES, Grouping, Role
-from trainingkit.exchange.work import Pending
+from trainingkit.exchange.timing import StageClock
 
 
 @EXCHANGES.register("sharded")

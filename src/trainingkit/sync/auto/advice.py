@@ -14,8 +14,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.choose_level import SLACK, pick_level, weight_step_times
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
+from trainingkit.sync.auto.forecast import (
+    SLACK,
+    ComputeWindow,
+    ExchangeLoad,
+    Link,
+    forecast,
+    pick_level,
+    weight_step_times,
+)
 from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_WORTH, PLAIN, Level, within_limits
 
 HIDDEN_SHARE = 0.05
@@ -77,7 +84,7 @@ class JobProfile:
 
 
 @dataclass(frozen=True)
-class Row:
+class LevelForecast:
     """The forecast for one level.
 
     Args:
@@ -113,14 +120,14 @@ class Advice:
     """
 
     situation: JobProfile
-    rows: tuple[Row, ...]
+    rows: tuple[LevelForecast, ...]
     best: int
     keeps_own: bool
     rho: float
     sentences: tuple[str, ...]
 
     @property
-    def chosen(self) -> Row:
+    def chosen(self) -> LevelForecast:
         """The forecast for the recommended level."""
         return self.rows[self.best]
 
@@ -159,10 +166,10 @@ def advise(
     return Advice(situation, tuple(rows), best, keeps, rho, tuple(text))
 
 
-def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> Row:
+def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> LevelForecast:
     found = forecast(situation.window, situation.link, load)
     step_s = found.step_s + situation.rest_s
-    return Row(
+    return LevelForecast(
         level=level,
         sent_bytes=load.step_bytes,
         step_s=step_s,
@@ -175,7 +182,7 @@ def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float
     )
 
 
-def _pick_best_level(rows: Sequence[Row], rest_s: float, local_steps_worth: float) -> int:
+def _pick_best_level(rows: Sequence[LevelForecast], rest_s: float, local_steps_worth: float) -> int:
     """Return the level that the controller would choose, or plain DDP if the speedup is negligible."""
     times = weight_step_times(
         [row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows]
@@ -184,14 +191,14 @@ def _pick_best_level(rows: Sequence[Row], rest_s: float, local_steps_worth: floa
     return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + WORTH else best
 
 
-def _prefers_recipe_codec(own: Row, best: Row, rest_s: float, local_steps_worth: float) -> bool:
+def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast, rest_s: float, local_steps_worth: float) -> bool:
     """Return whether the controller would prefer the recipe's codec to its own best level."""
     times, local_steps = [row.step_s - rest_s for row in (best, own)], [row.level.local_steps for row in (best, own)]
     gains = own.step_s < best.step_s * (1.0 - WORTH)
     return gains and (all(local_steps) or pick_level(times, local_steps, slack=SLACK, worth=local_steps_worth) == 1)
 
 
-def _advise_keeping_codec(own: Row, best: Row) -> str:
+def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
     other = "plain DDP" if best.level.codec == PLAIN else str(best.level)
     return (
         f"Keep {own.own}, which the recipe names: a step of {format_seconds(own.step_s)}, {own.vs_plain:.2g} times as "
@@ -200,7 +207,7 @@ def _advise_keeping_codec(own: Row, best: Row) -> str:
     )
 
 
-def _sentences(rows: Sequence[Row], best: int, situation: JobProfile) -> list[str]:
+def _sentences(rows: Sequence[LevelForecast], best: int, situation: JobProfile) -> list[str]:
     chosen = rows[best]
     kept = f"{chosen.kept_share:.0%} of the speed without any exchange"
     if chosen.level.codec == PLAIN:
@@ -215,7 +222,7 @@ def _sentences(rows: Sequence[Row], best: int, situation: JobProfile) -> list[st
     return [text, *_further_advice(rows, chosen, situation), *_one_rank(chosen, situation), AUTO]
 
 
-def _one_rank(chosen: Row, situation: JobProfile) -> list[str]:
+def _one_rank(chosen: LevelForecast, situation: JobProfile) -> list[str]:
     """Point out if a single rank that accumulates all ranks' batches would be faster."""
     alone_s = situation.ranks * situation.window.compute_s + situation.rest_s
     if alone_s * (1.0 + WORTH) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
@@ -223,7 +230,7 @@ def _one_rank(chosen: Row, situation: JobProfile) -> list[str]:
     return [f"One rank alone would be faster: {format_seconds(alone_s)} for the same global batch, and no extra steps."]
 
 
-def _further_advice(rows: Sequence[Row], chosen: Row, situation: JobProfile) -> list[str]:
+def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, situation: JobProfile) -> list[str]:
     """Suggest further measures if the best level still waits for the network."""
     if chosen.hides:
         return []

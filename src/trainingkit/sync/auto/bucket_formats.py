@@ -1,32 +1,241 @@
-"""Choose a quantizer for each bucket from the decoded mean gradient, without extra communication.
+"""Choose a number format for each bucket, so that a byte budget gives the least quantization error (`sync.adaptive`).
 
-The mean is sampled every `SAMPLE_EVERY` steps. Formats are chosen again (`sync.auto.format_errors`) every `RENEW_STEPS`
-steps, and whenever the level or the buckets change. Sums use float64 in a fixed pairwise order that does not depend on
+A bucket is described by its mean square and two statistics relative to it. The crest is the squared peak of a block of
+64: 2.9 for uniform values, 7 for normal, 12 for Laplace and 64 for a single outlier. The spread is the squared mean
+magnitude of a block of 256: 0.75, 0.64, 0.5 and 0 for the same distributions.
+
+For a fine absmax quantizer with levels -L to L, the relative error depends only on the crest c:
+
+    mean squared error / mean square = c / (12 L^2)
+
+Coarse quantizers depend on little else, except `int2`, whose error follows the spread. `ERRORS` holds values measured
+on generalized normal distributions (exponents 0.25 to 4) and on products of normal and log-normal variables.
+
+Every bucket starts in the smallest format. The upgrade that saves the most error per byte is then applied until the
+budget is spent, which is optimal if error is convex in bytes.
+
+The statistics come from the decoded mean gradient, so they need no extra communication. The mean is sampled every
+`SAMPLE_EVERY` steps. Formats are chosen again every `RENEW_STEPS` steps, and whenever the level or the buckets change.
+All operations round uniquely under IEEE 754, and sums use float64 in a fixed pairwise order that does not depend on
 SIMD width, so all ranks, replays and resumed runs make the same choice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import astuple, dataclass
+import heapq
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from trainingkit.codec import parse
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.exchange.parts import Part, Piece
-from trainingkit.sync.auto.format_errors import (
-    CANDIDATES,
-    BucketErrors,
-    ValueStats,
-    choose,
-    supports_bucket_formats,
-    total,
-    total_expected_error,
-)
-from trainingkit.sync.auto.level_changes import LEARN_STEPS, FormatChoice
-from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.levels import LEARN_STEPS, FormatChoice, Level
+
+INT2, INT3, INT4 = "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)"
+CRESTS = (2.9, 4.7, 6.9, 9.1, 12.0, 17.0, 23.4, 32.3, 42.7, 51.6, 60.0, 64.0)
+SPREADS = (0.751, 0.708, 0.638, 0.587, 0.502, 0.425, 0.303, 0.217, 0.13, 0.069, 0.02, 0.004)
+"""The spreads of the reference distributions whose crests are in `CRESTS`."""
+ERRORS = {
+    INT2: (0.118, 0.149, 0.19, 0.228, 0.275, 0.346, 0.435, 0.55, 0.67, 0.785, 0.858, 0.87),
+    INT3: (0.0267, 0.0429, 0.0632, 0.082, 0.105, 0.12, 0.12, 0.104, 0.069, 0.045, 0.0135, 0.0005),
+    INT4: (0.00495, 0.0079, 0.0116, 0.0153, 0.0205, 0.0268, 0.031, 0.0315, 0.0228, 0.0163, 0.0053, 0.0002),
+    "all|int8(block=64)": (
+        *(1.5e-5, 2.4e-5, 3.6e-5, 4.7e-5, 6.25e-5, 8.8e-5),
+        *(1.21e-4, 1.64e-4, 1.85e-4, 1.9e-4, 1.05e-4, 1.5e-5),
+    ),
+    "all|fp8(block=64, format=e4m3)": (
+        *(6.3e-4, 6.6e-4, 6.3e-4, 6.05e-4, 5.6e-4, 5.2e-4),
+        *(4.45e-4, 3.5e-4, 2.4e-4, 1.4e-4, 5e-5, 8e-6),
+    ),
+    "all|fp8(block=64, format=e5m2)": (
+        *(2.5e-3, 2.6e-3, 2.5e-3, 2.4e-3, 2.3e-3, 2.05e-3),
+        *(1.77e-3, 1.38e-3, 9.3e-4, 5.4e-4, 1.8e-4, 1.2e-5),
+    ),
+}
+"""The relative mean squared error of each codec on each reference distribution."""
+DECODED_SPREADS = {
+    INT2: (0.626, 0.598, 0.551, 0.521, 0.475, 0.435, 0.373, 0.334, 0.256, 0.232, 0.112, 0.022),
+    INT3: (0.713, 0.656, 0.561, 0.485, 0.374, 0.28, 0.177, 0.113, 0.066, 0.035, 0.012, 0.004),
+    INT4: (0.744, 0.698, 0.623, 0.566, 0.472, 0.385, 0.255, 0.17, 0.092, 0.049, 0.015, 0.004),
+}
+"""The spreads of the reference distributions after decoding, which rounds small values to zero."""
+CANDIDATES = tuple(ERRORS)
+"""The codecs that a bucket can use, smallest first."""
+MIN_GAIN = 0.03
+"""Formats change only if that reduces the expected error by at least this fraction."""
+
+
+@dataclass(frozen=True)
+class ValueStats:
+    """Statistics of a sample of a bucket's values.
+
+    Args:
+        energy: Sum of squares.
+        peaks: Sum of 64 * max(|x|)^2 over blocks of 64.
+        spread: Sum of sum(|x|)^2 / 256 over blocks of 256.
+        count: Number of values.
+    """
+
+    energy: float = 0.0
+    peaks: float = 0.0
+    spread: float = 0.0
+    count: float = 0.0
+
+    def __add__(self, other: ValueStats) -> ValueStats:
+        """Combine the statistics of two samples."""
+        return ValueStats(
+            self.energy + other.energy, self.peaks + other.peaks, self.spread + other.spread, self.count + other.count
+        )
+
+    def as_coded(self, codec: str) -> ValueStats:
+        """Estimate the statistics before encoding from those of decoded values. Only `int2` changes the peaks."""
+        if codec not in DECODED_SPREADS or not self.energy > 0:
+            return self
+        found, knots = self.spread / self.energy, DECODED_SPREADS[codec][::-1]
+        spread = self.energy * interpolate(found, knots, SPREADS[::-1])
+        if codec != INT2:
+            return replace(self, spread=spread)
+        return replace(self, peaks=self.energy * interpolate(found, knots, CRESTS[::-1]), spread=spread)
+
+    def down_weight(self, share: float) -> ValueStats:
+        """Return the statistics down-weighted by `share`."""
+        return ValueStats(self.energy * share, self.peaks * share, self.spread * share, self.count * share)
+
+
+@dataclass(frozen=True)
+class BucketErrors:
+    """Predicts one bucket's quantization error under each codec.
+
+    Args:
+        energy: The bucket's estimated sum of squares.
+        crest, spread: The statistics defined in the module docstring.
+        costs: Message size in bytes under each candidate codec.
+    """
+
+    energy: float
+    crest: float
+    spread: float
+    costs: Mapping[str, int]
+
+    def error(self, codec: str) -> float:
+        """Return the expected squared error under a codec."""
+        if codec == INT2:
+            return self.energy * interpolate(self.spread, SPREADS[::-1], ERRORS[codec][::-1])
+        return self.energy * interpolate(self.crest, CRESTS, ERRORS[codec])
+
+    @staticmethod
+    def from_sample(look: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
+        """Extrapolate a sample's statistics to a bucket of `elements` elements."""
+        own = {codec: costs[codec] for codec in CANDIDATES}
+        each = look.energy / look.count
+        return BucketErrors(each * elements, look.peaks / look.energy, look.spread / look.energy, own)
+
+
+def supports_bucket_formats(level: Level) -> bool:
+    """Return whether a level supports per-bucket formats: it must be normalized and use a candidate codec."""
+    return level.normalise and level.codec in ERRORS
+
+
+def check_adaptive(codec: str, *, normalise: bool) -> str:
+    """Check that a codec supports `sync.adaptive`, and return its canonical string.
+
+    Raises:
+        ConfigError: If the codec is invalid, not in `CANDIDATES`, or not normalized.
+    """
+    text = str(parse(codec, field="sync.codec"))
+    if text in ERRORS and not normalise:
+        raise ConfigError(
+            "sync.adaptive needs sync.normalise.",
+            field="sync.adaptive",
+            found="true, without sync.normalise",
+            expected="normalized gradients, so that the errors of buckets are comparable",
+            next_step="Set sync.normalise = true, or leave sync.adaptive out.",
+        )
+    if text in ERRORS:
+        return text
+    raise ConfigError(
+        "sync.adaptive does not work with this codec.",
+        field="sync.adaptive",
+        found=f"true, with codec {text!r}",
+        expected="codec 'auto', or one of " + ", ".join(CANDIDATES),
+        next_step="Name one of these codecs, or leave sync.adaptive out.",
+    )
+
+
+def choose_formats(buckets: Sequence[BucketErrors], base: str, before: Sequence[str]) -> list[str]:
+    """Return the per-bucket codecs with the least expected error, within the total bytes of the codec `base`.
+
+    Args:
+        before: The current codecs. They are kept if they fit and the gain would be below `MIN_GAIN`.
+    """
+    budget = total_bytes(buckets, [base] * len(buckets))
+    chosen = _choose_greedily(buckets, budget)
+    kept = list(before) if total_bytes(buckets, before) <= budget else [base] * len(buckets)
+    return (
+        chosen
+        if total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, kept)
+        else kept
+    )
+
+
+def total_bytes(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
+    """Return the total message size in bytes."""
+    return sum(each.costs[codec] for each, codec in zip(buckets, codecs, strict=True))
+
+
+def total_expected_error(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
+    """Return the total expected squared error."""
+    found = 0.0
+    for each, codec in zip(buckets, codecs, strict=True):
+        found += each.error(codec)
+    return found
+
+
+def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> float:
+    """Interpolate linearly between ascending `knots`, clamping at both ends."""
+    if x <= knots[0]:
+        return values[0]
+    for left, right, low, high in zip(knots, knots[1:], values, values[1:], strict=False):
+        if x <= right:
+            return low + (high - low) * ((x - left) / (right - left))
+    return values[-1]
+
+
+def _choose_greedily(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
+    chosen = [min(each.costs, key=each.costs.__getitem__) for each in buckets]
+    left = budget - total_bytes(buckets, chosen)
+    waiting = [_find_best_upgrade(i, each, chosen[i], left) for i, each in enumerate(buckets)]
+    heap = [step for step in waiting if step is not None]
+    heapq.heapify(heap)
+    while heap:
+        _, index, more, codec = heapq.heappop(heap)
+        if more <= left:
+            chosen[index] = codec
+            left -= more
+        following = _find_best_upgrade(index, buckets[index], chosen[index], left)
+        if following is not None:
+            heapq.heappush(heap, following)
+    return chosen
+
+
+_Step = tuple[float, int, int, str]
+"""A format upgrade: (negated error saved per byte, bucket index, extra bytes, codec)."""
+
+
+def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) -> _Step | None:
+    """Return the affordable upgrade of a bucket that saves the most error per byte."""
+    steps: list[_Step] = []
+    for codec, cost in bucket.costs.items():
+        saved, more = bucket.error(now) - bucket.error(codec), cost - bucket.costs[now]
+        if saved > 0 and 0 <= more <= left:
+            steps.append((-saved / max(more, 1), index, more, codec))
+    return min(steps, default=None)
+
 
 SAMPLE_EVERY = 8
 FIRST_STEPS = 10
@@ -145,7 +354,7 @@ class BucketFormats:
         seen = self._list_sampled_buckets(costs)
         buckets = [BucketErrors.from_sample(self._known[place], place.elements, costs[place]) for place in seen]
         before = {place: self.codec(place, level) for place in costs}
-        found = choose(buckets, level.codec, [before[place] for place in seen])
+        found = choose_formats(buckets, level.codec, [before[place] for place in seen])
         self._level = level
         self._known = {place: self._known[place].down_weight(FADE) for place in seen}
         self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(seen, found, strict=True))}
@@ -160,7 +369,7 @@ class BucketFormats:
 def _explain_choice(buckets: Sequence[BucketErrors], found: Sequence[str], base: str) -> str:
     same = [base] * len(buckets)
     error = total_expected_error(buckets, found) / total_expected_error(buckets, same)
-    size = total(buckets, found) / total(buckets, same)
+    size = total_bytes(buckets, found) / total_bytes(buckets, same)
     return f"{error:.0%} of the expected error of {base} in all buckets, in {size:.1%} of its bytes"
 
 

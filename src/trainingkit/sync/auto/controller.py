@@ -20,29 +20,41 @@ from typing import Any
 
 from trainingkit.cluster.islands import FEWEST_RANKS
 from trainingkit.core.errors import CheckpointError
-from trainingkit.sync.auto.choose_level import (
+from trainingkit.sync.auto.forecast import (
     SLACK,
+    ExchangeLoad,
+    Forecast,
     LevelTimes,
+    Link,
     level_to_try,
     local_steps_to_try,
     pick_level,
     weight_step_times,
 )
-from trainingkit.sync.auto.first_steps import CLEAR_GAIN, STEPS_BEFORE_FINAL, FirstSteps, first_level
-from trainingkit.sync.auto.forecast import ExchangeLoad, Forecast, Link
-from trainingkit.sync.auto.guards import StabilityGuards
-from trainingkit.sync.auto.level_changes import LevelChange
-from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, initial_level, within_limits
+from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, LevelChange, initial_level, within_limits
 from trainingkit.sync.auto.link_probe import SLOW_S, Network
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
-from trainingkit.sync.auto.observations import RECENT, SAMPLES, Estimates, Observations, mbit, median
-from trainingkit.sync.auto.trusted_rate import TRUSTED_BYTES, TrustedRate
+from trainingkit.sync.auto.observations import (
+    CLEAR_GAIN,
+    RECENT,
+    SAMPLES,
+    STEPS_BEFORE_FINAL,
+    TRUSTED_BYTES,
+    Estimates,
+    FirstSteps,
+    Observations,
+    StabilityGuards,
+    TrustedRate,
+    first_level,
+    format_rate,
+    median,
+)
 
 HOLD = 0.05
 """Outside a search, a lossier level must be faster than the current one by this fraction."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on messages that pass from a GPU through the host and Gloo."""
-ASKED_WORTH = 0.05
+REQUESTED_LOCAL_STEPS_WORTH = 0.05
 """Replaces `LOCAL_STEPS_WORTH` as the threshold for local steps if the user has set `max_every`."""
 STAY_SHARE = 0.5
 """Local steps end when their advantage falls below this fraction of the threshold that started them."""
@@ -55,7 +67,7 @@ MIN_ROUNDS = 2
 """Minimum number of sync rounds for measuring a level with local steps."""
 SETTLE_STEPS = 2
 """Measurements ignored after a level change: one is from the old level, and one has cold buffers."""
-MOST_TRIES = 4
+MAX_TRIALS = 4
 REST_STEPS = 50
 """For this many steps after a search, only a slowdown triggers another search."""
 STABLE_STEPS = 200
@@ -347,9 +359,9 @@ class Controller:
         if times is None:
             return None
         target = self.choose(times)
-        if observations.tries < MOST_TRIES:
+        if observations.tries < MAX_TRIALS:
             target = self._level_to_try(times, target)
-        if target != self.index and (target in observations.measured or observations.tries < MOST_TRIES):
+        if target != self.index and (target in observations.measured or observations.tries < MAX_TRIALS):
             observations.tries += target not in observations.measured
             if target in observations.measured:
                 self._settle(step)
@@ -493,5 +505,5 @@ class Controller:
         now, then = ("plain DDP" if level.codec == PLAIN else str(level) for level in (self.level, self.levels[target]))
         return (
             f"a step takes {there:.3g} s with {then} ({known}) and {here:.3g} s with {now}; "
-            f"the link gives {mbit(link.bytes_per_s)}"
+            f"the link gives {format_rate(link.bytes_per_s)}"
         )

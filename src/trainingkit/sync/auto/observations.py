@@ -1,4 +1,10 @@
-"""Collect step measurements, detect changes in link or compute speed, and forecast every level.
+"""What the controller learns from the measurements of past steps.
+
+    Observations       collects the measurements, and detects changes in link or compute speed
+    Estimates          forecasts the step time of every level from them
+    FirstSteps         stands in for a full measurement at the start on a slow link
+    TrustedRate        keeps small messages from overstating the speed of the link
+    StabilityGuards    detect harmful compression
 
 Codec times and the fraction of a step available for overlap carry over between levels. Everything else is estimated
 from the steps since the last change.
@@ -8,10 +14,21 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast
+from trainingkit.sync.auto.forecast import (
+    SLACK,
+    ComputeWindow,
+    ExchangeLoad,
+    Forecast,
+    Link,
+    forecast,
+    pick_least_lossy,
+    weight_step_times,
+)
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 
@@ -69,7 +86,7 @@ class Observations:
         """Describe the change in link or compute speed for the user."""
         rate, new_rate = median(self.samples, _rate), median(self.outliers, _rate)
         if _differ(new_rate, rate):
-            return f"the link went from {mbit(rate)} to {mbit(new_rate)}"
+            return f"the link went from {format_rate(rate)} to {format_rate(new_rate)}"
         window_s, new_s = median(self.samples, _window_s), median(self.outliers, _window_s)
         return f"compute time went from {window_s:.3g} to {new_s:.3g} s per step"
 
@@ -95,7 +112,7 @@ def median(samples: Sequence[Measurement], figure: Callable[[Measurement], float
     return float(statistics.median(figure(seen) for seen in samples))
 
 
-def mbit(bytes_per_s: float) -> str:
+def format_rate(bytes_per_s: float) -> str:
     """Format a rate in Mbit/s or Gbit/s.
 
     >>> mbit(12.5e6), mbit(5.8e9)
@@ -204,3 +221,143 @@ class Estimates:
 
 def _code_s(seen: Measurement) -> float:
     return seen.code_s
+
+
+ASSUMED_STEP = ComputeWindow(compute_s=1.0, hide_s=0.5, shared=0.0)
+FIRST_STEPS = 5
+"""The number of steps after each of which the level may change at once."""
+STEPS_BEFORE_FINAL = 3
+"""The steps that are measured before a switch that cannot be corrected later."""
+CLEAR_GAIN = 0.15
+"""Such a change must be forecast to gain this fraction. Smaller gains are left to the regular search."""
+COLD_WAIT = 0.25
+"""The very first step is used only if it waited for the network for this fraction of its compute time."""
+
+
+def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, plain_bytes: float) -> int:
+    """Return the index of the best allowed level, given the bytes of an uncompressed exchange."""
+    times = [
+        forecast(ASSUMED_STEP, link, ExchangeLoad((plain_bytes / level.ratio,), 1, 0.0)).step_s if usable else None
+        for level, usable in zip(levels, allowed, strict=True)
+    ]
+    return pick_least_lossy(weight_step_times(levels, times), slack=SLACK)
+
+
+@dataclass
+class FirstSteps:
+    """Turns the measurements of the first steps into samples, although warm-up makes these steps too slow.
+
+    Args:
+        link: The probed link. Small messages understate the rate, so the higher of both measurements counts.
+    """
+
+    link: Link
+    steps: int = 0
+    window_s: float = math.inf
+    code_s: float = 0.0
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether only one step has run. Its compute time is an upper bound, which can justify only fewer bytes."""
+        return self.steps == 1
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the regular search should take over."""
+        return self.steps >= FIRST_STEPS
+
+    def sample(self, seen: Measurement, level: Level) -> Measurement | None:
+        """Count a step, and return its measurement with the best values so far. Return None if it tells nothing."""
+        self.steps += 1
+        if seen.window_s <= 0 or (self.is_cold and seen.exposed_s < COLD_WAIT * seen.window_s):
+            return None
+        self.window_s = min(self.window_s, seen.window_s)
+        if not level.local_steps:  # local steps encode only once per round
+            self.code_s = seen.code_s / level.code_cost
+        return replace(
+            seen,
+            window_s=self.window_s,
+            hide_s=seen.hide_s * self.window_s / seen.window_s,
+            code_s=self.code_s * level.code_cost,
+            rate=max(seen.rate, self.link.bytes_per_s),
+            latency_s=self.link.latency_s,
+        )
+
+
+TRUSTED_BYTES = 1 << 20
+"""The minimum size of a compressed exchange whose rate is trusted. An all-reduce waits for a reply, and always is."""
+TRUSTED_SAMPLES = 3
+"""The number of trusted measurements that are kept, so that one outlier cannot set the limit."""
+MAX_UNTRUSTED_STEPS = 500
+"""After this many steps without a trusted measurement the limit is dropped, so that a faster link is noticed."""
+
+
+class TrustedRate:
+    """Limits the rate that a small exchange reports to the median of the latest trusted measurements.
+
+    Args:
+        probed: The link that was probed before the first step, if it was slow.
+    """
+
+    def __init__(self, probed: Link | None) -> None:
+        self._rates = deque([probed.bytes_per_s] if probed else [], maxlen=TRUSTED_SAMPLES)
+        self._steps = 0
+
+    def limit(self, seen: Measurement, *, trusted: bool) -> Measurement:
+        """Record a step's measurement, and return it with a rate that trusted measurements support."""
+        self._steps += 1
+        if trusted and seen.rate > 0:
+            self._rates.append(seen.rate)
+            self._steps = 0
+            return seen
+        if self._steps > MAX_UNTRUSTED_STEPS:
+            self._rates.clear()
+        return replace(seen, rate=min(seen.rate, statistics.median(self._rates))) if self._rates else seen
+
+
+DEVIATIONS = 6.0
+RISE = 1.1
+LOSS_DECAY = 0.98
+MIN_STEPS = 20
+MIN_COSINE = 0.3
+LOW_COSINE_SAMPLES = 3
+
+
+@dataclass
+class StabilityGuards:
+    """Moving averages over committed steps. All ranks feed them the same combined measurements."""
+
+    mean: float = 0.0
+    square: float = 0.0
+    steps: int = 0
+    low: int = 0
+
+    def check_step(self, seen: Measurement) -> str | None:
+        """Update the averages, and return a description of the step's problem, or None."""
+        return self._spike(seen) or self._low_similarity(seen)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return JSON-serializable state."""
+        return asdict(self)
+
+    def _spike(self, seen: Measurement) -> str | None:
+        if seen.loss == UNKNOWN or not math.isfinite(seen.loss):
+            return None
+        deviation = math.sqrt(max(0.0, self.square - self.mean * self.mean))
+        limit = max(self.mean + DEVIATIONS * deviation, RISE * self.mean)
+        if self.steps >= MIN_STEPS and seen.loss > limit:
+            return f"the loss jumped to {seen.loss:.4g}, where {self.mean:.4g} was usual"
+        share = max(1.0 - LOSS_DECAY, 1.0 / (self.steps + 1))
+        self.mean += share * (seen.loss - self.mean)
+        self.square += share * (seen.loss * seen.loss - self.square)
+        self.steps += 1
+        return None
+
+    def _low_similarity(self, seen: Measurement) -> str | None:
+        if seen.cosine == UNKNOWN:
+            return None
+        self.low = self.low + 1 if seen.cosine < MIN_COSINE else 0
+        if self.low < LOW_COSINE_SAMPLES:
+            return None
+        self.low = 0
+        return f"compression distorts the gradients too much (cosine {seen.cosine:.2f}, energy kept {seen.kept:.2f})"

@@ -13,17 +13,17 @@ from trainingkit.device import is_gpu
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.policy_file import write_formats
 from trainingkit.precision.rules import FormatChange
-from trainingkit.sync.auto.level_changes import (
+from trainingkit.sync.auto.levels import (
     FormatChoice,
     LevelChange,
     has_changes,
     write_change,
-    write_choice,
-    write_continued,
+    write_format_choice,
+    write_resume,
 )
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.parameters import TINY_ELEMENTS, compressed_names, parameter_names
-from trainingkit.sync.placement import model_device
+from trainingkit.sync.transport import model_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.loop.local_steps import short_run_notice
 from trainingkit.trainer.loop.state import TrainState
@@ -83,7 +83,7 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
     """Record the initial compression level, and report every later change of level or bucket format."""
 
     def on_format(choice: FormatChoice) -> None:
-        events.write_shared(lambda run: write_choice(run.decisions, choice))
+        events.write_shared(lambda run: write_format_choice(run.decisions, choice))
         events.event(choice.step, "values", f"The number format is chosen per bucket: {choice.reason}.")
 
     def on_change(change: LevelChange) -> None:
@@ -100,7 +100,7 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
 
     def write_first(run: RunFolder) -> None:
         if resumed and has_changes(run.decisions):
-            write_continued(run.decisions, sync.exchanges)
+            write_resume(run.decisions, sync.exchanges)
         else:
             write_change(run.decisions, first)
 

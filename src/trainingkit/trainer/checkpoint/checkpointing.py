@@ -42,7 +42,7 @@ from trainingkit.recovery.names import inner, model_tensors
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every.state_conversion import GRADIENTS, is_local_steps
+from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
 from trainingkit.trainer.checkpoint import mesh_checkpointing, rank_changes
 from trainingkit.trainer.checkpoint.extra_state import TENSORS
 from trainingkit.trainer.checkpoint.mesh_checkpointing import MESH, REFERENCE_WEIGHT, was_model_parallel

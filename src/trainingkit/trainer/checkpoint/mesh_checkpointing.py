@@ -20,7 +20,7 @@ from trainingkit.parallel.placing import ParallelModel
 from trainingkit.parallel.state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
-from trainingkit.sync.every.state_conversion import is_local_steps
+from trainingkit.sync.local_steps.state import is_local_steps
 from trainingkit.trainer.checkpoint.extra_state import TENSORS
 from trainingkit.trainer.loop.local_steps import Restored, prefix_optimizer_state, with_global_model
 from trainingkit.trainer.setup.session import Session

@@ -15,7 +15,7 @@ from torch import Tensor
 from trainingkit.recovery import attach_tensors
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
-from trainingkit.sync.residual_state import ResidualState, extract_residuals, moments, redistribute
+from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
 from trainingkit.trainer.checkpoint.extra_state import TENSORS
 from trainingkit.trainer.loop.rng import seed_all
 
@@ -50,7 +50,7 @@ def resize_sync_state(read_own: ReadOwn, old: int) -> dict[str, Any]:
 def _mean_residuals(states: list[ResidualState]) -> ResidualState:
     own: dict[str, Tensor] = {}
     for name in dict.fromkeys(name for state in states for name in state["own"]):
-        own |= redistribute([residuals_of(state, name) for state in states], 1)[0]["own"]
+        own |= redistribute_residuals([residuals_of(state, name) for state in states], 1)[0]["own"]
     return extract_residuals({"own": own, "moment": moments(states[0])})
 
 

@@ -15,7 +15,7 @@ from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.core.errors import StepError
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.dtensors import own_part
-from trainingkit.sync.drift import exceeds_rounding
+from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import sample_elements
 from trainingkit.trainer.setup.session import Session
 

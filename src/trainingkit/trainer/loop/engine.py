@@ -21,8 +21,8 @@ from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.packing import is_token_batch
 from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.loop_checks import check_weight
-from trainingkit.sync.step_ddp import StepDDP, backward
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward
+from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.trainer.loop.batch import batch_bytes, count_tokens_on_device, to_device
 from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.control import Collectives, Control, ControlChannel

@@ -18,7 +18,7 @@ from trainingkit.core.units import format_bytes
 from trainingkit.recovery import attach_tensors, detach_tensors
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.every.state_conversion import final_model, gradients, is_local_steps, redistribute
+from trainingkit.sync.local_steps.state import final_model, gradient_state, is_local_steps, redistribute
 
 OPTIMIZER = ("optim/", "group/")
 AGREED = "agreed"
@@ -124,7 +124,7 @@ def hand_over(
     for name, values in final_model(states).items():
         live = training[f"model/{name}"]
         training[f"model/{name}"] = values.view(live.shape).to(live.dtype)
-    waiting = gradients(states, rank if ranks == old else None)
+    waiting = gradient_state(states, rank if ranks == old else None)
     return Restored(training, own.rest, {name: value for name, value in waiting.items() if name != "pilot"}), (
         "The snapshot was taken with local steps: all ranks start from its global model and its residuals, with the "
         "optimizer state of rank 0."

@@ -1,7 +1,7 @@
 """One training step, in order.
 
 1. `StepEngine` runs forward and backward for each micro-batch. The last backward exchanges the gradients
-   (`sync/compressed_buckets.py`) while the control all-reduce (`control.py`) is in flight.
+   (`sync/gradients/bucket_exchange.py`) while the control all-reduce (`control.py`) is in flight.
 2. The guards (`guards/`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
 3. The engine applies the update, or restores the state from before the step.
 4. Once per step: requests, callbacks, adaptation (batch shares, formats, memory), the journal, and a due snapshot.

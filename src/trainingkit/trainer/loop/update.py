@@ -23,8 +23,7 @@ from torch import nn
 
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.precision.updates import OptimizerStepper
-from trainingkit.sync.clipping import clip_to_norm, multiply_each
-from trainingkit.sync.contract import Sync
+from trainingkit.sync.contract import Sync, clip_to_norm, multiply_each
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.loop.lr_schedule import LrSchedule
 

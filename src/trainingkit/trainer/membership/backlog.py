@@ -17,8 +17,7 @@ from typing import Any
 import torch
 
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every.round_messages import FragmentMessages, RoundMessages
-from trainingkit.sync.gradient_messages import GradientMessages, Tap
+from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, RoundMessages
 from trainingkit.trainer.checkpoint.journal.messages import GradientCollector
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import PARAMETERS
 from trainingkit.trainer.loop.state import TrainState
@@ -153,7 +152,7 @@ class _SharedTap:
     """Lets a collector listen to a synchronizer beside the journal's."""
 
     def __init__(self, messages: GradientMessages) -> None:
-        self.tap: Tap | None = None
+        self.tap: BucketTap | None = None
         self._messages = weakref.proxy(messages)
         self.progress = dict
         journal = messages.tap

@@ -31,7 +31,7 @@ from trainingkit.cluster.membership.roster import Member, Status
 from trainingkit.compat.distributed import PrefixStore, Store, TCPStore, detached_gloo_group
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import LOG
-from trainingkit.sync.residual_state import on_host
+from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.trainer.membership.backlog import Backlog
 from trainingkit.trainer.membership.merge import catch_up
 from trainingkit.trainer.membership.progress import Progress

@@ -20,8 +20,8 @@ from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretra
 from trainingkit.sync.auto.levels import PLAIN, START
 from trainingkit.sync.build import EXEMPT_CODEC
 from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.placement import codec_device
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
+from trainingkit.sync.transport import codec_device
 from trainingkit.trainer.callbacks.tracking import ID_FILE, stored_run_id
 from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.membership.transfer import tensor_bytes

@@ -21,9 +21,9 @@ from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate, restore_training, training_tensors
 from trainingkit.recovery.journal import Step
 from trainingkit.recovery.names import inner
-from trainingkit.sync.every.state_conversion import GRADIENTS, is_local_steps
-from trainingkit.sync.message_replay import GradientDecoder, apply_round
-from trainingkit.sync.residual_state import ResidualState, extract_residuals, on_host
+from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
+from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
+from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import PARAMETERS, probe
 from trainingkit.trainer.checkpoint.journal.replay_step import apply_recorded
 from trainingkit.trainer.loop.local_steps import AGREED, OPTIMIZER

@@ -35,7 +35,7 @@ from trainingkit.data.evaluation import eval_batches
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.every.build import DENSE_CODEC
+from trainingkit.sync.local_steps.build import DENSE_CODEC
 from trainingkit.sync.section import SyncSection
 from trainingkit.trainer.memory.allocations import AllocationTracer
 from trainingkit.trainer.memory.budget import retains_freed_memory

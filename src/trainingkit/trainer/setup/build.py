@@ -22,17 +22,15 @@ from trainingkit.parallel.placing import ParallelModel
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates
-from trainingkit.sync.build import build_sync
-from trainingkit.sync.build_policy import AutoSettings
+from trainingkit.sync.build import AutoSettings, build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.every.build import build_local_steps
-from trainingkit.sync.every.round_checks import Agree, alone
+from trainingkit.sync.gradients.plain import SingleProcess, bucket_size_mb, trainable_elements, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.local_steps.bucket import AllAgree, decide_alone
+from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.plain import bucket_size_mb, trainable, wrap
-from trainingkit.sync.single_process import SingleProcess
-from trainingkit.sync.step_ddp import StepDDP
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -166,7 +164,7 @@ def make_sync(
     config: KitConfig,
     *,
     group: dist.ProcessGroup | None,
-    all_agree: Agree | None = None,
+    all_agree: AllAgree | None = None,
     bucket_views: bool = True,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
@@ -179,10 +177,10 @@ def make_sync(
             step's `.grad` tensors, which a script may still use.
     """
     if takes_local_steps(config.sync.codec):
-        local_steps = _make_local_steps(model, optimizer, group, config, all_agree or alone, session.tuner)
+        local_steps = _make_local_steps(model, optimizer, group, config, all_agree or decide_alone, session.tuner)
         _record_islands(local_steps, session)
         return local_steps
-    if group is None or dist.get_world_size(group) == 1 or (all_agree is not None and not trainable(model)):
+    if group is None or dist.get_world_size(group) == 1 or (all_agree is not None and not trainable_elements(model)):
         return SingleProcess(model)  # also for a part of a model that has nothing to train
     with detect_lost_peers():
         ddp = wrap(model, group, bucket_mb=config.sync.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
@@ -215,7 +213,7 @@ def _make_local_steps(
     optimizer: torch.optim.Optimizer,
     group: dist.ProcessGroup | None,
     config: KitConfig,
-    all_agree: Agree,
+    all_agree: AllAgree,
     tuner: Tuner | None,
 ) -> Sync:
     section = config.sync
@@ -232,7 +230,7 @@ def _make_local_steps(
             adaptive=section.adaptive,
             timeout_s=section.timeout_s,
             islands=section.islands,
-            bucket_mb=bucket_size_mb(trainable(model), section.bucket_mb),
+            bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
             all_agree=all_agree,
             tuner=tuner,
         )

@@ -14,9 +14,8 @@ from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedS
 from trainingkit.planner.layout import Layout
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.stack import Stack
-from trainingkit.sync.auto.level_changes import read_changes
-from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.build_policy import WARMUP_CODEC
+from trainingkit.sync.auto.levels import PLAIN, Level, read_changes
+from trainingkit.sync.build import WARMUP_CODEC
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.setup.planning import fixed_level, recipe_job
 

@@ -26,7 +26,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.evaluation import eval_batches
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.sync.exchange_setup import first_rank_first
+from trainingkit.sync.transport import first_rank_first
 from trainingkit.trainer.setup.session import Session
 from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.first_block import FirstBlock

@@ -14,9 +14,8 @@ from torch import nn
 from trainingkit.recovery.journal import row_name
 from trainingkit.recovery.names import inner
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every.round_messages import FragmentMessages, RoundMessages
-from trainingkit.sync.gradient_messages import BucketMessages, GradientMessages
 from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.protocols import BucketMessages, FragmentMessages, GradientMessages, RoundMessages
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import find_unencoded_setting
 from trainingkit.trainer.loop.step_result import StepResult
 

@@ -23,7 +23,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, Base, Cover, Entry, Scan, cover, until
 from trainingkit.recovery.journal.across_disks import JournalScan
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.residual_state import extract_residuals, to_gradient_units
+from trainingkit.sync.gradients.residuals import extract_residuals, to_gradient_units
 from trainingkit.trainer.checkpoint.journal.messages import unsupported_feature
 from trainingkit.trainer.checkpoint.journal.replay_step import (
     ReplayTarget,

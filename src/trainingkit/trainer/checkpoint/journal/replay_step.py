@@ -16,9 +16,8 @@ from trainingkit.recovery.journal import Step, row_name
 from trainingkit.recovery.names import inner
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every.round_messages import FragmentMessages
-from trainingkit.sync.gradient_messages import BucketMessages
 from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.protocols import BucketMessages, FragmentMessages
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
 from trainingkit.trainer.loop.buffers import ModelBuffers
 from trainingkit.trainer.loop.lr_schedule import LrSchedule

@@ -12,7 +12,7 @@ from torch.distributed import ProcessGroup
 
 from trainingkit.core.errors import is_out_of_memory
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.step_ddp import StepDDP, spoil
+from trainingkit.sync.gradients.step_ddp import StepDDP, spoil
 from trainingkit.trainer.balance.balance import LoadBalancer
 from trainingkit.trainer.balance.following import SplitChange
 from trainingkit.trainer.balance.memory import free_memory

@@ -1,0 +1,94 @@
+"""In-process communicators that run many ranks stage by stage, for simulations and tests.
+
+Every rank runs stage i before any rank runs stage i + 1. Sent data is copied when the receiver waits for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from trainingkit.cluster.islands import Islands
+from trainingkit.exchange.communicator import Communicator, Waitable
+from trainingkit.exchange.registry import EXCHANGES, Round
+
+Pick = Callable[[torch.Tensor], torch.Tensor]
+"""Selects the receiver's portion of what a rank sent."""
+
+
+class MemoryGroup:
+    """Holds the undelivered messages of one simulated process group."""
+
+    def __init__(self, ranks: int) -> None:
+        self.ranks = ranks
+        self._calls: dict[int, dict[int, torch.Tensor]] = {}
+        self._received: dict[int, int] = {}
+
+    def post(self, call: int, rank: int, sent: torch.Tensor) -> None:
+        """Store a rank's contribution to a collective."""
+        self._calls.setdefault(call, {})[rank] = sent
+
+    def deliver(self, call: int, received: torch.Tensor, pick: Pick) -> None:
+        """Copy what every rank sent into the rows of `received`."""
+        posted = self._calls[call]
+        assert len(posted) == self.ranks, "a rank waits before all ranks have sent"
+        for rank, row in enumerate(received.unbind()):
+            row.copy_(pick(posted[rank]))
+        self._received[call] = self._received.get(call, 0) + 1
+        if self._received[call] == self.ranks:
+            del self._calls[call], self._received[call]
+
+
+class MemoryCommunicator(Communicator):
+    """A communicator whose other ranks are in this process."""
+
+    def __init__(self, group: MemoryGroup, rank: int) -> None:
+        self.rank = rank
+        self.world_size = group.ranks
+        self.sent_bytes = 0
+        self._memory = group
+        self._calls = 0
+
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+        """See `Communicator.all_to_all`."""
+        self.sent_bytes += sent.numel() // self.world_size * (self.world_size - 1)
+        return self._start(received, sent, lambda rows: rows[self.rank])
+
+    def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+        """See `Communicator.all_gather`."""
+        self.sent_bytes += sent.numel() * (self.world_size - 1)
+        return self._start(received, sent, lambda row: row)
+
+    def _start(self, received: torch.Tensor, sent: torch.Tensor, pick: Pick) -> Waitable:
+        call, self._calls = self._calls, self._calls + 1
+        self._memory.post(call, self.rank, sent)
+        return _Delivery(lambda: self._memory.deliver(call, received, pick))
+
+
+class _Delivery:
+    def __init__(self, deliver: Callable[[], None]) -> None:
+        self._deliver = deliver
+
+    def wait(self) -> object:
+        return self._deliver()
+
+
+def memory_communicators(exchange: str, islands: Islands) -> list[list[Communicator]]:
+    """Create the communicators of every rank, in rank order."""
+    communicators: list[list[Communicator]] = [[] for _ in range(islands.ranks)]
+    for grouping in EXCHANGES.get(exchange).groups(islands):
+        for ranks in grouping:
+            group = MemoryGroup(len(ranks))
+            for place, rank in enumerate(ranks):
+                communicators[rank].append(MemoryCommunicator(group, place))
+    return communicators
+
+
+def drive(rounds: Sequence[Round]) -> None:
+    """Run the rounds of all ranks for one step."""
+    stages: list[Sequence[Any]] = [each.stages for each in rounds]
+    for turn in zip(*stages, strict=True):
+        for stage in turn:
+            stage()

@@ -1,0 +1,237 @@
+"""The codec strings for local steps: `every(H, ...)|codec`, `every(H, ...)|none` for fp32, or a preset's name.
+
+    every(30)|topk(0.0156)|int2  ->  every(30)|topk(density=0.0156, chunk=4096)|int2(block=64)|elias_fano
+
+`every(H)` without a codec uses 4 bits. The presets are published configurations. Each names its paper and says how this
+implementation differs. Parsing needs no torch, and `sync.local_steps` implements the algorithm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Self
+
+from pydantic import Field, model_validator
+
+from trainingkit.codec import Spec, parse
+from trainingkit.codec.grammar import bind, split_part
+from trainingkit.codec.selections import SELECTIONS
+from trainingkit.codec.size import is_low_rank
+from trainingkit.core.choices import nearest
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.registry import Registry
+from trainingkit.core.section import Section, check
+from trainingkit.exchange import EXCHANGES
+
+__all__ = ["Every", "EverySpec", "parse_every", "takes_local_steps"]
+
+PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
+"""Maps a preset's name to a function that returns its codec string."""
+
+NAME = "every"
+DENSE = "none"
+DEFAULT_CODEC = "all|int4"
+BOOLEANS = {"true": True, "false": False}
+AUTO = "auto"
+"""Chooses the exchange algorithm from the number of ranks and their islands."""
+
+
+@dataclass(frozen=True)
+class EverySpec:
+    """The settings of local steps and the codec for matrices. Without a codec, everything is sent in fp32."""
+
+    every: Every
+    codec: Spec | None
+
+    def __str__(self) -> str:
+        return f"{_show(self.every)}|{self.codec if self.codec is not None else DENSE}"
+
+
+def takes_local_steps(text: str, *, field: str = "codec") -> bool:
+    """Return whether a codec string is `every(...)` or a preset.
+
+    Raises:
+        ConfigError: If it looks like a misspelling of one, or adds settings to a preset.
+    """
+    name = text.partition("|")[0].partition("(")[0].strip()
+    if name == NAME or text.strip() in PRESETS.names():
+        return True
+    if name in PRESETS.names():
+        raise ConfigError(
+            f"The preset {name!r} does not accept settings or a codec.",
+            field=field,
+            found=repr(text),
+            expected=repr(name),
+            next_step=f"Edit its full form instead: {PRESETS.get(name)()!r}",
+        )
+    known = [*SELECTIONS.names(), *([] if "|" in text else [DENSE, "auto"])]
+    meant = nearest(name, [NAME, *PRESETS.names(), *known])
+    if name in known or meant is None or meant in known:
+        return False
+    raise ConfigError(
+        f"There is no codec or preset called {name!r}.",
+        field=field,
+        found=repr(text),
+        expected="a codec, every(H)|codec, or one of " + ", ".join(PRESETS.names()),
+        next_step=f"Did you mean {meant!r}?",
+    )
+
+
+def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
+    """Parse a codec string for which `takes_local_steps` is true.
+
+    Raises:
+        ConfigError: If a setting is unknown, missing, out of range or inconsistent, or the codec is invalid.
+    """
+    if isinstance(text, EverySpec):
+        return text
+    if text.strip() in PRESETS.names():
+        text = PRESETS.get(text.strip())()
+    head, _, rest = text.partition("|")
+    name, arguments = split_part(head, field=field)
+    assert name == NAME, "callers ask `takes_local_steps` first"
+    values = bind(Every, arguments, field=f"{field}.{NAME}")
+    every = check(Every, {key: _parse_boolean(value) for key, value in values.items()}, field=f"{field}.{NAME}")
+    if every.exchange != AUTO:
+        EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
+    rest = rest.strip() or DEFAULT_CODEC
+    codec = None if rest == DENSE else parse(rest, field=field)
+    if codec is not None and is_low_rank(codec):
+        raise ConfigError(
+            "Local steps do not support lowrank.",
+            field=field,
+            found=repr(text),
+            expected="all or topk after every(...)",
+            next_step="Remove every(...), or use a codec such as 'every(8)|all|int2'.",
+        )
+    return EverySpec(every, codec)
+
+
+def _parse_boolean(value: Any) -> Any:
+    return BOOLEANS.get(value.lower(), value) if isinstance(value, str) else value
+
+
+def _show(every: Every) -> str:
+    """Format `every(H, ...)` with only the settings that differ from their defaults."""
+    given = every.model_dump(exclude_defaults=True, exclude={"steps"})
+    texts = [str(every.steps), *(f"{key}={str(value).lower()}" for key, value in given.items())]
+    return f"{NAME}({', '.join(texts)})"
+
+
+class Every(Section):
+    """The settings of local steps.
+
+    Args:
+        steps: H, the number of steps between rounds.
+        delay: If 1, a round is applied when the next one starts, so that it overlaps with training.
+        tau: Steps between starting and applying a round. With 0, training waits for the round.
+        fragments: Number of layer groups, whose rounds start H / fragments steps apart.
+        outer_lr: The outer learning rate. With 1 and no momentum, the ranks' weights are averaged.
+        outer_momentum: The outer optimizer's momentum.
+        nesterov: Use Nesterov momentum, as in torch.optim.SGD.
+        decay: Factor applied to the error-feedback residual after each round. The lost amount is reported.
+        embeddings: Also compress embeddings and the output head with the codec, instead of bf16.
+        exchange: The exchange algorithm, or "auto" to choose it from the number of ranks.
+    """
+
+    steps: int = Field(ge=1)
+    delay: int = Field(default=0, ge=0, le=1)
+    tau: int = Field(default=0, ge=0)
+    fragments: int = Field(default=1, ge=1)
+    outer_lr: float = Field(default=1.0, gt=0)
+    outer_momentum: float = Field(default=0.0, ge=0, lt=1)
+    nesterov: bool = False
+    decay: float = Field(default=1.0, gt=0, le=1)
+    embeddings: bool = False
+    exchange: str = AUTO
+
+    @property
+    def lag(self) -> int:
+        """Steps from the start of a round until it is applied."""
+        return self.steps if self.delay else self.tau
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether the outer step simply averages the ranks' weights."""
+        return self.outer_lr == 1.0 and self.outer_momentum == 0.0
+
+    def offset(self, fragment: int) -> int:
+        """Return the step count modulo H at which a fragment's rounds start."""
+        return fragment * self.steps // self.fragments
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> Self:
+        for wrong, problem, name, expected, remedy in (
+            (
+                self.delay and self.tau,
+                "delay and tau cannot both be set.",
+                "tau",
+                "either delay=1 or tau=...",
+                "Remove one of them.",
+            ),
+            (
+                self.tau > self.steps,
+                "A round must be applied before the next one starts.",
+                "tau",
+                f"at most {self.steps}, the steps between two rounds",
+                "Lower tau, or raise the steps.",
+            ),
+            (
+                self.fragments > self.steps,
+                "There are more fragments than steps between two rounds.",
+                "fragments",
+                f"at most {self.steps}, so that each has a step of its own",
+                "Lower fragments, or raise the steps.",
+            ),
+            (
+                self.nesterov and not self.outer_momentum,
+                "nesterov requires outer_momentum.",
+                "nesterov",
+                "outer_momentum above 0, for example 0.9",
+                "Set outer_momentum, or remove nesterov.",
+            ),
+        ):
+            if wrong:
+                raise ValueError(problem) from _option_error(problem, name, getattr(self, name), expected, remedy)
+        return self
+
+
+def _option_error(problem: str, name: str, found: Any, expected: str, remedy: str) -> ConfigError:
+    return ConfigError(problem, field=f"every.{name}", found=found, expected=expected, next_step=remedy)
+
+
+@PRESETS.register("local-sgd")
+def local_sgd() -> str:
+    """Return the settings for plain weight averaging."""
+    return "every(8)|none"
+
+
+@PRESETS.register("diloco")
+def diloco() -> str:
+    """Return the published settings."""
+    return "every(500, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|none"
+
+
+@PRESETS.register("intellect-1")
+def intellect_1() -> str:
+    """Return the published outer optimizer with int8 updates."""
+    return "every(100, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|all|int8"
+
+
+@PRESETS.register("streaming-diloco")
+def streaming_diloco() -> str:
+    """Return settings with four fragments, which corresponds to a twelve-layer model in the paper."""
+    return "every(100, tau=5, fragments=4, outer_lr=0.4, outer_momentum=0.9, nesterov=true)|all|int4"
+
+
+@PRESETS.register("muloco-outer")
+def muloco_outer() -> str:
+    """Return the published outer optimizer, with error feedback that decays by 0.9."""
+    return "every(30, outer_lr=0.8, outer_momentum=0.9, nesterov=true, decay=0.9)|all|int4"
+
+
+@PRESETS.register("sparseloco")
+def sparseloco() -> str:
+    """Return settings with a density within the 1 to 3% that large published runs used."""
+    return "every(30, decay=0.95, embeddings=true)|topk(density=0.015625, chunk=4096)|int2"

@@ -1,0 +1,1 @@
+"""Gradient exchange at every step."""

@@ -1,0 +1,373 @@
+"""The path of a gradient bucket from backward to the optimizer. A compressed bucket takes these steps:
+
+    1  CompressedBuckets.send       autograd thread    queues the bucket and returns a future to DDP
+    2  Round.stages[0]              queue thread 0     adds the residuals, encodes and sends
+    3  Round.stages[1]              queue thread 1     sums the messages of all ranks, then encodes and sends the mean
+    4  CompressedBuckets._decode    queue thread 2     decodes the same bytes on all ranks into the bucket
+    5  CompressedBuckets._finish    queue thread 2     records and frees the messages, and resolves the future
+    6  Sync.clip                    training thread    clips the averaged gradients, once all buckets have arrived
+
+Afterwards `CompressedSync.commit`, on the training thread, keeps the compression error as a residual for the next step.
+Two ranks skip stage 3, and a hierarchical exchange has more stages (`exchange.kinds`). On a GPU the queue's threads run
+the codec in a side stream, and only they wait for it (`exchange.queue`).
+
+`CompressedSync` sends a bucket to `PlainBuckets` instead during the first steps, at the level "none", and after
+`detach`. DDP cannot remove a hook, so the hook reproduces DDP's result bitwise: it multiplies by 1/N and all-reduces.
+Residuals left by compressed steps are added to the bucket, so that they are not lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+
+from trainingkit.core.ring import ring_bytes
+from trainingkit.device import Event
+from trainingkit.exchange.messages import mean_factors
+from trainingkit.exchange.queue import OrderedQueue, first_stage
+from trainingkit.exchange.registry import Repeatable, Round
+from trainingkit.exchange.timing import StageClock
+from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketFormats, BucketId, part_stats
+from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.measurement import SAMPLE_EVERY, StepTimer
+from trainingkit.sync.gradients.bucket_parts import BucketPart
+from trainingkit.sync.gradients.buckets import Bucket, Buckets, BucketShape
+from trainingkit.sync.protocols import BucketMessages, BucketTap
+from trainingkit.sync.script.drift import rank_and_host
+
+
+@dataclass(frozen=True)
+class _InFlight:
+    """A bucket in flight, with DDP's buffer and the future that DDP waits for."""
+
+    shape: BucketShape
+    codec: str
+    bucket: Bucket
+    round: Round
+    buffer: torch.Tensor
+    scale: Callable[[], float]
+    future: Future[torch.Tensor]
+
+
+class CompressedBuckets:
+    """Exchanges the compressed buckets of one step. Their new residuals take effect at `commit`.
+
+    Args:
+        queue: Runs the stages of each exchange, in the same order on all ranks.
+        formats: Chooses the codec for each bucket's matrices.
+        samples: Whether to measure the compression error of some messages for the policy.
+
+    Attributes:
+        open: The buckets sent so far in this step.
+        finite: False if a result contained NaN or Inf.
+        tap: Optional callback that records each bucket's messages (see `sync.gradient_messages`).
+    """
+
+    def __init__(
+        self,
+        buckets: Buckets,
+        queue: OrderedQueue,
+        timer: StepTimer,
+        clock: StageClock,
+        formats: BucketFormats,
+        *,
+        samples: bool,
+    ) -> None:
+        self.open: list[Bucket] = []
+        self.finite = True
+        self.tap: BucketTap | None = None
+        self._buckets = buckets
+        self._queue = queue
+        self._timer = timer
+        self._clock = clock
+        self._formats = formats
+        self._samples = samples
+        self._level = Level(PLAIN)
+        self._step = 0
+        self._rank_and_host = rank_and_host()
+
+    def begin(self, step: int, level: Level) -> None:
+        """Start the exchange of the zero-based `step` at the given compression level."""
+        self._step, self._level = step, level
+        if level.codec != PLAIN:
+            self._buckets.use(level)
+
+    def send(self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float]) -> Future[torch.Tensor]:
+        """Start averaging a bucket in place. `scale` returns the loss scale of its gradients, and may block."""
+        ready = self._buckets.get_or_create(shape)
+        codec = self._formats.codec(ready.place, self._level)
+        round_ = ready.round(self._level, self._buckets.owner, codec)
+        sent = _InFlight(shape, codec, ready, round_, buffer, scale, _future(buffer))
+        self.open.append(ready)
+        first = first_stage(round_, partial(self._read, sent), partial(self._after_encode, sent), buffer.device)
+        self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
+        # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
+        return sent.future.then(lambda done: done.wait())
+
+    def commit(self, kept: Container[str] = ()) -> None:
+        """Keep the step's new residuals. Parameters named in `kept` retain their old ones."""
+        for bucket in self.open:
+            bucket.commit(self._buckets.owner, kept)
+
+    def forget(self) -> None:
+        """Reset the per-step state."""
+        self.open = []
+        self.finite = True
+
+    def costs(self) -> dict[BucketId, dict[str, int]]:
+        """Return each bucket's message size by codec, if adaptive formats are enabled."""
+        buckets: Sequence[Bucket] = self.open if self._formats.active else ()
+        return {bucket.place: bucket.costs for bucket in buckets if bucket.place != NO_MATRICES}
+
+    def _read(self, sent: _InFlight) -> None:
+        with self._clock.stage("encode"):
+            for part in sent.bucket.parts:
+                part.take(sent.buffer, 1.0 / sent.scale())
+
+    def _after_encode(self, sent: _InFlight) -> None:
+        if self._samples and self._step % SAMPLE_EVERY == 0 and sent.bucket is self.open[0]:
+            part = sent.bucket.matrices()
+            if part is not None:
+                self._timer.sample(part)
+        for part in sent.bucket.parts:
+            part.release()
+
+    def _decode(self, sent: _InFlight) -> None:
+        for part in sent.bucket.parts:
+            part.stage(sent.buffer, sent.scale())
+        sent.round.stages[-1]()
+        # Writing back at once frees the staging. Normalization keeps that anyway, so its slower write-back can overlap.
+        if not self._level.normalise:
+            self._write_back(sent)
+
+    def _finish(self, sent: _InFlight, error: BaseException | None) -> None:
+        try:
+            if error is None:
+                if self._level.normalise:
+                    self._write_back(sent)
+                self._record(sent)
+                sent.round.release()
+        except Exception as failure:
+            error = failure
+        self._timer.bucket_done()
+        if error is None:
+            sent.future.set_result(sent.buffer)
+            return
+        message = f"The gradient exchange failed on {self._rank_and_host}: {type(error).__name__}: {error}"
+        sent.future.set_exception(RuntimeError(message))  # pyright: ignore[reportArgumentType]
+
+    def _write_back(self, sent: _InFlight) -> None:
+        with self._clock.stage("decode"):
+            part = sent.bucket.matrices() if self._formats.samples(self._step) else None
+            if part is not None:
+                self._formats.add_sample(sent.bucket.place, part_stats(part))
+            for part in sent.bucket.parts:
+                part.put(sent.buffer, sent.scale())
+            may_overflow = sent.scale() != 1.0 or sent.buffer.dtype == torch.float16
+            if not sent.round.finite or (may_overflow and not bool(sent.buffer.isfinite().all())):
+                self.finite = False
+                sent.buffer.fill_(float("nan"))
+            Event(sent.buffer.device).synchronize()  # `commit` may use or free the buffers in any stream
+
+    def _record(self, sent: _InFlight) -> None:
+        if self.tap is not None and isinstance(sent.round, Repeatable):
+            self.tap(BucketMessages(sent.shape.key, self._level, sent.codec, sent.scale(), sent.round.result_messages))
+
+
+def _future(buffer: torch.Tensor) -> Future[torch.Tensor]:
+    """Create the future that DDP waits for. On a GPU it also waits for the kernels that write the result."""
+    return Future(devices=[buffer.device]) if buffer.is_cuda else Future()
+
+
+class PlainBuckets:
+    """Exchanges the uncompressed buckets of one step, and flushes leftover residuals with them.
+
+    Args:
+        ranks: Number of ranks.
+        rank: Index of the shard that this rank owns.
+
+    Attributes:
+        finite: False if a bucket that included residuals came back with NaN or Inf.
+    """
+
+    def __init__(self, reduce: PlainAllReduce, buckets: Buckets, timer: StepTimer, *, ranks: int, rank: int) -> None:
+        self.finite = True
+        self._reduce = reduce
+        self._buckets = buckets
+        self._timer = timer
+        self._ranks = ranks
+        self._rank = rank
+        self._factor = 1.0
+        self._usual = 1.0
+        self._correction: Future[torch.Tensor] | None = None
+        self._added: list[BucketShape] = []
+        self._adds_residuals = False
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that this rank has sent so far, assuming a ring all-reduce."""
+        return self._reduce.sent_bytes
+
+    def begin(self, weight: float | None, device: torch.device, *, waits: bool) -> None:
+        """Start the exchange of a step.
+
+        Rank r's gradients need the factor N w_r / W, where W is the total weight. To avoid waiting for W, they are sent
+        multiplied by w_r / w, with a reference weight w from an earlier step, and the result is multiplied by N /
+        sum(w_r / w). Both factors are 1 if all weights equal w.
+
+        Args:
+            weight: This rank's weight, or None for DDP's unweighted mean.
+            waits: Gather the weights before sending any gradients.
+        """
+        self._factor, self._correction = 1.0, None
+        if weight is None:
+            return
+        if waits:
+            weights = self._reduce.agreed_weights(weight, device)
+            self._factor = self._reduce.factor(weights)
+            self._usual = weights[0] if weights[0] > 0.0 else 1.0
+            return
+        self._factor = weight / self._usual
+        self._correction = self._reduce.correction(self._factor, device)
+
+    def send(
+        self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float], add_residuals: bool
+    ) -> Future[torch.Tensor]:
+        """Start averaging a bucket in place.
+
+        Args:
+            scale: Returns the loss scale of the gradients.
+            add_residuals: Add the residuals left by compressed steps. A rank with weight zero keeps its residuals.
+        """
+        self._adds_residuals = add_residuals
+        bucket = self._buckets.with_residuals(shape) if add_residuals and self._factor != 0.0 else None
+        if bucket is not None:
+            for part in bucket.parts:
+                _add_residuals(part, buffer, scale=scale(), factor=self._factor, ranks=self._ranks, rank=self._rank)
+            self._added.append(shape)
+        return self._reduce.start(buffer, self._factor).then(partial(self._finish, watched=bucket is not None))
+
+    def commit(self, kept: Container[str] = ()) -> bool:
+        """Drop the residuals that were sent, and reset normalization on all ranks.
+
+        Args:
+            kept: Names of parameters that keep their residuals, because their gradients were not applied.
+
+        Returns:
+            Whether any residuals remain.
+        """
+        left = [self._buckets.drop(shape, kept) for shape in self._added]
+        if self._adds_residuals:
+            self._buckets.denormalize()
+        return any(left)
+
+    def forget(self) -> None:
+        """Reset the per-step state."""
+        self._added = []
+        self._adds_residuals = False
+        self.finite = True
+
+    def _finish(self, done: Future[torch.Tensor], *, watched: bool) -> torch.Tensor:
+        buffer = done.value()
+        if self._correction is not None:
+            correction = self._correction.wait()
+            if not correction.is_cpu or float(correction) != 1.0:  # reading it would wait for the GPU
+                buffer.mul_(correction.to(buffer.device))
+        if watched and not bool(buffer.isfinite().all()):
+            self.finite = False
+        self._timer.bucket_done()
+        return buffer
+
+
+class PlainAllReduce:
+    """An all-reduce that matches DDP's bitwise: it multiplies by 1/N and then sums.
+
+    Args:
+        group: DDP's process group. Like DDP, this class uses it on the hook's thread.
+        timer: Times every all-reduce.
+
+    Attributes:
+        sent_bytes: Bytes that this rank has sent so far, assuming a ring all-reduce.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, timer: StepTimer) -> None:
+        self.sent_bytes = 0
+        self._timer = timer
+        self._group = group
+        self._ranks = dist.get_world_size(group)
+
+    def start(self, buffer: torch.Tensor, factor: float) -> Future[torch.Tensor]:
+        """Start reducing a bucket in place.
+
+        Args:
+            factor: This rank's weight divided by the mean weight. 1.0 matches DDP, and 0.0 excludes this rank.
+        """
+        buffer.mul_(1.0 / self._ranks)
+        if factor == 0.0:
+            buffer.zero_()
+        elif factor != 1.0:
+            buffer.mul_(factor)
+        sent_bytes = round(ring_bytes(buffer.numel() * buffer.element_size(), self._ranks))
+        self.sent_bytes += sent_bytes
+        return self._timer.all_reduce(buffer, self._group, sent_bytes)
+
+    def agreed_weights(self, weight: float, device: torch.device) -> list[float]:
+        """Gather the weights of all ranks in rank order. This blocks until the slowest rank arrives."""
+        mine = torch.tensor([weight], device=device)
+        weights = [torch.zeros_like(mine) for _ in range(self._ranks)]
+        dist.all_gather(weights, mine, group=self._group)
+        return [float(each) for each in weights]
+
+    def factor(self, weights: list[float]) -> float:
+        """Return this rank's weight divided by the mean weight."""
+        return mean_factors(weights)[dist.get_rank(self._group)]
+
+    def correction(self, share: float, device: torch.device) -> Future[torch.Tensor]:
+        """Start computing N / sum(share) over all ranks as [1] fp32, or 1 if the sum is zero."""
+        shares = torch.full((1,), share, dtype=torch.float32, device=device)
+        work = dist.all_reduce(shares, group=self._group, async_op=True)
+        assert work is not None
+
+        def divide(done: Future[list[torch.Tensor]]) -> torch.Tensor:
+            total = done.value()[0]
+            return torch.full_like(total, self._ranks).div_(total).masked_fill_(total == 0.0, 1.0)
+
+        return work.get_future().then(divide)
+
+
+def _add_residuals(
+    part: BucketPart, bucket: torch.Tensor, *, scale: float, factor: float, ranks: int, rank: int
+) -> None:
+    """Add this rank's residuals to its gradients, so that the mean makes up for earlier compression errors.
+
+    The mean multiplies a rank's gradients by `factor` / N. A shard owner's reply residual must enter the mean unscaled,
+    so it is multiplied by N / `factor` first.
+
+    Args:
+        bucket: Flat gradients, modified in place.
+        scale: The loss scale of the gradients. Residuals are stored unscaled.
+        factor: This rank's weight divided by the mean weight. Must not be zero.
+    """
+    _add(bucket, part, part.residuals.own, first=0, times=scale)
+    if part.residuals.reply is not None:
+        first = rank * part.layout.shard
+        _add(bucket, part, part.residuals.reply, first=first, times=scale * ranks / factor)
+
+
+def _add(bucket: torch.Tensor, part: BucketPart, residuals: torch.Tensor, *, first: int, times: float) -> None:
+    """Add `residuals * unit * times` to the bucket. The residuals start at element `first` of the part."""
+    for segment in part.joined:
+        begin = max(segment.in_part, first)
+        end = min(segment.in_part + segment.elements, first + residuals.numel())
+        if begin >= end:
+            continue
+        values = residuals[begin - first : end - first]
+        if part.moment is not None:
+            values = values * part.moment.unit[begin:end]
+        at = segment.in_bucket + begin - segment.in_part
+        bucket[at : at + end - begin].add_(values.to(bucket.device), alpha=times)

@@ -1,0 +1,385 @@
+"""Split a bucket between codecs, normalize its elements for them, and reassemble it.
+
+    bucket     DDP's flat tensor with the gradients of several parameters
+    part       the concatenated elements of a bucket that share a codec: the matrices, or everything else;
+               a matrix that is sent as low-rank factors is a part of its own
+    segment    a run of elements that is contiguous in both the bucket and the part
+
+Elements are taken in storage order, so strides such as channels_last do not matter. State is keyed by parameter name,
+because DDP rebuilds its buckets.
+
+Normalized codecs use the running second moment of the mean gradient:
+
+    v = 0.95 v + 0.05 m^2                     per element, where m is the mean gradient; initially v = m^2
+    u = max(sqrt(v), 0.05 mean(sqrt(v)))      with the mean over the parameter; u = 1 before the first step
+
+Gradients are divided by the unit u before encoding and multiplied by it after decoding. Adam (Kingma and Ba, ICLR 2015)
+divides by a similar quantity, so quantization errors are spread evenly over its updates.
+
+Every rank must compute the same u whatever its CPU and thread count. The kernels therefore use only operations that
+IEEE 754 rounds uniquely (no fused multiply-add), and sum in a fixed order (`kernels.moments`).
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import math
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from trainingkit.codec import Codec
+from trainingkit.codec.low_rank import for_matrix
+from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values
+from trainingkit.kernels.moments import fastest
+from trainingkit.kernels.reference.moment import roots_of, sum_of_roots
+
+DECAY = 0.95
+FLOOR = 0.05
+"""The lower bound of the unit, as a fraction of the parameter's mean root."""
+
+
+class SecondMoment:
+    """The second moment and normalization unit of one bucket part.
+
+    Args:
+        spans: The position of each parameter in the part.
+        padded: Length of the part including its padding, whose unit stays 1.
+
+    Attributes:
+        square: [padded] fp32, the second moment v. It is zero until the first update.
+        unit: [padded] fp32, the divisor u.
+    """
+
+    def __init__(self, spans: Sequence[slice], padded: int, device: torch.device = HOST) -> None:
+        self.square = torch.zeros(padded, dtype=torch.float32, device=device)
+        self.unit = torch.ones(padded, dtype=torch.float32, device=device)
+        self._spans = tuple(spans)
+        self._shares = [1.0] * len(self._spans)
+        self._sums = [0.0] * len(self._spans)
+        self._kernel = fastest(device)
+
+    def propose(self, mean: torch.Tensor) -> None:
+        """Overwrite a [padded] fp32 mean gradient with the next second moment, which takes effect at `commit`."""
+        pairs = zip(self._spans, self._shares, strict=True)
+        sums = [self._kernel.follow_async(mean[span], self.square[span], share) for span, share in pairs]
+        self._sums = torch.stack(sums).tolist()
+
+    def commit(
+        self,
+        proposed: torch.Tensor,
+        own: torch.Tensor,
+        answer: torch.Tensor | None,
+        first: int,
+        spared: Container[int] = (),
+    ) -> torch.Tensor:
+        """Adopt the last proposed second moment, and convert the residuals to its unit in place.
+
+        Args:
+            proposed: The tensor that `propose` wrote. This object takes ownership of it.
+            own: [padded] fp32, this rank's residual.
+            answer: [shard] fp32, the shard owner's residual, or None.
+            first: Offset of `answer` in the part.
+            spared: Indices of the parameters that keep their second moment and unit.
+
+        Returns:
+            The previous buffer, which the caller may reuse as scratch space.
+        """
+        free, self.square = self.square, proposed
+        for index, span in enumerate(self._spans):
+            if index in spared:
+                self.square[span] = free[span]
+                continue
+            floor = self._known_floor(index, self._sums[index])
+            for part, answered in _split_at_shard(span, first, 0 if answer is None else answer.numel()):
+                residuals = [own[part]]
+                if answered and answer is not None:
+                    residuals.append(answer[part.start - first : part.stop - first])
+                self._kernel.settle(self.square[part], floor, self.unit[part], tuple(residuals))
+        return free
+
+    def load(self, index: int, square: torch.Tensor) -> None:
+        """Restore one parameter's flat fp32 second moment, and recompute its unit exactly."""
+        span = self._spans[index]
+        self.square[span] = square
+        self.unit[span] = normalization_unit(square)
+        self._known_floor(index, sum_of_roots(square))
+
+    def _known_floor(self, index: int, total: float) -> float:
+        """Return the lower bound of a parameter's unit. A zero or overflowed second moment is reset."""
+        span = self._spans[index]
+        floor = _floor(total, span.stop - span.start)
+        self._shares[index] = 1.0 if floor is None else 1.0 - DECAY
+        if floor is None:
+            self.square[span].zero_()
+        return 1.0 if floor is None else floor
+
+
+def normalization_unit(square: torch.Tensor) -> torch.Tensor:
+    """Return the normalization unit for a flat fp32 second moment, or ones if that is all zero or not finite."""
+    floor = _floor(sum_of_roots(square), square.numel())
+    return torch.ones_like(square) if floor is None else roots_of(square).clamp_min_(floor)
+
+
+def _floor(total: float, elements: int) -> float | None:
+    """Return the lower bound of the unit for a sum of roots, or None if the sum is zero or not finite."""
+    return FLOOR * total / elements if 0.0 < total < math.inf else None
+
+
+def _split_at_shard(span: slice, first: int, elements: int) -> list[tuple[slice, bool]]:
+    """Split a span at a shard's boundaries. Returns the non-empty pieces, each with whether it is in the shard."""
+    cuts = [min(max(cut, span.start), span.stop) for cut in (span.start, first, first + elements, span.stop)]
+    parts = [(slice(cuts[k], cuts[k + 1]), k == 1) for k in range(3)]
+    return [(part, answered) for part, answered in parts if part.stop > part.start]
+
+
+DIRECT_ELEMENTS = 1 << 14
+"""Segments of at least this length are encoded in place, because a copy costs more than an extra codec call."""
+
+
+@dataclass(frozen=True)
+class Segment:
+    """A contiguous run of elements, with its offsets in the bucket and in the part.
+
+    Args:
+        name: Name of the first parameter in the run.
+    """
+
+    name: str
+    in_bucket: int
+    in_part: int
+    elements: int
+
+    @property
+    def bucket_slice(self) -> slice:
+        """The segment's position in the bucket."""
+        return slice(self.in_bucket, self.in_bucket + self.elements)
+
+    @property
+    def part_slice(self) -> slice:
+        """The segment's position in the part."""
+        return slice(self.in_part, self.in_part + self.elements)
+
+
+class BucketPart:
+    """The parameters of a bucket that share a codec, concatenated, with their residuals.
+
+    Long segments are encoded in place. Short segments and partial granules go through a staging buffer, as does the
+    whole part if the bucket is scaled, normalized, not fp32 or on another device. Staging exists only while the part
+    is encoded or decoded, except with normalization, where it holds the proposed second moment until the commit.
+
+    Args:
+        segments: One segment per parameter, in order.
+        direct_elements: Minimum length for encoding a segment in place.
+        owners_reply: Whether shard owners re-encode the mean.
+        normalise: Divide elements and residuals by the root of their second moment (`sync.second_moment`).
+        device: Where the residuals are kept and the codec runs.
+        matrix: The shape of the part's only parameter, if a codec needs it (`codec.low_rank`).
+
+    Attributes:
+        joined: The segments, with neighbors in the bucket merged.
+        values: Views of the elements, valid from `take` or `stage` until `release`.
+        moment: The second moment, or None without normalization.
+    """
+
+    def __init__(
+        self,
+        segments: Sequence[Segment],
+        *,
+        owners: int,
+        granule: int,
+        direct_elements: int = DIRECT_ELEMENTS,
+        owners_reply: bool = True,
+        normalise: bool = False,
+        device: torch.device = HOST,
+        matrix: tuple[int, int] | None = None,
+    ) -> None:
+        self.matrix = matrix
+        self.segments = tuple(segments)
+        self.layout = Layout(sum(each.elements for each in segments), owners, granule, owners_reply)
+        self.residuals = Residuals.zeros(self.layout, device)
+        self.values = Values()
+        self.joined = _join(self.segments)
+        whole = [_whole_granules(each, granule) for each in self.joined]
+        self._direct = [each for each in whole if each.elements >= direct_elements]
+        self.moment: SecondMoment | None = None
+        self._device = self.residuals.own.device
+        self._proposed: torch.Tensor | None = None
+        self._staged: list[tuple[Segment, torch.Tensor]] = []
+        if normalise:
+            self.set_normalise(on=True, rank=0)
+
+    def set_normalise(self, *, on: bool, rank: int) -> None:
+        """Turn normalization on or off from the next step.
+
+        A new second moment has the unit 1, so turning it on leaves the residuals unchanged. Turning it off converts
+        them back to gradient units.
+
+        Args:
+            rank: Index of the shard that this rank owns.
+        """
+        if on == (self.moment is not None):
+            return
+        if on:
+            spans = [each.part_slice for each in self.segments]
+            self.moment = SecondMoment(spans, self.layout.padded, self._device)
+            self._proposed = torch.zeros_like(self.moment.square)
+            return
+        assert self.moment is not None
+        self._rescale(self.moment.unit, rank)
+        self.moment = self._proposed = None
+
+    def coded(self, codec: Codec) -> Part:
+        """Return this part as the input of an exchange that uses `codec`."""
+        return Part(for_matrix(codec, self.matrix), self.layout, self.values, self.residuals)
+
+    def stage(self, bucket: torch.Tensor, scale: float) -> None:
+        """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
+        in_place = bucket.dtype == torch.float32 and bucket.device == self._device and scale == 1.0
+        direct = self._direct if in_place and self.moment is None else []
+        self.values.pieces = pieces = self._pieces(bucket, direct)
+        self._staged = []
+        for each in _remainder(self.joined, direct):
+            piece = pieces[bisect.bisect(pieces, each.in_part, key=lambda piece: piece.start) - 1]
+            self._staged.append((each, piece.tensor.narrow(0, each.in_part - piece.start, each.elements)))
+
+    def take(self, bucket: torch.Tensor, scale: float) -> None:
+        """Read this part's elements from a bucket, scale and normalize them, and zero the padding."""
+        self.stage(bucket, scale)
+        for each, copy in self._staged:
+            copy.copy_(bucket[each.bucket_slice])
+            if scale != 1.0:
+                copy.mul_(scale)
+            if self.moment is not None:
+                copy.div_(self.moment.unit[each.part_slice])
+        if self.layout.padded > self.layout.elements:
+            self.values.pieces[-1].tensor[self.layout.elements - self.layout.padded :].zero_()
+
+    def put(self, bucket: torch.Tensor, scale: float) -> None:
+        """Write the staged elements back multiplied by `scale`, propose a second moment, and release them."""
+        for each, copy in self._staged:
+            if self.moment is not None:
+                copy.mul_(self.moment.unit[each.part_slice])
+            scaled = copy if scale == 1.0 else copy.mul_(scale) if self.moment is None else copy * scale
+            bucket[each.bucket_slice].copy_(scaled)
+        if self.moment is not None and self._proposed is not None:
+            self.moment.propose(self._proposed)
+        self.release()
+
+    def release(self) -> None:
+        """Free the staging buffers and the views of the bucket."""
+        self.values.pieces, self._staged = (), []
+
+    def commit(self, *, counted: bool, rank: int, kept: Container[str] = ()) -> None:
+        """Keep the new residuals, and convert them to the updated normalization unit.
+
+        Within a step, decoded + residual equals the input exactly. Across steps, the conversion adds fp32 rounding.
+
+        Args:
+            counted: Whether this rank's messages contributed to the mean.
+            rank: Index of the shard that this rank owns.
+            kept: Names of parameters that keep their old residuals, second moment and unit.
+        """
+        spared = {index for index, segment in enumerate(self.segments) if segment.name in kept}
+        for index in spared:
+            self._keep(self.segments[index].part_slice, rank)
+        self.residuals.commit(counted=counted)
+        self.follow(rank=rank, spared=spared)
+
+    def follow(self, *, rank: int, spared: Container[int] = ()) -> None:
+        """Adopt the second moment proposed by `put`, and convert the residuals to its unit."""
+        if self.moment is None or self._proposed is None:
+            return
+        first = rank * self.layout.shard
+        self._proposed = self.moment.commit(self._proposed, self.residuals.own, self.residuals.reply, first, spared)
+
+    def _keep(self, elements: slice, rank: int) -> None:
+        """Copy the old residuals of these elements over the new ones, so that they survive the commit."""
+        residuals, first = self.residuals, rank * self.layout.shard
+        residuals.own_next[elements] = residuals.own[elements]
+        residuals.kept = True
+        low, high = max(elements.start, first), min(elements.stop, first + self.layout.shard)
+        if residuals.reply is not None and residuals.reply_next is not None and low < high:
+            residuals.reply_next[low - first : high - first] = residuals.reply[low - first : high - first]
+
+    def _rescale(self, factor: torch.Tensor, rank: int) -> None:
+        """Multiply both residuals by [padded] fp32 factors."""
+        self.residuals.own.mul_(factor)
+        if self.residuals.reply is not None:
+            first = rank * self.layout.shard
+            self.residuals.reply.mul_(factor[first : first + self.layout.shard])
+
+    def _pieces(self, bucket: torch.Tensor, direct: Sequence[Segment]) -> tuple[Piece, ...]:
+        pieces: list[Piece] = []
+        done = 0
+        for each in direct:
+            if each.in_part > done:
+                pieces.append(Piece(done, self._staging(each.in_part - done)))
+            pieces.append(Piece(each.in_part, bucket[each.bucket_slice]))
+            done = each.in_part + each.elements
+        if done < self.layout.padded:
+            pieces.append(Piece(done, self._staging(self.layout.padded - done)))
+        return tuple(pieces)
+
+    def _staging(self, elements: int) -> torch.Tensor:
+        if self._proposed is not None:
+            return self._proposed
+        return torch.empty(elements, dtype=torch.float32, device=self._device)
+
+
+def split_bucket(
+    names: Sequence[str], sizes: Mapping[str, int], compressed: set[str]
+) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
+    """Return the segments of a bucket's compressed parameters, and those of its other parameters."""
+    kinds: tuple[list[Segment], list[Segment]] = ([], [])
+    filled = [0, 0]
+    start = 0
+    for name in names:
+        kind = 0 if name in compressed else 1
+        kinds[kind].append(Segment(name, start, filled[kind], sizes[name]))
+        filled[kind] += sizes[name]
+        start += sizes[name]
+    return tuple(kinds[0]), tuple(kinds[1])
+
+
+def separate(segments: Sequence[Segment], names: Container[str]) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
+    """Take parameters out of a part. Return their segments, each the start of its own part, and the remaining part."""
+    alone = tuple(replace(each, in_part=0) for each in segments if each.name in names)
+    rest = [each for each in segments if each.name not in names]
+    starts = itertools.accumulate((each.elements for each in rest), initial=0)
+    return alone, tuple(replace(each, in_part=start) for each, start in zip(rest, starts, strict=False))
+
+
+def _join(segments: Sequence[Segment]) -> list[Segment]:
+    """Merge segments that are adjacent in the bucket."""
+    joined: list[Segment] = []
+    for segment in segments:
+        last = joined[-1] if joined else None
+        if last is not None and last.in_bucket + last.elements == segment.in_bucket:
+            joined[-1] = replace(last, elements=last.elements + segment.elements)
+        else:
+            joined.append(segment)
+    return joined
+
+
+def _whole_granules(segment: Segment, granule: int) -> Segment:
+    """Trim a segment so that it starts and ends at multiples of the granule."""
+    first = -(-segment.in_part // granule) * granule
+    end = (segment.in_part + segment.elements) // granule * granule
+    return Segment(segment.name, segment.in_bucket + first - segment.in_part, first, max(0, end - first))
+
+
+def _remainder(segments: Sequence[Segment], direct: Sequence[Segment]) -> list[Segment]:
+    """Return what is left of `segments` after removing `direct`, each of which lies within one segment."""
+    left: list[Segment] = []
+    for each in segments:
+        at, end = each.in_part, each.in_part + each.elements
+        shift = each.in_bucket - each.in_part
+        for inner in direct:
+            if at <= inner.in_part < end:
+                left.append(Segment(each.name, at + shift, at, inner.in_part - at))
+                at = inner.in_part + inner.elements
+        left.append(Segment(each.name, at + shift, at, end - at))
+    return [each for each in left if each.elements]

@@ -1,0 +1,352 @@
+"""A model's gradient buckets and their residuals, created whenever DDP produces a new bucket layout."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from trainingkit.codec import Codec, Spec
+from trainingkit.codec.low_rank import for_matrix
+from trainingkit.codec.size import is_factorized
+from trainingkit.compat.distributed import GradBucket
+from trainingkit.core.logging import LOG
+from trainingkit.core.ring import ring_bytes
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.messages import HEADER_BYTES
+from trainingkit.exchange.parts import HOST, Layout, Part
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Exchange, Role, Round, pick_exchange
+from trainingkit.exchange.timing import StageClock
+from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
+from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, separate, split_bucket
+from trainingkit.sync.gradients.residuals import (
+    ResidualState,
+    check_fits,
+    load_residuals,
+    merge_residuals,
+    moments,
+    on_host,
+    residual_views,
+    to_gradient_units,
+    without_answers,
+)
+
+APPLY_S = 5e-9
+"""Seconds per element that a sync round takes on the training thread (docs/decisions/0007-every-h.md)."""
+
+
+@dataclass(frozen=True)
+class Codecs:
+    """The codecs and the exchange algorithm of a synchronizer.
+
+    Args:
+        matrices: The codecs available for matrices, by codec string.
+        exempt: The codec for all other parameters.
+        exchange: The registered name of the exchange algorithm.
+    """
+
+    matrices: Mapping[str, Codec]
+    exempt: Codec
+    exchange: str
+
+    @property
+    def granule(self) -> int:
+        """The shard alignment, in elements, that suits all matrix codecs."""
+        return math.lcm(*(codec.granule for codec in self.matrices.values()))
+
+
+@dataclass(frozen=True)
+class BucketShape:
+    """A bucket's parameter names in order, their element counts, and the bytes per element."""
+
+    key: tuple[str, ...]
+    sizes: Mapping[str, int]
+    element_bytes: int = 4
+
+    @staticmethod
+    def from_ddp_bucket(bucket: GradBucket, names: Mapping[Any, str]) -> BucketShape:
+        """Return the shape of a DDP bucket."""
+        parameters = bucket.parameters()
+        sizes = {names[p]: p.numel() for p in parameters}
+        return BucketShape(tuple(names[p] for p in parameters), sizes, bucket.buffer().element_size())
+
+
+class _PartPlan(NamedTuple):
+    """The arguments of a `BucketPart`, and whether it uses the matrix codec."""
+
+    segments: tuple[Segment, ...]
+    compressed: bool
+    granule: int
+    matrix: tuple[int, int] | None = None
+
+
+class _Scheme(NamedTuple):
+    """How buckets are split and exchanged. A low-rank codec has its own, and all other codecs share one."""
+
+    low_rank: Spec | None
+    kind: Exchange
+    communicators: Sequence[Communicator]
+    role: Role
+
+
+class Bucket:
+    """A bucket's parts and its exchange round. A level change replaces the round but keeps the residuals."""
+
+    def __init__(
+        self, parts: Sequence[BucketPart], kinds: Sequence[bool], make: Callable[[list[Part]], Round], codecs: Codecs
+    ) -> None:
+        self.parts = tuple(parts)
+        self._kinds = kinds
+        self._make = make
+        self._codecs = codecs
+        self._used: tuple[Level, str] | None = None
+        self._round: Round | None = None
+        self.place = next(
+            (_id_of(part) for part, compressed in zip(parts, kinds, strict=True) if compressed), NO_MATRICES
+        )
+
+    @functools.cached_property
+    def costs(self) -> dict[str, int]:
+        """The encoded size of the matrices in one message, in bytes, by codec."""
+        shards = [part.layout.shard for part, compressed in zip(self.parts, self._kinds, strict=True) if compressed]
+        return {name: sum(map(codec.message_bytes, shards)) for name, codec in self._codecs.matrices.items()}
+
+    def round(self, level: Level, rank: int, codec: str) -> Round:
+        """Return the exchange round for a level and a matrix codec, replacing the previous round if they changed."""
+        if self._round is None or self._used != (level, codec):
+            matrices = self._codecs.matrices[codec]
+            coded = []
+            for part, compressed in zip(self.parts, self._kinds, strict=True):
+                part.set_normalise(on=compressed and level.normalise, rank=rank)
+                chosen = matrices if compressed else self._codecs.exempt
+                coded.append(part.coded(chosen))
+            self._used, self._round = (level, codec), self._make(coded)
+        return self._round
+
+    def matrices(self) -> Part | None:
+        """Return the part of the current round that holds the matrices, or None if the bucket has none."""
+        assert self._round is not None
+        return next((part for part, compressed in zip(self._round.parts, self._kinds, strict=True) if compressed), None)
+
+    def denormalize(self, rank: int) -> None:
+        """Convert the residuals back to gradient units, and discard the current round."""
+        for part in self.parts:
+            part.set_normalise(on=False, rank=rank)
+        self._used = self._round = None
+
+    def commit(self, rank: int, kept: Container[str] = ()) -> None:
+        """Keep the last round's new residuals. Parameters named in `kept` retain their old ones."""
+        assert self._round is not None
+        for part in self.parts:
+            part.commit(counted=self._round.counted, rank=rank, kept=kept)
+
+
+class Buckets:
+    """All buckets of a model, keyed by the names of their parameters.
+
+    Args:
+        compressed: Names of the parameters that use the matrix codec.
+        weight: Returns this rank's weight in the mean.
+        normalise: Whether any level normalizes gradients by their second moment.
+        shapes: The shapes of the matrices (`sync.parameters.matrix_shapes`), which low-rank codecs need.
+
+    Attributes:
+        device: Where the residuals are kept and the codec runs. It is the host until `move_to` is called.
+    """
+
+    def __init__(
+        self,
+        codecs: Codecs,
+        communicators: Sequence[Communicator],
+        compressed: set[str],
+        *,
+        clock: StageClock,
+        weight: Callable[[], float],
+        normalise: bool = False,
+        shapes: Mapping[str, tuple[int, int]] | None = None,
+    ) -> None:
+        self.device = HOST
+        self._shapes = {} if shapes is None else shapes
+        self._codecs = codecs
+        self._communicators = communicators
+        self._scheme = self._scheme_of(None)
+        self._rank = self.owner = self._scheme.role.owned or 0
+        self._compressed = compressed
+        self._normalised = compressed if normalise else set[str]()
+        self._make: Callable[[list[Part]], Round] = lambda parts: self._scheme.kind(
+            parts, self._scheme.communicators, weight, clock
+        )
+        self._buckets: dict[tuple[str, ...], Bucket] = {}
+        self._waiting = ResidualState(own={}, answer={})
+
+    def move_to(self, device: torch.device) -> None:
+        """Keep the residuals on `device` from now on. No exchange may be open."""
+        if device != self.device:
+            self.release()
+            self.device = device
+
+    def use(self, level: Level) -> None:
+        """Arrange the buckets for a level's codec, keeping their residuals. No exchange may be open."""
+        scheme = self._scheme_of(level)
+        if scheme.low_rank != self._scheme.low_rank:
+            self.release()
+            self._scheme = scheme
+            if scheme.role.owned is None:
+                self._waiting = without_answers(self._waiting, self._communicators[0].world_size)
+
+    def release(self) -> None:
+        """Free all but the residuals and second moments, which wait on the host until their buckets are used again."""
+        self._release_outdated({name for key in self._buckets for name in key})
+
+    def get_or_create(self, shape: BucketShape) -> Bucket:
+        """Return the bucket with this shape, creating it on first use."""
+        if shape.key not in self._buckets:
+            self._release_outdated(set(shape.key))
+            self._buckets[shape.key] = self._create_bucket(shape)
+        return self._buckets[shape.key]
+
+    def with_residuals(self, shape: BucketShape) -> Bucket | None:
+        """Return the bucket with this shape if its parameters may have residuals, otherwise None."""
+        waits = any(name in self._waiting["own"] or name in self._waiting["answer"] for name in shape.key)
+        placed = any(set(key) & set(shape.key) for key in self._buckets)
+        return self.get_or_create(shape) if waits or placed else None
+
+    def drop(self, shape: BucketShape, kept: Container[str] = ()) -> bool:
+        """Delete a bucket and its residuals, except those named in `kept`. Returns whether any were kept."""
+        bucket = self._buckets.pop(shape.key, None)
+        names = {name for name in shape.key if name in kept}
+        if bucket is None or not names:
+            return False
+        state = to_gradient_units(on_host(residual_views(bucket.parts, self._rank), copy=True))
+        own = {name: values for name, values in state["own"].items() if name in names}
+        answer = {name: pieces for name, pieces in state["answer"].items() if name in names}
+        self._waiting = merge_residuals(self._waiting, ResidualState(own=own, answer=answer))
+        return True
+
+    def denormalize(self) -> None:
+        """Convert all residuals back to gradient units, and drop the second moments."""
+        for bucket in self._buckets.values():
+            bucket.denormalize(self._rank)
+        self._waiting = to_gradient_units(self._waiting)
+
+    def loads(self, shapes: Sequence[BucketShape], levels: Sequence[Level], ranks: int) -> list[ExchangeLoad]:
+        """Return the traffic that each level would cause for these buckets. Codec time is left at zero."""
+        return [self._load(shapes, level, ranks) for level in levels]
+
+    def state(self) -> dict[str, Any]:
+        """Return views of all residuals by name, including loaded ones whose bucket does not exist yet."""
+        placed = residual_views((part for bucket in self._buckets.values() for part in bucket.parts), self._rank)
+        return dict(merge_residuals(self._waiting, placed))
+
+    def load(self, state: ResidualState, sizes: Mapping[str, int]) -> None:
+        """Load residuals. They are assigned to buckets when DDP produces those.
+
+        Raises:
+            CheckpointError: If a name or size does not match the model.
+        """
+        check_fits(state, sizes)
+        self._buckets = {}
+        self._waiting = merge_residuals(
+            ResidualState(own={}, answer={}), to_gradient_units(state, keep=self._normalised)
+        )
+        self._log_units(state)
+
+    def _scheme_of(self, level: Level | None) -> _Scheme:
+        """Return a level's scheme. Islands cannot exchange factors, so they send whole matrices at every level."""
+        name, communicators, low_rank = self._codecs.exchange, self._communicators, None
+        if level is not None and level.low_rank and name != HIERARCHICAL:
+            name, communicators = pick_exchange(communicators[0].world_size, low_rank=True), communicators[:1]
+            low_rank = self._codecs.matrices[level.codec].spec
+        kind = EXCHANGES.get(name)
+        return _Scheme(low_rank, kind, communicators, kind.role(communicators))
+
+    def _load(self, shapes: Sequence[BucketShape], level: Level, ranks: int) -> ExchangeLoad:
+        if level.codec == PLAIN:
+            sent = tuple(ring_bytes(shape.element_bytes * sum(shape.sizes.values()), ranks) for shape in shapes)
+            return ExchangeLoad(sent, 1, 0.0)
+        scheme = self._scheme_of(level)
+        sent = tuple(float(scheme.role.copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
+        if not level.local_steps:
+            return ExchangeLoad(sent, scheme.role.trips, 0.0)
+        apply_s = APPLY_S * sum(sum(shape.sizes.values()) for shape in shapes)
+        return ExchangeLoad(sent, scheme.role.trips, 0.0, every=level.every, lag=level.tau, apply_s=apply_s)
+
+    def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:
+        total = HEADER_BYTES
+        for plan in self._split(shape, scheme):
+            codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
+            layout = Layout(sum(segment.elements for segment in plan.segments), scheme.role.shards, plan.granule)
+            total += for_matrix(codec, plan.matrix).message_bytes(layout.shard)
+        return total
+
+    def _split(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:
+        """Divide a bucket into its non-empty parts: each factorized matrix, the other matrices, and the rest."""
+        matrices, exempt = split_bucket(shape.key, shape.sizes, self._compressed)
+        alone, matrices = separate(matrices, {each.name for each in matrices if self._is_factorized(each.name, scheme)})
+        assert not alone or scheme.role.shards == 1, "a factorized matrix cannot be sharded"
+        granule = self._codecs.granule
+        # With one granule for the whole matrix, the codec receives it in one piece.
+        plans = [
+            _PartPlan((one,), True, one.elements + -one.elements % granule, self._shapes[one.name]) for one in alone
+        ]
+        plans += [_PartPlan(matrices, True, granule), _PartPlan(exempt, False, self._codecs.exempt.granule)]
+        return [plan for plan in plans if any(segment.elements for segment in plan.segments)]
+
+    def _is_factorized(self, name: str, scheme: _Scheme) -> bool:
+        shape = self._shapes.get(name)
+        return shape is not None and scheme.low_rank is not None and is_factorized(scheme.low_rank, *shape)
+
+    def _create_bucket(self, shape: BucketShape) -> Bucket:
+        key, plans = shape.key, self._split(shape, self._scheme)
+        kinds = [plan.compressed for plan in plans]
+        parts = [
+            BucketPart(
+                plan.segments,
+                owners=self._scheme.role.shards,
+                granule=plan.granule,
+                owners_reply=self._scheme.role.owned is not None,
+                normalise=any(segment.name in moments(self._waiting) for segment in plan.segments),
+                device=self.device,
+                matrix=plan.matrix,
+            )
+            for plan in plans
+        ]
+        lost = sum(load_residuals(part, self._rank, self._waiting) for part in parts)
+        if lost:
+            LOG.warning(
+                "%d residuals of %s and others were dropped: another rank sums these values since the buckets changed",
+                lost,
+                key[0],
+            )
+        for name in key:
+            self._waiting["own"].pop(name, None)
+            self._waiting["answer"].pop(name, None)
+            moments(self._waiting).pop(name, None)
+        return Bucket(parts, kinds, self._make, self._codecs)
+
+    def _release_outdated(self, names: set[str]) -> None:
+        """Delete outdated buckets that contain any of these parameters, and save their residuals by name."""
+        for key in [key for key in self._buckets if names & set(key)]:
+            residuals = residual_views(self._buckets.pop(key).parts, self._rank)
+            self._waiting = merge_residuals(self._waiting, on_host(residuals, copy=False))
+
+    def _log_units(self, state: ResidualState) -> None:
+        """Log a `normalise` mismatch between a loaded state and this run."""
+        if moments(state).keys() - self._normalised:
+            LOG.info(
+                "the snapshot is from a run with sync.normalise: residuals are converted, second moments are dropped"
+            )
+        elif self._normalised & state["own"].keys() and not moments(state):
+            LOG.info(
+                "the snapshot is from a run without sync.normalise: residuals are kept, second moments start at zero"
+            )
+
+
+def _id_of(part: BucketPart) -> BucketId:
+    return BucketId(part.segments[0].name, part.layout.elements)

@@ -1,0 +1,489 @@
+"""The DDP communication hook that compresses and exchanges each gradient bucket while backward is still running.
+
+    CompressedSync._on_bucket    autograd thread    routes a ready bucket by the step's compression level
+    CompressedBuckets.send       autograd thread    compressed path, continued in `sync.compressed_buckets`
+    PlainBuckets.send            autograd thread    uncompressed all-reduce, in `sync.plain_buckets`
+
+DDP waits for all buckets at the end of backward. The step is then committed or aborted here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from trainingkit.compat.distributed import GradBucket, current_backward
+from trainingkit.core.ring import ring_bytes
+from trainingkit.device import device_clock
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.queue import STAGES, OrderedQueue
+from trainingkit.exchange.registry import HIERARCHICAL
+from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
+from trainingkit.sync.auto.bucket_formats import BucketFormats
+from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
+from trainingkit.sync.auto.measurement import Measurement, StepTimer
+from trainingkit.sync.auto.policy import Policy, PolicyFeed
+from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainAllReduce, PlainBuckets
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
+from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.gradients.residuals import extract_residuals, on_host
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.hooks import register_bucket_hook
+from trainingkit.sync.local_steps.bucket import RoundTransport
+from trainingkit.sync.local_steps.state import is_local_steps, log_detached, was_detached
+from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
+from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessages, mean_again
+from trainingkit.sync.reducer import UnfreezeWatcher, after_backward, ddp_process_group, unused_by_all_ranks
+from trainingkit.sync.script.loop_checks import ExchangeCheck, check_exchanged, check_weight
+from trainingkit.sync.script.steps import GradientTracker, ScriptModel
+from trainingkit.sync.transport import LOCAL_STEPS_BYTES, MOMENT_BYTES, StatePlacement, model_device
+
+
+class CompressedSync(Sync):
+    """Compresses the gradients of a DDP model, with error feedback. Create it with `sync.build.build_sync`.
+
+    Residuals are double-buffered: `commit` keeps the new ones and `abort` keeps the old ones. If a loop calls neither,
+    each exchange is committed when the next one starts, except for non-finite or discarded gradients
+    (`sync.script.gradients`).
+
+    Args:
+        ddp: The model, which must not have a communication hook yet.
+        codecs: The codecs of all the policy's levels.
+        communicators: The communicators that the exchange needs, measured by `meter`.
+        embeddings: Whether embeddings and the output head use the level's codec, like other large matrices.
+        network: Details of the network for the report.
+        formats: Chooses per-bucket codecs if `sync.adaptive` is set.
+        plain_steps: Number of initial uncompressed steps. Two are needed if DDP will rebuild its buckets.
+        residuals: Where residuals are kept if the model is on a GPU (see `sync.placement`).
+        expected_code_s: The estimated codec time per step, for a policy that starts uncompressed.
+
+    Attributes:
+        weight: This rank's weight in the mean. Equal weights give DDP's mean. A residual is sent with the next step's
+            weight, and is held back if that is zero.
+        scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
+        loss: This rank's loss in the current step, for the policy's guards. NaN if it is not reported.
+        steps: Number of exchanges so far.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        codecs: Codecs,
+        communicators: Sequence[Communicator],
+        *,
+        embeddings: bool,
+        policy: Policy,
+        meter: WireMeter,
+        network: Mapping[str, Any],
+        formats: BucketFormats,
+        plain_steps: int = 0,
+        residuals: str = "auto",
+        expected_code_s: float = 0.0,
+    ) -> None:
+        register_bucket_hook(ddp, self._on_bucket)
+        super().__init__(ddp, ranks=dist.get_world_size(ddp_process_group(ddp)))
+        self.ddp = ddp
+        self.steps = 0
+        self.loss = math.nan
+        self._policy = policy
+        self.formats = formats
+        self._codecs = codecs
+        self._communicators = communicators
+        self._embeddings = embeddings
+        self._compressed = compressed = compressed_names(ddp.module, with_embeddings=embeddings)
+        self._meter = meter
+        self._network = network
+        self._plain_left = plain_steps
+        self._detached = False
+        self._names = parameter_names(ddp.module)
+        self._tracker = GradientTracker(ScriptModel(ddp.module), ddp)
+        self._unused: Callable[[], list[torch.nn.Parameter]] = list
+        self._needs_unused = False
+        self._exchange_check = ExchangeCheck(ddp)
+        self._unfrozen = UnfreezeWatcher(ddp, partial(self._on_reducer_rebuilt, plain_steps))
+        self._clock = StageClock()
+        self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), expected_code_s)
+        self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
+        self._placed = False
+        self._scale: Callable[[], float] = self._read_scale
+        normalise = any(level.normalise for level in policy.levels)
+        self._shapes = matrix_shapes(ddp.module)
+        self._buckets = Buckets(
+            codecs,
+            communicators,
+            compressed,
+            clock=self._clock,
+            weight=lambda: self.weight,
+            normalise=normalise,
+            shapes=self._shapes,
+        )
+        self._rank = self._buckets.owner
+        reduce = PlainAllReduce(ddp_process_group(ddp), self._timer)
+        self._plain = PlainBuckets(reduce, self._buckets, self._timer, ranks=self.ranks, rank=self._rank)
+        self._level = policy.at(0)
+        self._policy_feed = PolicyFeed(policy, self._buckets, self.ranks)
+        self._has_residuals = True
+        self._adds_residuals = False
+        self._open_step = False
+        self._counted_bytes = 0
+        self._backward_id = -1
+        self._queue = OrderedQueue("exchange", stages=max(STAGES, len(communicators) + 1), device=model_device(ddp))
+        samples = policy.watches and codecs.exchange != HIERARCHICAL  # a hierarchical exchange encodes later
+        self._compressed_buckets = CompressedBuckets(
+            self._buckets, self._queue, self._timer, self._clock, formats, samples=samples
+        )
+
+    @property
+    def tap(self) -> BucketTap | None:
+        """The callback that records each bucket's messages (see `sync.gradient_messages`), or None."""
+        return self._compressed_buckets.tap
+
+    @tap.setter
+    def tap(self, tap: BucketTap | None) -> None:
+        self._compressed_buckets.tap = tap
+
+    @property
+    def gradient_messages(self) -> GradientMessages | None:
+        """This object, or None for a hierarchical exchange, whose ranks decode different messages."""
+        return self if self._codecs.exchange != HIERARCHICAL else None
+
+    @property
+    def no_messages(self) -> str:
+        """Names the hierarchical exchange, which cannot be journaled."""
+        return "the exchange on islands"
+
+    @property
+    def weighs(self) -> bool:
+        """Always true: the mean is weighted in uncompressed steps too."""
+        return True
+
+    @property
+    def compresses(self) -> bool:
+        """Always true, although the policy may send some steps uncompressed."""
+        return True
+
+    @property
+    def policy(self) -> Policy:
+        """The fixed, automatic or replay policy that chooses the compression level."""
+        return self._policy
+
+    @property
+    def exchanges(self) -> int:
+        """The number of exchanges so far, one per step."""
+        return self.steps
+
+    def report_loss(self, loss: float) -> None:
+        """Record the loss, so that the policy's guards can detect spikes."""
+        self.loss = loss
+
+    def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
+        """Set the callbacks for changes of the compression level and of bucket formats."""
+        self.policy.listen(on_change)
+        self.formats.on_choice = on_format
+
+    @property
+    def level(self) -> Level:
+        """The compression level of the latest exchange, which is the same on all ranks."""
+        return self._level
+
+    @property
+    def detached(self) -> bool:
+        """Whether `detach` has switched compression off."""
+        return self._detached
+
+    def micro_batch(self, *, last: bool) -> contextlib.AbstractContextManager[object]:
+        """Accumulate gradients locally (DDP's `no_sync`) unless this is the step's last micro-batch."""
+        return contextlib.nullcontext() if last else self.ddp.no_sync()
+
+    def follow_script(self, group: dist.ProcessGroup | None, model: ScriptModel | None = None) -> None:
+        """Track the gradients and steps of a sharded model instead of those of its local shards."""
+        if model is not None:
+            self._tracker.close()
+            self._tracker = GradientTracker(model, model.module)
+            self._exchange_check.count_steps_of(model.names())
+
+    def begin(self) -> None:
+        """Commit any exchange that is still open, and check that the replicas have not drifted apart."""
+        self.commit_open_step()
+        self._exchange_check.check_drift()
+
+    def commit(self) -> SyncStats:
+        """Keep the new residuals, unless a gradient was NaN or Inf.
+
+        Raises:
+            StepError: If no gradients were exchanged since the last step.
+        """
+        check_exchanged(self._open_step)
+        return self._commit_step()
+
+    def commit_open_step(self) -> None:
+        """Commit an exchange that the loop left open, except for gradients that it discarded."""
+        if self._open_step:
+            self._commit_step(self._tracker.find_discarded())
+
+    def abort(self) -> SyncStats:
+        """Discard the new residuals and keep the old ones."""
+        return self._close_step()
+
+    def detach(self) -> None:
+        """Make the hook, which DDP cannot remove, match plain DDP bitwise. Residuals remain in the state."""
+        self.commit_open_step()
+        self._detached = True
+
+    def stats(self) -> dict[str, Any]:
+        """Return the details from `describe`, plus the steps taken and bytes sent so far."""
+        return {**self.describe(), "steps": self.steps + self._open_step, "sent_bytes": self._total_bytes()}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the codec and exchange in use, and the bytes per step of plain DDP in fp32 and bf16."""
+        fp32_bytes = ring_bytes(4 * trainable_elements(self.ddp.module), self.ranks)
+        return {
+            **self.policy.describe(),
+            "settled": self.policy.settled(self.steps),
+            **self.formats.describe(),
+            **({"embeddings": True} if self._embeddings else {}),
+            "exempt": str(self._codecs.exempt.spec),
+            "exchange": self._codecs.exchange,
+            **self._network,
+            "fp32_bytes": round(fp32_bytes),
+            "bf16_bytes": round(fp32_bytes / 2),
+            "detached": self._detached,
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of `state_views` in host memory."""
+        return on_host(self.state_views(), copy=True)
+
+    def state_views(self) -> dict[str, Any]:
+        """Return the counters, and the residuals and second moments by name (see `sync.residual_state`).
+
+        All ranks must call this, or `commit`, after the same steps, because it commits an open exchange. If an
+        optimizer may still apply those gradients, the state from before the exchange is returned instead.
+        """
+        if not self._tracker.has_pending():
+            self.commit_open_step()
+        return {**self.progress(), **self._buckets.state()}
+
+    def progress(self) -> dict[str, Any]:
+        """Return the non-tensor state as of the last finished step. The policy is stored under "pilot"."""
+        policy = self.policy.state_dict()
+        formats = self.formats.state_dict()
+        chosen = {**({"pilot": policy} if policy else {}), **({"values": formats} if formats else {})}
+        return {"steps": self.steps, "detached": self._detached, **chosen}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a state saved by the same rank. A state of plain DDP or local steps resets this synchronizer.
+
+        Raises:
+            CheckpointError: If the residuals or second moments belong to a different model.
+        """
+        state = extract_residuals(state_dict)
+        self._buckets.load(state, {name: parameter.numel() for parameter, name in self._names.items()})
+        self._reset_step()
+        self._has_residuals = True
+        local_steps = is_local_steps(state_dict)
+        if local_steps and was_detached(state_dict):
+            log_detached(state_dict)
+        self.catch_up({} if local_steps else state_dict)
+
+    def catch_up(self, progress: Mapping[str, Any]) -> None:
+        """Restore the state returned by `progress`, leaving residuals and second moments unchanged."""
+        self.steps = progress.get("steps", 0)
+        self.policy.load_state_dict(progress.get("pilot", {}))
+        self._follow_embeddings()
+        self.formats.load_state_dict(progress.get("values", {}))
+        self._detached = progress.get("detached", False)
+
+    @property
+    def wire_format(self) -> list[Any]:
+        """The settings that determine the layout of recorded messages: exchange, granule, codecs and embeddings."""
+        codecs = sorted(self.policy.journal_codecs or self._codecs.matrices)
+        layout = [self._codecs.exchange, self._codecs.granule, codecs]
+        return [*layout, "embeddings"] if self._embeddings else layout
+
+    def mean_again(self, kept: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+        """Reconstruct one step's mean gradients, by name, from its recorded messages."""
+        sizes = {name: parameter.numel() for parameter, name in self._names.items()}
+        return mean_again(self._buckets, kept, sizes, rank=self._rank)
+
+    def wire(self, codec: str) -> RoundTransport:
+        """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
+        matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
+        exempt, exchange = self._codecs.exempt, self._codecs.exchange
+        self._buckets.release()
+        device = self._placement.choose(LOCAL_STEPS_BYTES)
+        return RoundTransport(
+            matrices,
+            exempt,
+            exchange,
+            self._communicators,
+            self._compressed,
+            self._network,
+            self._clock,
+            self._queue,
+            device,
+            self._placement.take_notices(),
+        )
+
+    def take_transfers(self) -> list[Transfer]:
+        """Return the transfers measured since the last call. Use this only during local steps."""
+        return self._meter.take()
+
+    def record_local_step(self, measurement: Measurement, shapes: Sequence[BucketShape]) -> None:
+        """Count a local step and report it to the policy. All ranks must call this.
+
+        Args:
+            shapes: Bucket shapes to assume if DDP has not produced any buckets yet.
+        """
+        self._policy_feed.shapes = self._policy_feed.shapes or list(shapes)
+        self.steps += 1
+        self._policy_feed.step_done(self.steps, measurement, loads=True)
+
+    def rejoin(self) -> None:
+        """Prepare to exchange gradients again after local steps."""
+        self._counted_bytes = self._total_bytes()
+        self._reset_step()
+
+    def close(self) -> None:
+        """Stop the exchange threads. The communication hook must not run afterwards."""
+        self._unfrozen.close()
+        self._exchange_check.close()
+        self._tracker.close()
+        self._queue.close()
+        self._timer.close()
+
+    def salvage(self) -> dict[str, Any]:
+        """Discard the open exchange, if any. See `Sync.salvage`."""
+        self.close()
+        self._reset_step()
+        return self.state_views()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as None, so that a copied or saved model has no synchronizer."""
+        return type(None), ()
+
+    def _on_reducer_rebuilt(self, plain_steps: int) -> None:
+        """Handle a rebuilt DDP reducer, which may reorder its buckets after the next backward pass."""
+        self.commit_open_step()
+        self._tracker.track_new_parameters()
+        self._plain_left = plain_steps
+
+    def _on_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
+        if bucket.index() == 0:
+            self._begin_exchange(bucket.buffer().device)
+        # FSDP and reentrant checkpointing deliver the buckets of one exchange in several nested backward passes.
+        if self._backward_id != current_backward():
+            self._backward_id = current_backward()
+            after_backward(self._after_backward)
+        incomplete = isinstance(self.ddp, StepDDP) and not bucket.is_last()
+        self._needs_unused = not incomplete and (self._adds_residuals or not self._is_plain)
+        if any(parameter not in self._names for parameter in bucket.parameters()):
+            self._learn_new_parameters()
+        shape = BucketShape.from_ddp_bucket(bucket, self._names)
+        self._policy_feed.shapes.append(shape)
+        self._timer.bucket_ready()
+        if self._is_plain:
+            return self._plain.send(bucket.buffer(), shape, scale=self._scale, add_residuals=self._adds_residuals)
+        return self._compressed_buckets.send(bucket.buffer(), shape, scale=self._scale)
+
+    def _follow_embeddings(self) -> None:
+        """Compress embeddings if the policy does, which depends on the state that it has loaded."""
+        if self.policy.embeddings not in (None, self._embeddings):
+            self._embeddings = not self._embeddings
+            self._buckets.release()
+            self._policy_feed.forget_loads()
+            self._compressed.clear()  # the buckets share this set
+            self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
+
+    def _learn_new_parameters(self) -> None:
+        """Register parameters that were added to the model after `compress`."""
+        self._names.update(parameter_names(self.ddp.module))
+        self._shapes.update(matrix_shapes(self.ddp.module))
+        self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
+        self._tracker.track_new_parameters()
+
+    @property
+    def _is_plain(self) -> bool:
+        return self._detached or self._plain_left > 0 or self._level.codec == PLAIN
+
+    def _begin_exchange(self, device: torch.device) -> None:
+        self.commit_open_step()
+        self._open_step = True
+        check_weight(self.weight)
+        self._policy_feed.shapes = []
+        previous, self._level = self._level, self.policy.at(self.steps)
+        if self._level != previous:
+            self._timer.discard_unread()
+        self._scale = cache(self._read_scale)
+        self._adds_residuals = self._has_residuals and self._plain_left == 0 and not self._detached and self._is_plain
+        if self._is_plain:
+            waits = self._adds_residuals or self._plain_left > 0
+            self._plain.begin(None if self._detached else self.weight, device, waits=waits)
+        elif not self._placed:  # as late as possible, when most is known about the free memory
+            self._placed = True
+            normalise = any(level.normalise for level in self.policy.levels)
+            self._buckets.move_to(self._placement.choose(MOMENT_BYTES if normalise else 0))
+        self._compressed_buckets.begin(self.steps, self._level)
+
+    def _read_scale(self) -> float:
+        """Return the loss scale. A GradScaler waits for the GPU, so this is left to an exchange thread if possible."""
+        return float(self.scaler.get_scale()) if self.scaler is not None else 1.0
+
+    def _after_backward(self) -> None:
+        """Record the parameters that no rank used, which keep their residuals."""
+        self._unused = unused_by_all_ranks(self.ddp) if self._needs_unused else list
+        self._tracker.mark_exchanged()
+
+    def _commit_step(self, discarded: AbstractSet[str] = frozenset()) -> SyncStats:
+        finite = self._compressed_buckets.finite and self._plain.finite
+        if finite:
+            kept = {self._names[parameter] for parameter in self._unused()} | discarded
+            self._compressed_buckets.commit(kept)
+            left = self._plain.commit(kept)
+            self._has_residuals = (
+                bool(self._compressed_buckets.open) or left or (self._has_residuals and not self._adds_residuals)
+            )
+        return self._close_step(committed=finite)
+
+    def _close_step(self, *, committed: bool = False) -> SyncStats:
+        if not self._open_step:
+            return SyncStats()
+        hidden, exposed = self._clock.split(self._timer.ready_s)
+        exposed.pop("wire")
+        measurement = (
+            self._timer.measurement(loss=self.loss, committed=committed) if self.policy.watches else Measurement()
+        )
+        if self._plain_left > 0 or self._detached:
+            measurement = Measurement(loss=measurement.loss, committed=measurement.committed)
+        costs, intervals = self._compressed_buckets.costs(), self._clock.intervals()
+        self._reset_step()
+        self.steps += 1
+        self._plain_left = max(0, self._plain_left - 1)
+        total = self._total_bytes()
+        sent, self._counted_bytes = total - self._counted_bytes, total
+        if not self._detached:
+            self._policy_feed.step_done(self.steps, measurement, loads=self._plain_left == 0)
+            self.formats.step_done(self.steps, self._level, self.policy.at(self.steps), costs, committed=committed)
+        self._placement.step_done()
+        events = (*self._placement.take_notices(), *self.policy.take_notices())
+        return SyncStats(sent, hidden, exposed, events=events, intervals=intervals)
+
+    def _reset_step(self) -> None:
+        self._clock.reset()
+        self._timer.reset()
+        self._plain.forget()
+        self._compressed_buckets.forget()
+        self._open_step = False
+
+    def _total_bytes(self) -> int:
+        return self._plain.sent_bytes + sum(each.sent_bytes for each in self._communicators)

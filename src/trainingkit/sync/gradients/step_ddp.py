@@ -1,0 +1,293 @@
+"""The trainer's DDP, which exchanges all gradients in a step's last backward pass, however the loss was computed.
+
+Stock DDP decides during forward which gradients to wait for. A loss from the unwrapped model then exchanges nothing, a
+rank whose loss has no gradient blocks the others, and reentrant activation checkpointing hides parameters. In `StepDDP`
+the training loop controls the exchange:
+
+    expect      tells DDP to wait for every trainable parameter
+    backward    sends buckets as their gradients become ready
+    complete    counts missing gradients as zero, or leaves them None if they are missing on all ranks
+    spoil       sends NaN to all ranks after a backward pass has failed on this one
+
+A backward pass can reach a parameter several times, for example if two checkpointed blocks share it. DDP cannot tell
+which time is the last, so such a model's buckets are sent after backward has finished.
+
+By default DDP rebuilds its buckets after a process's first backward pass, which changes the summation order on three or
+more ranks. `wrap` sets `find_unused_parameters=True` to keep the first layout (see docs/decisions/0001-foundation.md).
+That layout puts vectors last, so on three or more ranks the sums may round differently from those of a script's own
+DDP.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.autograd.graph import Node, get_gradient_edge
+
+from trainingkit.device import Event, record_stream
+from trainingkit.sync.gradients.plain import UNUSED_PARAMETERS_WARNING, VectorsLastDDP
+from trainingkit.sync.reducer import (
+    MarkReady,
+    align_parameters,
+    ddp_process_group,
+    rebuild_reducer,
+    trainable_parameters,
+)
+
+
+class BucketViews:
+    """The place of each parameter's gradient in the buckets of one reducer.
+
+    Args:
+        build_reducer: Is called once. A new reducer replaces existing gradients with views of its buckets, which is
+            the only way to get these before the first exchange.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], build_reducer: Callable[[], object]) -> None:
+        missing = [parameter for parameter in parameters if parameter.grad is None]
+        for parameter in missing:
+            parameter.grad = parameter.new_zeros(()).expand(parameter.shape)
+        before = {parameter: parameter.grad for parameter in parameters}
+        try:
+            build_reducer()
+            # A sparse gradient has no place in a bucket, and is left as it was.
+            self._views = {p: p.grad for p in parameters if p.grad is not None and p.grad is not before[p]}
+        finally:
+            for parameter in missing:
+                parameter.grad = None
+
+    @contextlib.contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Move each new gradient into its bucket during a backward pass that exchanges nothing."""
+        with contextlib.ExitStack() as hooks:
+            for parameter, view in self._views.items():
+                if parameter.grad is None and parameter.requires_grad:
+                    node = get_gradient_edge(parameter).node
+                    hooks.enter_context(node.register_hook(partial(_move_in, parameter, view)))
+            yield
+
+    @contextlib.contextmanager
+    def separating(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+        """Copy each of these gradients out of its bucket just before a backward pass reaches it."""
+        with contextlib.ExitStack() as hooks:
+            for parameter in parameters:
+                if parameter.grad is not None and parameter.grad is self._views.get(parameter):
+                    node = get_gradient_edge(parameter).node
+                    hooks.enter_context(node.register_prehook(partial(_move_out, parameter)))
+            yield
+
+
+def _move_in(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
+    if parameter.grad is not None and parameter.grad is not view and not parameter.grad.is_sparse:
+        parameter.grad = view.copy_(parameter.grad)
+
+
+def _move_out(parameter: nn.Parameter, _gradients: object) -> None:
+    if parameter.grad is not None:
+        parameter.grad = parameter.grad.clone()
+
+
+class StepDDP(VectorsLastDDP):
+    """DDP whose exchange is driven by the training loop. Call `backward(loss)` instead of `loss.backward()`."""
+
+    EXCHANGES_ALL = True
+    """Tells the checks for unexchanged gradients that this class needs none."""
+    SUPPORTS_BUCKET_VIEWS = True
+
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self._aligned = set(self.module.parameters())
+        self._nodes: dict[nn.Parameter, Node] = {}
+        self._times_reached: Counter[nn.Parameter] = Counter()
+        self._overlaps: bool | None = None
+        self._expects = False
+        self._quiet = False
+        self._watch(trainable_parameters(self.module))
+
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        """Call the wrapped model directly."""
+        return self.module(*inputs, **kwargs)
+
+    def backward(self, loss: torch.Tensor) -> None:
+        """Accumulate gradients, and exchange them unless under `no_sync`. A constant loss contributes zeros."""
+        if not self.require_backward_grad_sync:
+            with self._views.accumulating():
+                _backward(loss)
+            return
+        trainable = self._trainable_now()
+        if self._overlaps is None and not _may_be_reentrant(loss):
+            self._overlaps = True
+        if self._overlaps:
+            self._expect(trainable)
+            with self._exchange_context(trainable):
+                _backward(loss)
+        else:
+            self._times_reached.clear()
+            with self._views.accumulating():
+                _backward(loss)
+            self._overlaps = None if self._overlaps is None and not self._times_reached else self._reached_once
+            self._expect(trainable)
+        missing = [parameter for parameter in trainable if parameter not in self._times_reached]
+        if missing:
+            self.ready(dict.fromkeys(missing, Event(missing[0].device)))
+        self._expects = False
+
+    def spoil(self) -> None:
+        """Finish the exchange of a failed backward pass by sending NaN, so that every rank skips the step."""
+        trainable = self._trainable_now()
+        if not self._expects:
+            self._expect(trainable)
+        missing = [parameter for parameter in trainable if parameter not in self._times_reached]
+        if missing:
+            NanGradients.apply(*missing).backward()
+        self._expects = False
+
+    def expect(self) -> None:
+        """Start an exchange of gradients that are computed elsewhere and announced with `ready`."""
+        self._expect(self._trainable_now())
+
+    def ready(self, written: Mapping[nn.Parameter, Event]) -> None:
+        """Exchange the current gradients of these parameters. The last call waits for all buckets.
+
+        Args:
+            written: For each parameter, an event after the kernels that write its gradient. Autograd orders streams
+                only along gradients that it passes itself, and it passes none here.
+        """
+        # A node's hooks, including DDP's, run in the stream that was current when the node was created.
+        waits = [self._nodes[each].register_prehook(partial(_wait, event, each)) for each, event in written.items()]
+        try:
+            with self._exchange_context(written):
+                MarkReady.apply(*written).backward()
+        finally:
+            for handle in waits:
+                handle.remove()
+
+    def complete(self) -> None:
+        """Finish the exchange by marking all remaining parameters as ready."""
+        missing = [each for each in trainable_parameters(self.module) if each not in self._times_reached]
+        if missing:
+            self.ready(dict.fromkeys(missing, Event(missing[0].device)))
+
+    def _ddp_init_helper(self, parameters: list[nn.Parameter], *args: Any, **kwargs: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Build the reducer, and record where it keeps each gradient."""
+        build = partial(super()._ddp_init_helper, parameters, *args, **kwargs)
+        self._views = BucketViews(parameters if self.gradient_as_bucket_view else (), build)
+
+    def _exchange_context(self, parameters: Iterable[nn.Parameter]) -> contextlib.AbstractContextManager[None]:
+        """Return the context for a backward pass in which DDP reads these gradients.
+
+        Without a communication hook, DDP divides a gradient that is already in its bucket by N, but multiplies any
+        other by 1/N. These round differently unless N is a power of two, so such a gradient is moved out first.
+        """
+        if self._comm_hooks or ddp_process_group(self).size().bit_count() == 1:
+            return contextlib.nullcontext()
+        return self._views.separating(parameters)
+
+    @property
+    def _reached_once(self) -> bool:
+        """Whether every backward pass so far reached each parameter at most once."""
+        return self._overlaps is not False and max(self._times_reached.values()) == 1
+
+    def _expect(self, trainable: Sequence[nn.Parameter]) -> None:
+        """Make DDP wait for these parameters and treat all others as unused."""
+        self._times_reached.clear()
+        self._expects = True
+        with torch.enable_grad():
+            output = MarkReady.apply(*trainable)
+        if self._quiet:
+            self.reducer.prepare_for_backward([output])
+            return
+        self._quiet = True
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", UNUSED_PARAMETERS_WARNING, UserWarning)
+            PythonWarnings.apply(partial(self.reducer.prepare_for_backward, [output]))
+
+    def _trainable_now(self) -> list[nn.Parameter]:
+        trainable = trainable_parameters(self.module)
+        new = [parameter for parameter in trainable if parameter not in self._nodes]
+        if new:
+            align_parameters(self, [parameter for parameter in new if parameter not in self._aligned])
+            self._aligned.update(new)
+            rebuild_reducer(self, self._nodes.keys())
+            self._watch(new)
+        return trainable
+
+    def _watch(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Count how often backward reaches each parameter. The autograd nodes are stored to keep them alive."""
+        for parameter in parameters:
+            node = get_gradient_edge(parameter).node
+            node.register_hook(partial(_count, self._times_reached, parameter))
+            self._nodes[parameter] = node
+
+
+def backward(module: nn.Module, loss: torch.Tensor) -> None:
+    """Run one micro-batch's backward pass, through `StepDDP` if the module is one."""
+    module.backward(loss) if isinstance(module, StepDDP) else loss.backward()
+
+
+def spoil(module: nn.Module) -> None:
+    """Call `StepDDP.spoil` on a module that must be a `StepDDP`."""
+    assert isinstance(module, StepDDP)
+    module.spoil()
+
+
+class NanGradients(torch.autograd.Function):
+    """A scalar zero whose backward pass gives each parameter a NaN gradient."""
+
+    @staticmethod
+    def forward(ctx, *parameters):
+        """Return a scalar zero."""
+        ctx.save_for_backward(*parameters)
+        return torch.zeros(())
+
+    @staticmethod
+    def backward(ctx, *_gradients):
+        """Return a NaN gradient for each parameter."""
+        return tuple(torch.full_like(parameter, math.nan) for parameter in ctx.saved_tensors)
+
+
+class PythonWarnings(torch.autograd.Function):
+    """Calls a function so that its C++ warnings become Python warnings, which can be filtered."""
+
+    @staticmethod
+    def forward(ctx, call):
+        """Run `call`. PyTorch converts pending C++ warnings when an autograd function returns."""
+        call()
+
+
+def _backward(loss: torch.Tensor) -> None:
+    if loss.requires_grad:
+        loss.backward()
+
+
+def _wait(event: Event, parameter: nn.Parameter, _gradients: object) -> None:
+    event.wait()
+    if parameter.grad is not None and not parameter.grad.is_sparse:
+        record_stream(parameter.grad)  # DDP frees it after copying it into the bucket
+
+
+def _count(reached: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
+    reached[parameter] += 1
+
+
+def _may_be_reentrant(loss: torch.Tensor) -> bool:
+    """Return whether the graph has Python autograd functions, which can start a reentrant backward pass."""
+    waiting = [loss.grad_fn] if loss.grad_fn is not None else []
+    seen = set(waiting)
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, torch.autograd.function.BackwardCFunction):
+            return True
+        for following, _ in node.next_functions:
+            if following is not None and following not in seen:
+                seen.add(following)
+                waiting.append(following)
+    return False

@@ -1,0 +1,1 @@
+"""Local steps, with a sync round every H steps."""

@@ -1,0 +1,463 @@
+"""Weight buckets for local steps: a flat copy of part of the global model, and the exchange of updates to it.
+
+The difference `global - local` is encoded like a gradient bucket: matrices with the codec and exempt tensors in bf16,
+both with error feedback. Elements are in row-major order.
+
+A round takes effect only if all of its buckets are finite, so their means and new residuals must wait for the last
+one. A bucket either stores them meanwhile, or keeps only its messages and computes them again.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.codec import Codec
+from trainingkit.core.errors import StepError
+from trainingkit.core.logging import LOG
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.parts import HOST, Part
+from trainingkit.exchange.queue import OrderedQueue, first_stage
+from trainingkit.exchange.registry import EXCHANGES, Repeatable, Round
+from trainingkit.exchange.timing import StageClock
+from trainingkit.kernels import new_flag
+from trainingkit.sync.every import Every
+from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
+from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
+
+
+def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
+    """Update the global weights and the momentum in place, overwriting `mean`. All tensors are flat fp32."""
+    if momentum is not None:
+        momentum.mul_(every.outer_momentum).add_(mean)
+        if every.nesterov:
+            mean.add_(momentum * every.outer_momentum)
+        else:
+            mean.copy_(momentum)
+    if every.outer_lr != 1.0:
+        mean.mul_(every.outer_lr)
+    weights.sub_(mean)
+
+
+AllAgree = Callable[[bool], bool]
+"""Returns whether a condition holds on all ranks of one replica, so that they skip steps and rounds together."""
+
+
+def decide_alone(yes: bool) -> bool:
+    """Return the condition unchanged. This is the `AllAgree` function for a replica on a single rank."""
+    return yes
+
+
+def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
+    """Return whether no tensor contains NaN or Inf. Finite sums prove it, in one pass and one wait for the GPU."""
+    tensors = [parameter.detach() for parameter in parameters]
+    sums = [tensor.sum().isfinite().to(tensors[0].device) for tensor in tensors]
+    return not sums or bool(torch.stack(sums).all()) or all(bool(tensor.isfinite().all()) for tensor in tensors)
+
+
+def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tensor]) -> int:
+    """Zero the optimizer state of parameters whose state has NaN or Inf, keeping the step counters.
+
+    Returns:
+        The number of affected parameters.
+    """
+    broken = 0
+    for parameter in parameters:
+        moments = [v for v in optimizer.state.get(parameter, {}).values() if isinstance(v, torch.Tensor) and v.dim()]
+        if not all_finite(moments):
+            broken += 1
+            for moment in moments:
+                moment.zero_()
+    return broken
+
+
+def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> int:
+    """Zero NaN and Inf residuals, which would make every round fail. Returns their number, and logs it."""
+    forgotten = 0
+    for residuals in (each.residuals for each in parts):
+        for values in (residuals.own, residuals.reply):
+            if values is not None and not all_finite([values]):
+                broken = ~values.isfinite()
+                forgotten += int(broken.sum())
+                values[broken] = 0.0
+    if forgotten:
+        LOG.warning("%d elements of this rank's residuals were not finite and were dropped", forgotten)
+    return forgotten
+
+
+def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
+    """Raise StepError if the optimizer trains a parameter of the module that sync rounds do not cover."""
+    known = {id(parameter) for parameter in covered}
+    stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    names = [
+        name
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad and id(parameter) in stepped and id(parameter) not in known
+    ]
+    if names:
+        raise StepError(
+            "Parameters were unfrozen after local steps began, so they would not be synchronized.",
+            field="optimizer.param_groups",
+            found=", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else ""),
+            expected="parameters that could be trained when the model was compressed",
+            next_step="Unfreeze them before the model is compressed, or restart from a checkpoint.",
+        )
+
+
+@dataclass(frozen=True)
+class RoundTransport:
+    """The codecs, communicators and threads that sync rounds use.
+
+    Args:
+        matrices: The codec for the parameters named in `compressed`.
+        exempt: The codec for all other parameters.
+        exchange: The registered name of the exchange algorithm.
+        network: Details of the network for the report.
+        device: Where the global weights and the residuals are kept and the codec runs.
+        notices: Messages about that choice, which the first step reports.
+    """
+
+    matrices: Codec
+    exempt: Codec
+    exchange: str
+    communicators: Sequence[Communicator]
+    compressed: set[str]
+    network: Mapping[str, object]
+    clock: StageClock
+    queue: OrderedQueue
+    device: torch.device = HOST
+    notices: tuple[str, ...] = ()
+
+    @property
+    def named(self) -> tuple[str, str, str]:
+        """The names of the exchange and of both codecs."""
+        return self.exchange, str(self.matrices.spec), str(self.exempt.spec)
+
+    @property
+    def owner(self) -> int:
+        """The index of the shard whose mean this rank re-encodes."""
+        return EXCHANGES.get(self.exchange).role(self.communicators).owned or 0
+
+
+class ModelBucket:
+    """Parameters of one fragment that are exchanged together. All tensor attributes are flat fp32.
+
+    Args:
+        named: The parameters by name, in order.
+        wire: The transport, or None for a single rank.
+        weight: Returns this rank's weight in the mean, which must not change while a round is in flight.
+        recomputes: Keep only the messages of a round. The weights must not change from `measure` until `apply`.
+            A single rank and the hierarchical exchange have no such messages, and ignore this.
+
+    Attributes:
+        global_weights: The global model's weights.
+        delta: The difference global - local when a round starts, and its mean over ranks afterwards. It is None
+            between rounds, and whenever it can be recomputed.
+        launched: The local weights when a delayed round started, or None if there is no such round in flight.
+        momentum: The outer optimizer's momentum, or None.
+        parts: The elements grouped by codec, with their residuals.
+    """
+
+    def __init__(
+        self,
+        named: dict[str, nn.Parameter],
+        every: Every,
+        wire: RoundTransport | None,
+        weight: Callable[[], float],
+        *,
+        recomputes: bool = False,
+    ) -> None:
+        self.named = named
+        self._every = every
+        self._wire = wire
+        elements = sum(parameter.numel() for parameter in named.values())
+        device = wire.device if wire is not None else HOST
+        self.global_weights = torch.empty(elements, dtype=torch.float32, device=device)
+        self.delta: torch.Tensor | None = None
+        self.launched: torch.Tensor | None = None
+        self.momentum = torch.zeros(elements, dtype=torch.float32, device=device) if every.outer_momentum else None
+        self._decayed = torch.zeros((), dtype=torch.float64, device=device)
+        self._mean_is_finite = True
+        self._sends_zeros = False
+        self.parts: list[BucketPart] = []
+        self._round: Round | None = None
+        self._landing: Future[None] | None = None
+        if wire is not None:
+            self._round = self._build(wire, weight)
+        self._recomputes = recomputes and self.repeatable
+        # The hierarchical exchange keeps inherited residuals in both buffers (`exchange.inherited`).
+        self._transient = [part.residuals for part in self.parts] if self.repeatable else []
+        self.release()
+        self.read(self.global_weights)
+
+    @property
+    def decayed(self) -> float:
+        """The total magnitude that decay has removed from this rank's residuals."""
+        return float(self._decayed)
+
+    @decayed.setter
+    def decayed(self, total: float) -> None:
+        self._decayed.fill_(total)
+
+    def views(self, flat: torch.Tensor) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
+        """Yield each parameter with its slice of a flat tensor, viewed in the parameter's shape."""
+        start = 0
+        for parameter in self.named.values():
+            yield parameter, flat[start : start + parameter.numel()].view(parameter.shape)
+            start += parameter.numel()
+
+    @property
+    def spans(self) -> dict[str, slice]:
+        """The position of each parameter in a flat tensor."""
+        ends = list(itertools.accumulate(parameter.numel() for parameter in self.named.values()))
+        return {name: slice(end - p.numel(), end) for (name, p), end in zip(self.named.items(), ends, strict=True)}
+
+    def read(self, flat: torch.Tensor) -> None:
+        """Copy the local weights into a flat tensor."""
+        with torch.no_grad():
+            for parameter, view in self.views(flat):
+                view.copy_(parameter)
+
+    def write(self, flat: torch.Tensor) -> None:
+        """Overwrite the local weights from a flat tensor."""
+        with torch.no_grad():
+            for parameter, view in self.views(flat):
+                parameter.copy_(view)
+
+    def measure(self) -> torch.Tensor:
+        """Compute global - local for the next round. Return its extremes, which are finite only if all of it is."""
+        self._sends_zeros = False
+        delta = self._difference()
+        self.delta = None if self._recomputes else delta
+        return torch.stack(delta.aminmax()) if delta.numel() else delta
+
+    def discard_update(self) -> None:
+        """Send zeros instead of the measured difference."""
+        self._sends_zeros = True
+        if self.delta is not None:
+            self.delta.zero_()
+
+    def launch(self) -> None:
+        """Start averaging the measured difference in the background."""
+        if self._every.lag:
+            self.launched = torch.empty_like(self.global_weights)
+            self.read(self.launched)
+        if self._wire is None or self._round is None:
+            return
+        if not self._recomputes:
+            for residuals in self._transient:
+                residuals.allocate_pending()
+        landing = self._landing = Future[None]()
+
+        def finish(error: BaseException | None) -> None:
+            if error is None:
+                landing.set_result(None)
+            else:
+                landing.set_exception(error)
+
+        _, *between, last = self._round.stages
+        first = first_stage(self._round, self._read_delta, self._release_values, self.global_weights.device)
+        self._wire.queue.put((first, *between, lambda: self._decode(last)), finish)
+
+    def land(self) -> bool:
+        """Wait for the round, and return whether every rank's update and their mean are finite.
+
+        Raises:
+            RuntimeError: If the exchange failed, for example because another rank exited.
+        """
+        if self._landing is not None:
+            self._landing.result()
+            self._landing = None
+        return self._round is None or (self._round.finite and self._mean_is_finite)
+
+    def commit_residuals(self) -> None:
+        """Commit the round's residuals and apply the decay."""
+        if self._wire is None or self._round is None:
+            return
+        if self._recomputes:
+            self._recompute_residuals(self._round)
+        for part in self.parts:
+            part.commit(counted=self._round.counted, rank=self._wire.owner)
+            if self._every.decay != 1.0:
+                self._decay(part)
+        for residuals in self._transient:
+            residuals.release_pending()
+
+    def mean(self) -> torch.Tensor:
+        """Return the mean difference of the round that has been received."""
+        return self.delta if self.delta is not None else self._decode_mean(self.messages)
+
+    def allocate_round(self) -> None:
+        """Allocate `delta` and `launched` for a received round that is loaded from a snapshot."""
+        self.delta = torch.empty_like(self.global_weights)
+        self.launched = torch.empty_like(self.global_weights) if self._every.lag else None
+
+    def release(self) -> None:
+        """Free the buffers of a round that has been applied or dropped."""
+        self.delta = self.launched = None
+        for residuals in self._transient:
+            residuals.release_pending()
+        if self._round is not None:
+            self._round.release()
+
+    def forget_residuals(self) -> None:
+        """Drop the residuals."""
+        for part in self.parts:
+            part.residuals.own.zero_()
+            if part.residuals.reply is not None:
+                part.residuals.reply.zero_()
+
+    def take_over(self, name: str) -> None:
+        """Make a parameter's local value global, and reset its momentum and residuals."""
+        span = self.spans[name]
+        self.global_weights[span] = self.named[name].detach().flatten()
+        if self.launched is not None:
+            self.launched[span] = self.global_weights[span]
+        if self.momentum is not None:
+            self.momentum[span] = 0.0
+        self._forget(name)
+
+    def follow(self, name: str, moved: torch.Tensor) -> None:
+        """Update a local parameter after another rank's value has shifted the global one by `moved`."""
+        parameter = self.named[name]
+        with torch.no_grad():
+            if not self._every.lag:
+                parameter.copy_(self.global_weights[self.spans[name]].view(parameter.shape))
+            else:
+                if self.launched is not None:
+                    self.launched[self.spans[name]] += moved
+                parameter.copy_(parameter.float() + moved.view(parameter.shape).to(parameter.device))
+        self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        """Zero a parameter's residuals and its share of the received round."""
+        span = self.spans[name]
+        if self.delta is not None:
+            self.delta[span] = 0.0
+        zeros = torch.zeros(span.stop - span.start, dtype=torch.float32)
+        for part in self.parts:
+            assert self._wire is not None
+            load_residuals(part, self._wire.owner, ResidualState(own={name: zeros}, answer={name: [(0, zeros)]}))
+
+    def apply(self) -> None:
+        """Take the outer step and update the local weights, keeping any steps taken since the round started."""
+        mean, launched = self.mean(), self.launched
+        self.release()
+        outer_step(self.global_weights, mean, self.momentum, self._every)
+        if launched is None:
+            self.write(self.global_weights)
+            return
+        with torch.no_grad():
+            for parameter, view in self.views(torch.sub(self.global_weights, launched, out=mean)):
+                moved = view.to(parameter.device)
+                if parameter.dtype == torch.float32:
+                    parameter.add_(moved)
+                else:
+                    parameter.copy_(parameter.float() + moved)
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether a round can be replayed from its messages (`exchange.registry.Repeatable`)."""
+        return isinstance(self._round, Repeatable)
+
+    @property
+    def messages(self) -> torch.Tensor:
+        """The received round's messages as [ranks, bytes] uint8. They are zero if it was loaded from a snapshot."""
+        assert isinstance(self._round, Repeatable)
+        assert self._wire is not None
+        rows = self._round.result_messages
+        return rows if len(rows) else rows.new_zeros(self._wire.communicators[0].world_size, rows.shape[1])
+
+    def apply_again(self, rows: torch.Tensor) -> None:
+        """Replay a recorded round's outer step, leaving the local model and the residuals unchanged.
+
+        Zero messages stand for the round that the snapshot holds. Other messages take precedence over that round,
+        because an earlier replay may have dropped it.
+        """
+        loaded, self.delta = self.delta, None
+        mean = loaded if loaded is not None and not rows.any() else self._decode_mean(rows)
+        outer_step(self.global_weights, mean, self.momentum, self._every)
+
+    def reset_to_global(self) -> None:
+        """Reset the local weights to the global ones. A round in flight is later applied on top of them."""
+        self.write(self.global_weights)
+        if self.launched is not None:
+            self.launched.copy_(self.global_weights)
+
+    def _difference(self) -> torch.Tensor:
+        if self._sends_zeros:
+            return torch.zeros_like(self.global_weights)
+        delta = torch.empty_like(self.global_weights)
+        for (parameter, view), (_, agreed) in zip(self.views(delta), self.views(self.global_weights), strict=True):
+            base = agreed if parameter.dtype == torch.float32 else view.copy_(agreed.to(parameter.dtype))
+            torch.sub(base, parameter.detach().to(view.device), out=view)
+        return delta
+
+    def _read_delta(self) -> None:
+        assert self._wire is not None
+        with self._wire.clock.stage("encode"):
+            delta = self.delta if self.delta is not None else self._difference()
+            for part in self.parts:
+                part.take(delta, 1.0)
+
+    def _release_values(self) -> None:
+        for part in self.parts:
+            part.release()
+
+    def _recompute_residuals(self, round_: Round) -> None:
+        """Encode the difference again, this time for its compression error."""
+        delta = self._difference()
+        for part, coded in zip(self.parts, round_.parts, strict=True):
+            part.residuals.allocate_pending()
+            part.take(delta, 1.0)
+            coded.encode(coded.new_code(), new_flag(coded.device))
+            part.release()
+
+    def _decode(self, stage: Callable[[], None]) -> None:
+        assert self._wire is not None
+        mean = self.delta if self.delta is not None else torch.empty_like(self.global_weights)
+        for part in self.parts:
+            part.stage(mean, 1.0)
+        stage()
+        with self._wire.clock.stage("decode"):
+            for part in self.parts:
+                part.put(mean, 1.0)
+            self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
+
+    def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
+        assert isinstance(self._round, Repeatable)
+        mean = torch.empty_like(self.global_weights)
+        for part in self.parts:
+            part.stage(mean, 1.0)
+        self._round.decode_result(rows)
+        for part in self.parts:
+            part.put(mean, 1.0)
+        return mean
+
+    def _decay(self, part: BucketPart) -> None:
+        for residual in (part.residuals.own, part.residuals.reply):
+            if residual is not None:
+                self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
+                residual.mul_(self._every.decay)
+
+    def _build(self, wire: RoundTransport, weight: Callable[[], float]) -> Round:
+        kind = EXCHANGES.get(wire.exchange)
+        role = kind.role(wire.communicators)
+        sizes = {name: parameter.numel() for name, parameter in self.named.items()}
+        segments = split_bucket(list(self.named), sizes, wire.compressed)
+        coded: list[Part] = []
+        for codec, these in zip((wire.matrices, wire.exempt), segments, strict=True):
+            if any(each.elements for each in these):
+                owners_reply = role.owned is not None
+                part = BucketPart(
+                    these, owners=role.shards, granule=codec.granule, owners_reply=owners_reply, device=wire.device
+                )
+                self.parts.append(part)
+                coded.append(part.coded(codec))
+        return kind(coded, wire.communicators, weight, wire.clock)

@@ -1,0 +1,257 @@
+"""Build the synchronizer for local steps from a model, its optimizer and a codec string."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.islands import Islands
+from trainingkit.codec import Codec
+from trainingkit.core.errors import ConfigError
+from trainingkit.exchange import EXCHANGES
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.queue import STAGES, OrderedQueue
+from trainingkit.exchange.timing import StageClock
+from trainingkit.models.stand_ins import is_tied
+from trainingkit.sync.alignment import align_model, skip_constant_buffers
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.every import AUTO, EverySpec, parse_every
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.gradients.plain import SingleProcess, trainable_elements
+from trainingkit.sync.local_steps.bucket import AllAgree, RoundTransport, decide_alone
+from trainingkit.sync.local_steps.fragment import Fragment, assign_layers
+from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
+from trainingkit.sync.parameters import compressed_names, parameter_names, unsupported_names
+from trainingkit.sync.reducer import ddp_process_group
+from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
+from trainingkit.sync.transport import (
+    LOCAL_STEPS_BYTES,
+    StatePlacement,
+    codec_device,
+    compile_on_one_rank,
+    model_device,
+    set_up_exchange,
+)
+from trainingkit.tuning import Tuner
+
+EXEMPT_CODEC = "all|bf16"
+DENSE_CODEC = "all|fp32"
+
+
+def build_local_steps(
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    text: str | EverySpec,
+    *,
+    group: dist.ProcessGroup | None,
+    warmup_steps: int | None = None,
+    normalise: bool = False,
+    adaptive: bool = False,
+    timeout_s: float = 300.0,
+    islands: IslandChoice = AUTO_ISLANDS,
+    bucket_mb: float | None = None,
+    all_agree: AllAgree = decide_alone,
+    tuner: Tuner | None = None,
+    embeddings: bool = False,
+    residuals: str = "auto",
+) -> Sync:
+    """Build a synchronizer for local steps, starting from rank 0's weights. All ranks must call this.
+
+    Args:
+        model: The model. If it is wrapped in DDP, DDP stops exchanging gradients.
+        text: The codec string (see `sync.every.spec`).
+        group: The ranks to synchronize, or None for a single process.
+        warmup_steps, normalise, adaptive: Settings for gradient exchange, which are refused if set.
+        timeout_s: Timeout of one collective.
+        islands: Groups of ranks that share a fast network. Ignored if the codec string names an exchange.
+        bucket_mb: Bucket size in MB of fp32. By default it depends on the model's size.
+        all_agree: Combines a decision over the ranks of one replica, if `model` is only this rank's shard.
+        tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
+        embeddings: Equivalent to `embeddings=true` in the codec string.
+        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.placement`).
+
+    Raises:
+        ConfigError: If the optimizer is missing, the codec string or a dtype is unsupported, the model has fewer layers
+            than fragments, or its shapes differ between ranks.
+    """
+    spec = parse_every(text)
+    if embeddings:
+        spec = replace(spec, every=spec.every.model_copy(update={"embeddings": True}))
+    _refuse_settings_of_gradients(warmup_steps=warmup_steps, normalise=normalise or None, adaptive=adaptive or None)
+    if optimizer is None:
+        raise _without_optimizer(spec)
+    inner = model.module if isinstance(model, DistributedDataParallel) else model
+    _check_dtypes(unsupported_names(inner))
+    named = trainable_by_name(inner)
+    if named or all_agree is decide_alone:  # a part of a model may have nothing to train
+        assign_layers(list(named), spec.every.fragments)
+    ranks = dist.get_world_size(group) if group is not None else 1
+    if ranks == 1 and spec.every.is_mean:
+        return SingleProcess(model)
+    wire = None
+    if group is not None and ranks > 1:
+        align_model(inner, group, buffers=True)
+        if isinstance(model, DistributedDataParallel):
+            skip_constant_buffers(model)
+        wire = _wire(spec, inner, group, timeout_s=timeout_s, islands=islands, tuner=tuner, residuals=residuals)
+    bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
+    return assemble_sync(
+        model, named, optimizer, spec, wire, ranks=ranks, bucket_bytes=bucket_bytes, all_agree=all_agree
+    )
+
+
+def trainable_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the currently trainable parameters by name. Sync rounds cover only these."""
+    return {name: parameter for parameter, name in parameter_names(model).items() if parameter.requires_grad}
+
+
+def assemble_sync(
+    model: nn.Module,
+    named: Mapping[str, nn.Parameter],
+    optimizer: Optimizer,
+    spec: EverySpec,
+    wire: RoundTransport | None,
+    *,
+    ranks: int,
+    bucket_bytes: int,
+    all_agree: AllAgree = decide_alone,
+) -> LocalStepsSync:
+    """Build the synchronizer on an existing transport, for replicas that are already equal. Nothing is sent.
+
+    Args:
+        named: The parameters to synchronize, in the model's order.
+        bucket_bytes: Approximate bucket size in bytes of fp32.
+        all_agree: See `build_local_steps`.
+
+    Raises:
+        ConfigError: If the model has fewer layers than fragments.
+    """
+    tied = {name for name, parameter in named.items() if is_tied(parameter)}
+    dealt = assign_layers(list(named), spec.every.fragments, tied) if named else [[]] * spec.every.fragments
+    fragments = [
+        Fragment(
+            {name: named[name] for name in names},
+            spec.every,
+            wire,
+            offset=spec.every.offset(index),
+            bucket_bytes=bucket_bytes,
+            all_agree=all_agree,
+        )
+        for index, names in enumerate(dealt)
+    ]
+    return LocalStepsSync(model, optimizer, spec, fragments, wire, ranks=ranks)
+
+
+def build_for_script(
+    model: nn.Module, optimizer: Optimizer | None, text: str, *, timeout_s: float = 300.0, **settings: Any
+) -> Sync:
+    """Call `build_local_steps` for a user's training loop, whose steps are then detected automatically.
+
+    A DDP model is synchronized over its process group, and an unwrapped model over all ranks of the job.
+    """
+    if isinstance(model, DistributedDataParallel):
+        group = ddp_process_group(model)
+    else:
+        group = dist.group.WORLD if dist.is_initialized() else None
+    sync = build_local_steps(model, optimizer, text, group=group, timeout_s=timeout_s, **settings)
+    ranks = dist.get_process_group_ranks(group) if group is not None else [0]
+    sync.follow_script(new_group(ranks, timeout_s) if len(ranks) > 1 else None)
+    return sync
+
+
+def exempt_codec(spec: EverySpec) -> str:
+    """Return the codec for parameters that are exempt from compression: bf16, or fp32 if the spec has no codec."""
+    return DENSE_CODEC if spec.codec is None else EXEMPT_CODEC
+
+
+def _wire(
+    spec: EverySpec,
+    model: nn.Module,
+    group: dist.ProcessGroup,
+    *,
+    timeout_s: float,
+    islands: IslandChoice,
+    tuner: Tuner | None,
+    residuals: str,
+) -> RoundTransport:
+    matrices, exempt = Codec(spec.codec or DENSE_CODEC), Codec(exempt_codec(spec))
+    compile_on_one_rank((matrices, exempt), group, tuner=tuner, device=codec_device(model, residuals))
+    exchange, communicators, network = _communicators(spec.every.exchange, group, timeout_s=timeout_s, islands=islands)
+    queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
+    compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
+    placement = StatePlacement(model, residuals, exchange, communicators)
+    device = placement.choose(LOCAL_STEPS_BYTES)
+    return RoundTransport(
+        matrices,
+        exempt,
+        exchange,
+        communicators,
+        compressed,
+        network,
+        StageClock(),
+        queue,
+        device,
+        placement.take_notices(),
+    )
+
+
+def _communicators(
+    exchange: str, group: dist.ProcessGroup, *, timeout_s: float, islands: IslandChoice
+) -> tuple[str, list[Communicator], dict[str, Any]]:
+    """Return the exchange's name, communicators and network details. Only "auto" takes islands into account."""
+    if exchange == AUTO:
+        setup = set_up_exchange(group, islands, timeout_s=timeout_s, meter=None)
+        return setup.exchange, setup.communicators, dict(setup.describe())
+    kind = EXCHANGES.get(exchange, field="every.exchange")
+    flat = Islands.flat(dist.get_world_size(group))
+    if not kind.fits(flat):
+        raise ConfigError(
+            "This exchange needs islands.",
+            field="every.exchange",
+            found=exchange,
+            expected=f"{AUTO!r}, which selects it if there are islands, or a flat exchange",
+            next_step="Remove exchange= from the codec string.",
+        )
+    ranks = dist.get_process_group_ranks(group)
+    return exchange, [Communicator(new_group(ranks, timeout_s)) for _ in kind.groups(flat)], {}
+
+
+def _refuse_settings_of_gradients(**given: object) -> None:
+    """Raise ConfigError if any of these gradient-exchange settings is not None."""
+    for name, found in given.items():
+        if found is not None:
+            raise ConfigError(
+                "This setting applies to gradient exchange, which every(...) does not use.",
+                field=f"sync.{name}",
+                found=found,
+                expected="not set together with every(...)",
+                next_step=f"Remove {name}, or use a codec without every(...).",
+            )
+
+
+def _without_optimizer(spec: EverySpec) -> ConfigError:
+    return ConfigError(
+        "Local steps need the optimizer, and none was given.",
+        field="optimizer",
+        found=f"None, with {str(spec)!r}",
+        expected="the optimizer over the model's parameters",
+        next_step="Call trainingkit.compress(model, codec, optimizer=optimizer).",
+    )
+
+
+def _check_dtypes(names: list[str]) -> None:
+    if names:
+        raise ConfigError(
+            "Local steps do not support parameters of this dtype.",
+            field="model",
+            found=", ".join(names[:3]),
+            expected="float32, bfloat16 or float16 parameters",
+            next_step="Convert the model, for example with model.float().",
+        )

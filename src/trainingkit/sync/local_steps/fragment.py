@@ -1,0 +1,248 @@
+"""Fragments: groups of layers that are synchronized at different steps (Streaming DiLoCo, arXiv:2501.18512).
+
+Layers are assigned round-robin, so that every fragment spans the model's depth. Each fragment is split into buckets.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+
+from torch import Tensor, nn
+
+from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.core.errors import ConfigError
+from trainingkit.models.stand_ins import is_tied
+from trainingkit.sync.every import Every
+from trainingkit.sync.footprint import recomputes_rounds
+from trainingkit.sync.local_steps.bucket import AllAgree, ModelBucket, RoundTransport, all_finite, decide_alone
+
+
+class Fragment:
+    """A group of layers and the state of its current sync round.
+
+    Args:
+        named: The fragment's parameters by name.
+        offset: Rounds start when the step count modulo H equals this.
+        bucket_bytes: Approximate bucket size in bytes of fp32.
+        all_agree: Combines a decision over the ranks of one replica.
+
+    Attributes:
+        tokens: This rank's total weight since the last round started.
+        since: Steps since the start of the last round that was not dropped.
+        in_flight: Whether a round has started and has not been applied yet.
+        loaded: Whether that round was loaded from a snapshot, which has its mean but not its messages.
+        weight: This rank's weight in that round.
+        replaced: Names of parameters that the script has replaced, possibly on this rank only.
+    """
+
+    def __init__(
+        self,
+        named: Mapping[str, nn.Parameter],
+        every: Every,
+        wire: RoundTransport | None,
+        *,
+        offset: int,
+        bucket_bytes: int,
+        all_agree: AllAgree = decide_alone,
+    ) -> None:
+        sizes = {name: parameter.numel() for name, parameter in named.items()}
+        self._every = every
+        self._all_agree = all_agree
+        self.offset = offset
+        self.names = list(named)
+        self.tokens = 0.0
+        self.since = 0
+        self.in_flight = False
+        self.loaded = False
+        self.weight = 0.0
+        self.replaced: set[str] = set()
+        self._launched_since = 0
+        self._weight_if_dropped = 0.0
+        self._landed = False
+        # Pipeline stages quantize their copies of a tied parameter identically only if it has a bucket to itself.
+        tied = {name for name, parameter in named.items() if every.embeddings and is_tied(parameter)}
+        self._recomputes = recomputes_rounds(every, sum(sizes.values()))
+        this = weakref.proxy(self)  # a reference cycle would keep the buckets alive after local steps end
+        self.buckets = [
+            ModelBucket(
+                {name: named[name] for name in names}, every, wire, lambda: this.weight, recomputes=self._recomputes
+            )
+            for names in group_into_buckets(self.names, sizes, bucket_bytes, separate=tied)
+        ]
+
+    def parameters(self) -> list[nn.Parameter]:
+        """Return the fragment's parameters."""
+        return [parameter for bucket in self.buckets for parameter in bucket.named.values()]
+
+    def is_finite(self) -> bool:
+        """Return whether all parameters are finite on every rank of this replica."""
+        return self._all_agree(all_finite(self.parameters()))
+
+    def replica_agrees(self, value: bool) -> bool:
+        """Return whether `value` is true on all ranks of this replica. All of them must call this."""
+        return self._all_agree(value)
+
+    def trim_heap(self) -> None:
+        """Return the heap's free pages if this fragment is large. Other threads and large buffers cannot reuse them."""
+        if self._recomputes and any(bucket.global_weights.is_cpu for bucket in self.buckets):
+            return_free_pages()
+
+    def count(self, tokens: float) -> None:
+        """Record a finished step and its weight."""
+        self.tokens += tokens
+        self.since += 1
+
+    def starts_after(self, steps: int) -> bool:
+        """Return whether a round starts after `steps` steps."""
+        return steps % self._every.steps == self.offset and self.since > 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the round in flight is to be applied now."""
+        return self.in_flight and self.since >= self._every.lag
+
+    def launch(self) -> bool:
+        """Start a round.
+
+        Returns:
+            False if this rank's update had NaN or Inf. The rank is then reset to the global model, with weight zero.
+        """
+        assert not self.in_flight
+        self.trim_heap()
+        finite = self._all_agree(all_finite(bucket.measure() for bucket in self.buckets))
+        if not finite:
+            self.reset_to_global()
+            for bucket in self.buckets:
+                bucket.discard_update()
+        self.weight = self._weight_if_dropped = self.tokens
+        self.tokens = 0.0
+        self._launched_since, self.since = self.since, 0
+        self.in_flight, self._landed, self.loaded = True, False, False
+        for bucket in self.buckets:
+            bucket.launch()
+        return finite
+
+    def land(self) -> bool:
+        """Wait for the round in flight and commit its residuals. It is safe to call this twice.
+
+        Returns:
+            Whether the round is valid. If a sum overflowed on any rank, nothing changes and the next round includes
+                these steps.
+        """
+        if not self.in_flight or self._landed:
+            return self.in_flight
+        landed = [bucket.land() for bucket in self.buckets]
+        if not self._all_agree(all(landed)):
+            self.abandon()
+            return False
+        self.trim_heap()
+        for bucket in self.buckets:
+            bucket.commit_residuals()
+        self._landed = True
+        return True
+
+    def abandon(self) -> dict[str, Tensor]:
+        """Give up the round in flight, so that the next one includes its steps.
+
+        Returns:
+            The flat local weights by name from when it started, if it was delayed. Otherwise they have not changed.
+        """
+        self.in_flight, self.tokens = False, self.tokens + self._weight_if_dropped
+        self.since += self._launched_since
+        launched: dict[str, Tensor] = {}
+        for bucket in self.buckets:
+            if bucket.launched is not None:
+                launched |= {name: bucket.launched[span] for name, span in bucket.spans.items()}
+            bucket.release()
+        return launched
+
+    def apply(self) -> None:
+        """Apply the received round to the global and local weights."""
+        assert self._landed
+        for bucket in self.buckets:
+            bucket.apply()
+        self.in_flight = self._landed = False
+        self.trim_heap()
+
+    def reset_to_global(self) -> None:
+        """Reset to the global model, discarding this rank's steps since the last round.
+
+        If the round in flight is dropped later, this rank's contribution to it is discarded too.
+        """
+        for bucket in self.buckets:
+            bucket.reset_to_global()
+        self.tokens = self._weight_if_dropped = 0.0
+
+    def take_over(self, names: Collection[str]) -> None:
+        """Make the replaced values of these parameters global. Any round in flight must have been received."""
+        for bucket in self.buckets:
+            for name in bucket.named:
+                if name in names:
+                    bucket.take_over(name)
+                    self.replaced.add(name)
+
+    def restore(self, *, tokens: float, since: int, flying: bool, weight: float) -> None:
+        """Restore the counters. A round in flight is taken to have been received, and must be loaded next."""
+        self.tokens, self.since, self.weight = tokens, since, weight
+        self.in_flight = self._landed = self.loaded = flying
+        self._weight_if_dropped = 0.0
+        for bucket in self.buckets:
+            bucket.release()
+            if flying:
+                bucket.allocate_round()
+
+
+def layer_name(name: str) -> str:
+    """Return a parameter's layer: its name up to the first number, or else the name of its module.
+
+    For example, `model.layers.3.mlp.up.weight` gives `model.layers.3`, and `lm_head.weight` gives `lm_head`.
+    """
+    parts = name.split(".")
+    for index, part in enumerate(parts[:-1]):
+        if part.isdigit():
+            return ".".join(parts[: index + 1])
+    return ".".join(parts[:-1])
+
+
+def assign_layers(names: Sequence[str], fragments: int, tied: Collection[str] = ()) -> list[list[str]]:
+    """Assign layers to fragments round-robin, and return each fragment's parameter names in the model's order.
+
+    Raises:
+        ConfigError: If there are fewer layers than fragments.
+    """
+    layers = list(dict.fromkeys(layer_name(name) for name in names))
+    if len(layers) < fragments:
+        raise ConfigError(
+            "The model has fewer layers than fragments.",
+            field="every.fragments",
+            found=f"{fragments} fragments, {len(layers)} layers",
+            expected=f"at most {len(layers)}",
+            next_step="Lower fragments.",
+        )
+    turn = {layer: index % fragments for index, layer in enumerate(layers)}
+    dealt: list[list[str]] = [[] for _ in range(fragments)]
+    for name in names:
+        # Pipeline stages number their layers differently, but must synchronize a tied parameter in the same round.
+        dealt[0 if name in tied else turn[layer_name(name)]].append(name)
+    return dealt
+
+
+def group_into_buckets(
+    names: Sequence[str], sizes: Mapping[str, int], bucket_bytes: int, separate: Collection[str] = ()
+) -> list[list[str]]:
+    """Group consecutive parameters into buckets of about `bucket_bytes` in fp32, without splitting any parameter.
+
+    Args:
+        sizes: Element count of each parameter.
+        separate: Names of parameters that each get their own bucket.
+    """
+    buckets: list[list[str]] = []
+    filled = bucket_bytes
+    for name in names:
+        if filled >= bucket_bytes or name in separate or buckets[-1][-1] in separate:
+            buckets.append([])
+            filled = 0
+        buckets[-1].append(name)
+        filled += 4 * sizes[name]
+    return buckets

@@ -1,0 +1,308 @@
+"""Merge the ranks' optimizer states and residuals when local steps end.
+
+    state tensors      averaged if all of a parameter's are floating point, else copied from the first rank with them
+    scalars            copied from the first rank that has them
+    group options      copied from rank 0
+    residuals          global -= r * mean(own + N * answer), where r = outer_lr, times (1 + momentum) with Nesterov
+
+Ranks first exchange summaries of their optimizers, so that all run the same collectives or raise the same error. A rank
+without state for a parameter contributes zeros.
+
+Means are all-reduced in bf16, a few MB at a time, and all ranks get the same bits. bf16 preserves the range of Adam's
+second moments, which fp16 or block quantization would lose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.transfer import send_tensors
+from trainingkit.core.errors import StepError
+from trainingkit.core.logging import LOG
+from trainingkit.sync.every import Every
+from trainingkit.sync.gradients.residuals import on_host, residual_views
+from trainingkit.sync.local_steps.bucket import ModelBucket
+
+PIECE_ELEMENTS = 1 << 22
+PLAIN = (bool, int, float, str)
+
+
+def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, device: torch.device) -> None:
+    """Give all ranks the same optimizer state. All ranks must call this.
+
+    Args:
+        device: The device for the group's collectives.
+
+    Raises:
+        StepError: On every rank, if the optimizers hold different parameters or incompatible state.
+        RuntimeError: If another rank has failed.
+    """
+    summaries = gather_summaries(optimizer, group)
+    entries = merged_entries(summaries)
+    _take_settings(optimizer, summaries[0].groups)
+    means: list[Tensor] = []
+    copies: dict[int, list[Tensor]] = {}
+    for parameter, kept in zip(parameters_of(optimizer), entries, strict=True):
+        if not kept:
+            continue
+        state = optimizer.state[parameter]
+        _fill(state, kept, parameter.device)
+        tensors = {name: source for name, source in kept.items() if source.kept.shape}
+        if all(state[name].is_floating_point() for name in tensors):
+            means += [state[name] for name in tensors]
+            continue
+        for name, source in tensors.items():
+            copies.setdefault(source.rank, []).append(state[name])
+    for rank, states in copies.items():
+        send_tensors(states, group, source=rank, label="Copying optimizer state")
+    average(means, group, device)
+
+
+def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.device) -> None:
+    """Replace each tensor with its mean over ranks, rounded to bf16. The collectives run on `device`."""
+    ranks = dist.get_world_size(group)
+    for pieces in _pieces(tensors):
+        wire = torch.cat([(piece.reshape(-1).float() / ranks).to(device, torch.bfloat16) for piece in pieces])
+        dist.all_reduce(wire, group=group)
+        for piece, mean in zip(pieces, wire.split([piece.numel() for piece in pieces]), strict=True):
+            piece.copy_(mean.view(piece.shape))
+
+
+def _fill(state: dict[str, Any], kept: Mapping[str, EntrySource], device: torch.device) -> None:
+    """Create missing state tensors as zeros, and set scalars to the values of their source rank."""
+    for name, (_, entry) in kept.items():
+        if entry.dtype is not None and state.get(name) is None:
+            place = torch.device("cpu") if entry.on_cpu else device
+            state[name] = torch.zeros(entry.shape, dtype=getattr(torch, entry.dtype), device=place)
+        if entry.value is not None and entry.dtype is not None:
+            state[name].fill_(entry.value)
+        elif entry.value is not None:
+            state[name] = entry.value
+
+
+def _take_settings(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Adopt rank 0's group options, such as the learning rate, so that the replicas stay equal."""
+    for index, (mine, theirs) in enumerate(zip(optimizer.param_groups, groups, strict=True)):
+        for name, value in theirs.items():
+            own = mine.get(name)
+            if isinstance(own, Tensor) and float(own) != value:
+                own.fill_(value)
+            elif not isinstance(own, Tensor) and own != value:
+                mine[name] = value
+            else:
+                continue
+            LOG.warning("group %d of the optimizer now uses rank 0's %s, %s", index, name, value)
+
+
+def _pieces(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield batches of tensors with at most `PIECE_ELEMENTS` elements. A larger tensor is a batch of its own."""
+    pieces: list[Tensor] = []
+    filled = 0
+    for tensor in tensors:
+        if pieces and filled + tensor.numel() > PIECE_ELEMENTS:
+            yield pieces
+            pieces, filled = [], 0
+        pieces.append(tensor.detach())
+        filled += tensor.numel()
+    if pieces:
+        yield pieces
+
+
+Shape = tuple[int, ...]
+
+
+class StateEntry(NamedTuple):
+    """A description of one entry in a parameter's optimizer state.
+
+    Args:
+        type: The name of the value's type.
+        shape: The tensor's shape, or () for a scalar.
+        dtype: The name of the tensor's dtype, or None for a Python value.
+        on_cpu: Whether the value is on the CPU. If not, it is on the parameter's device.
+        value: The value of a scalar, otherwise None.
+    """
+
+    type: str
+    shape: Shape
+    dtype: str | None
+    on_cpu: bool
+    value: float | None
+
+    @property
+    def known(self) -> bool:
+        """Whether the entry is a tensor or a number, and so can be merged."""
+        return bool(self.shape) or self.value is not None
+
+    def same_kind(self, other: StateEntry) -> bool:
+        """Return whether both entries have the same type, shape and dtype."""
+        return (self.type, self.shape, self.dtype) == (other.type, other.shape, other.dtype)
+
+
+class EntrySource(NamedTuple):
+    """The lowest rank that has a state entry, and its description of that entry."""
+
+    rank: int
+    kept: StateEntry
+
+
+class OptimizerSummary(NamedTuple):
+    """A description of one rank's optimizer.
+
+    Args:
+        groups: The options of each parameter group.
+        shapes: The shapes of all parameters, in group order.
+        kept: The state entries of each parameter, by name.
+    """
+
+    groups: list[dict[str, Any]]
+    shapes: list[Shape]
+    kept: list[dict[str, StateEntry]]
+
+
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+    """Return an optimizer's parameters in group order."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[OptimizerSummary]:
+    """Return the optimizer summaries of all ranks, in rank order. All ranks must call this."""
+    parameters = parameters_of(optimizer)
+    mine = OptimizerSummary(
+        [_options(each) for each in optimizer.param_groups],
+        [tuple(parameter.shape) for parameter in parameters],
+        [_convert_state_entries(optimizer.state.get(parameter, {})) for parameter in parameters],
+    )
+    return [_summary_from_json(*summary) for summary in all_gather_json(mine, group)]
+
+
+def _summary_from_json(groups: list[Any], shapes: list[Any], states: list[Any]) -> OptimizerSummary:
+    """Restore the tuples that JSON turned into lists."""
+    return OptimizerSummary(
+        [{name: _as_tuple(value) for name, value in options.items()} for options in groups],
+        [tuple(shape) for shape in shapes],
+        [{name: StateEntry(*map(_as_tuple, entry)) for name, entry in state.items()} for state in states],
+    )
+
+
+def _as_tuple(value: Any) -> Any:
+    return tuple(value) if isinstance(value, list) else value
+
+
+def merged_entries(summaries: Sequence[OptimizerSummary]) -> list[dict[str, EntrySource]]:
+    """Return, for each parameter, the state entries that any rank has, sorted by name.
+
+    Raises:
+        StepError: If the optimizers hold different parameters or incompatible state.
+    """
+    for rank, theirs in enumerate(summaries):
+        if theirs.shapes != summaries[0].shapes or len(theirs.groups) != len(summaries[0].groups):
+            raise _different_parameters(summaries, rank)
+    return [
+        _joint_entries([theirs.kept[index] for theirs in summaries], index) for index in range(len(summaries[0].shapes))
+    ]
+
+
+def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> dict[str, EntrySource]:
+    found: dict[str, EntrySource] = {}
+    for rank, entries in enumerate(by_rank):
+        for name, kept in entries.items():
+            source = found.setdefault(name, EntrySource(rank, kept))
+            if not kept.known or not kept.same_kind(source.kept):
+                raise _incompatible_state(name, index, source, rank, kept)
+    return dict(sorted(found.items()))
+
+
+def _convert_state_entries(state: Mapping[str, Any]) -> dict[str, StateEntry]:
+    return {str(name): _entry(value) for name, value in state.items() if value is not None}
+
+
+def _entry(value: Any) -> StateEntry:
+    name = type(value).__name__
+    if isinstance(value, Tensor):
+        number = float(value) if not value.dim() and not value.is_complex() else None
+        return StateEntry(
+            name, tuple(value.shape), str(value.dtype).removeprefix("torch."), value.device.type == "cpu", number
+        )
+    return StateEntry(name, (), None, True, value if isinstance(value, bool | int | float) else None)
+
+
+def _options(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a group's options that are numbers, strings or tuples of them. Scalar tensors become floats."""
+    settings = {name: value for name, value in group.items() if name != "params"}
+    found = {n: float(v) if isinstance(v, Tensor) and not v.dim() else v for n, v in settings.items()}
+    return {name: value for name, value in found.items() if _is_plain(value)}
+
+
+def _is_plain(value: Any) -> bool:
+    return isinstance(value, PLAIN) or (isinstance(value, tuple) and all(isinstance(each, PLAIN) for each in value))
+
+
+def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> StepError:
+    first, theirs = (
+        f"{len(each.shapes)} parameters in {len(each.groups)} groups" for each in (summaries[0], summaries[rank])
+    )
+    return StepError(
+        f"The optimizers of rank 0 and rank {rank} hold different parameters.",
+        field="optimizer.param_groups",
+        found=f"{first} on rank 0, {theirs} on rank {rank}" + (", of other shapes" if first == theirs else ""),
+        expected="the same groups of the same parameters on all ranks",
+        next_step="Change the groups of an optimizer at the same step on every rank.",
+    )
+
+
+def _incompatible_state(name: str, index: int, source: EntrySource, rank: int, kept: StateEntry) -> StepError:
+    return StepError(
+        "The optimizers' states cannot be merged.",
+        field=f"optimizer.state[{index}].{name}",
+        found=_on_ranks(source, EntrySource(rank, kept)),
+        expected="tensors of one shape and type, or numbers, on all ranks that keep any",
+        next_step="Disable local steps for this optimizer with sync.max_every = 1.",
+    )
+
+
+def _on_ranks(*sources: EntrySource) -> str:
+    return ", ".join(dict.fromkeys(f"{_show(each.kept)} on rank {each.rank}" for each in sources))
+
+
+def _show(kept: StateEntry) -> str:
+    if kept.dtype is None:
+        return kept.type
+    return f"{list(kept.shape)} {kept.dtype}"
+
+
+def add_residuals(
+    buckets: Iterable[ModelBucket], every: Every, owner: int, group: dist.ProcessGroup, device: torch.device
+) -> None:
+    """Apply the residuals to the global and local weights. All ranks must call this after `settle`.
+
+    Args:
+        owner: Index of the shard whose mean this rank re-encodes.
+        device: The device for the group's collectives.
+    """
+    ranks = dist.get_world_size(group)
+    rate = every.outer_lr * (1.0 + every.outer_momentum if every.nesterov else 1.0)
+    for bucket in buckets:
+        left = _residuals(bucket, ranks, owner)
+        average([left], group, device)
+        bucket.global_weights.copy_(bucket.global_weights.cpu().sub_(left, alpha=rate))  # a GPU may round differently
+        bucket.forget_residuals()
+        bucket.write(bucket.global_weights)
+
+
+def _residuals(bucket: ModelBucket, ranks: int, owner: int) -> torch.Tensor:
+    """Return this rank's residuals for a bucket as one flat fp32 tensor."""
+    state = on_host(residual_views(bucket.parts, owner), copy=False)
+    left = torch.zeros_like(bucket.global_weights, device="cpu")
+    for name, (_, view) in zip(bucket.named, bucket.views(left), strict=True):
+        flat = view.view(-1)
+        flat.add_(state["own"][name])
+        for start, values in state["answer"].get(name, ()):
+            flat[start : start + values.numel()].add_(values, alpha=ranks)
+    return left

@@ -1,0 +1,468 @@
+"""Schedule the sync rounds that average the ranks' local updates.
+
+A round is applied a fixed number of steps after it starts, not when it arrives, so results do not depend on network
+timing. NaN and Inf are never sent: the affected rank restarts from the global model. If a round's sum overflows, all
+ranks drop it and include its updates in the next round.
+
+In a script, ranks also exchange a status whenever a round starts or one of them calls `settle`. It lets ranks with
+unequal numbers of batches end with the same model: a rank that finishes early learns that it must keep joining the
+others' rounds. It also tells them when a script has replaced weights, which `align_replaced` then gives to all ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.transfer import send_tensors, tensor_digest
+from trainingkit.core.errors import PeerLost
+from trainingkit.core.logging import LOG
+from trainingkit.sync.contract import SyncStats
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.local_steps.bucket import (
+    ModelBucket,
+    RoundTransport,
+    check_all_synchronized,
+    zero_non_finite_residuals,
+    zero_non_finite_state,
+)
+from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.protocols import FragmentMessages, RoundTap
+
+NOTICE_BYTES = 24
+
+
+class Status(NamedTuple):
+    """The status of all ranks combined.
+
+    Attributes:
+        training: Whether any rank has not called `settle` yet.
+        steps: The highest step count.
+        replaced: Whether any rank's script has replaced weights since the last round.
+    """
+
+    training: bool
+    steps: int
+    replaced: bool
+
+
+class PendingStatus:
+    """A status all-reduce that runs in the background.
+
+    Args:
+        values: [3] int64, which holds the maximum over ranks once `work` has completed.
+    """
+
+    def __init__(self, values: torch.Tensor, work: dist.Work | None) -> None:
+        self._values = values
+        self._work = work
+
+    def read(self) -> Status:
+        """Wait for the status and return it. Raises RuntimeError if another rank has failed."""
+        if self._work is not None:
+            self._work.wait()
+            self._work = None
+        training, steps, replaced = self._values.tolist()
+        return Status(bool(training), steps, bool(replaced))
+
+
+class StatusExchange:
+    """Exchanges one status per round, in the same order on all ranks.
+
+    Args:
+        group: A dedicated Gloo group of the synchronized ranks.
+
+    Attributes:
+        sent_bytes: Bytes that this rank has sent on that group.
+    """
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        self.group = group
+        self.sent_bytes = 0
+
+    def announce(self, *, replaced: bool, training: bool = True, steps: int = 0) -> PendingStatus:
+        """Start exchanging this rank's status. All ranks must call this."""
+        self.sent_bytes += NOTICE_BYTES
+        values = torch.tensor([training, steps, replaced], dtype=torch.int64)
+        return PendingStatus(values, dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True))
+
+
+SAMPLE = 64
+"""Number of evenly spaced elements compared per parameter."""
+
+REPLACED_FACTOR = 10.0
+"""A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
+
+
+class ReplacementDetector:
+    """Keeps a sample of the weights between steps, to detect replaced parameters.
+
+    After the first step, parameters that `optimizer` does not hold are ignored, because another optimizer may update
+    them.
+    """
+
+    def __init__(self, named: Mapping[str, nn.Parameter], optimizer: Optimizer) -> None:
+        self._named = named
+        self._optimizer = optimizer
+        self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
+        counts = [_sample(parameter).numel() for parameter in named.values()]
+        self._seen = self._samples()
+        device = self._seen.device
+        self._counts = torch.tensor(counts, device=device)
+        self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
+        self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
+        self._begun = False
+
+    def remember(self) -> None:
+        """Take the current weights as the reference."""
+        self._seen = self._samples()
+
+    def after_step(self) -> None:
+        """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
+        now = self._samples()
+        self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
+        self._seen, self._begun = now, True
+
+    def detect_replaced(self) -> set[str]:
+        """Return the names of replaced parameters, and take the current weights as the reference."""
+        now = self._samples()
+        if _same_bits(now, self._seen):
+            return set()
+        far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
+        self._seen = now
+        held = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
+        return {
+            name
+            for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
+            if moved and (id(parameter) in held or not self._begun)
+        }
+
+    def is_touched(self, parameter: nn.Parameter) -> bool:
+        """Return whether the script has changed a parameter at all since the last step."""
+        index = self._index[id(parameter)]
+        seen = self._seen[self._owner == index]
+        return not _same_bits(_sample(parameter).float(), seen)
+
+    def _samples(self) -> torch.Tensor:
+        """Return the samples of all parameters as one flat fp32 tensor."""
+        return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
+
+    def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
+        """Return each parameter's mean absolute difference from the reference."""
+        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._seen).abs())
+        return total / self._counts
+
+
+def _sample(parameter: nn.Parameter) -> torch.Tensor:
+    """Return a view of evenly spaced elements in storage order."""
+    elements = parameter.numel()
+    count = min(SAMPLE, elements)
+    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE),))
+
+
+def _same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Compare two fp32 tensors bitwise, so that NaN equals NaN."""
+    return torch.equal(one.view(torch.int32), other.view(torch.int32))
+
+
+def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
+    """Give all ranks the weights that any of them replaced, and return the number of bytes that this rank sent.
+
+    All ranks must call this, while the fragment has no round in flight.
+    """
+    places = {name: (bucket, span) for bucket in fragment.buckets for name, span in bucket.spans.items()}
+    digests = {name: tensor_digest(bucket.global_weights[span]) for name, (bucket, span) in places.items()}
+    reports = all_gather_json({"replaced": sorted(fragment.replaced), "digests": digests}, group)
+    fragment.replaced.clear()
+    differing = {name for name in places if any(report["digests"][name] != digests[name] for report in reports)}
+    sent_bytes = 0
+    for source, report in enumerate(reports):
+        if names := [name for name in report["replaced"] if name in differing]:
+            differing.difference_update(names)
+            sent_bytes += _send({name: places[name] for name in names}, source, group)
+    return sent_bytes
+
+
+def _send(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
+    """Copy global weights and their outer momentum from `source`, and shift the local weights by the same amount."""
+    if group.rank() == 0:
+        LOG.warning(
+            "The script replaced %d parameters with values that differ between ranks. All ranks now use those of "
+            "rank %d.",
+            len(places),
+            source,
+        )
+    before = {name: bucket.global_weights[span].clone() for name, (bucket, span) in places.items()}
+    tensors = [
+        flat[span]
+        for bucket, span in places.values()
+        for flat in (bucket.global_weights, bucket.momentum)
+        if flat is not None
+    ]
+    n_bytes = send_tensors(tensors, group, source=source, label="Copying loaded weights")
+    if group.rank() == source:
+        return n_bytes
+    for name, (bucket, span) in places.items():
+        bucket.follow(name, bucket.global_weights[span] - before[name])
+    return 0
+
+
+FINAL_ROUND_ATTEMPTS = 2
+"""Number of attempts at the final round in `settle`."""
+
+FEWER_BATCHES = (
+    "If that rank only had fewer batches, call sync.settle() on all ranks after the "
+    "loop, so that they wait for each other."
+)
+
+
+class Rounds:
+    """Starts and applies the rounds of all fragments, on the training thread.
+
+    Args:
+        costs: Collects waiting times and messages for the user.
+
+    Attributes:
+        started: Number of rounds started, summed over fragments.
+        tap: Optional callback that records each round before it is applied (`sync.every.round_messages`).
+        status_exchange: Exchanges the ranks' status with each round. Only scripts use it.
+        notice: A status that was already exchanged for the next round.
+    """
+
+    def __init__(
+        self, fragments: Sequence[Fragment], module: nn.Module, optimizer: Optimizer, costs: StepCosts
+    ) -> None:
+        self.fragments = tuple(fragments)
+        self.started = 0
+        self.tap: RoundTap | None = None
+        self.status_exchange: StatusExchange | None = None
+        self.notice: PendingStatus | None = None
+        self._module = module
+        self._optimizer = optimizer
+        self._costs = costs
+        self._notices: dict[Fragment, PendingStatus] = {}
+
+    @property
+    def buckets(self) -> list[ModelBucket]:
+        """The buckets of all fragments."""
+        return [bucket for fragment in self.fragments for bucket in fragment.buckets]
+
+    def step_done(self, steps: int, tokens: float) -> None:
+        """Apply and start the rounds that are due after a step.
+
+        Args:
+            steps: Number of steps finished so far.
+            tokens: This rank's weight in the step.
+        """
+        for fragment in self.fragments:
+            fragment.count(tokens)
+            if fragment.is_due:
+                self._wait_and_apply(fragment)
+            if fragment.starts_after(steps):
+                self._launch(fragment)
+            if fragment.is_due:
+                self._wait_and_apply(fragment)
+
+    def reset_non_finite(self) -> None:
+        """Reset every fragment that contains NaN or Inf to the global model."""
+        for fragment in self.fragments:
+            if not fragment.is_finite():
+                fragment.reset_to_global()
+                self._report_reset(fragment, fragment.since + 1)
+
+    def take_over(self, names: Collection[str]) -> None:
+        """Make the replaced values of these parameters global. Other ranks receive them at the next round."""
+        self.rest()
+        for fragment in self.fragments:
+            fragment.take_over(names)
+
+    def align(self) -> None:
+        """Give all ranks the weights that any script has replaced. All ranks must call this."""
+        self.rest()
+        for fragment in self.fragments:
+            self._align(fragment)
+
+    def rest(self) -> None:
+        """Wait for rounds in flight. They are still applied at their scheduled step."""
+        for fragment in self.fragments:
+            self._wait(fragment)
+
+    def finish(self) -> bool:
+        """Apply rounds in flight, run a final round for later steps, and set the local model to the global one.
+
+        A dropped final round is retried once. If that fails too, its steps are lost and a warning is logged.
+
+        Returns:
+            Whether there was anything to merge.
+        """
+        moved = any(fragment.in_flight or fragment.since > 0 for fragment in self.fragments)
+        for fragment in self.fragments:
+            self._wait_and_apply(fragment)
+            self._launch_last(fragment)
+        self.reset_counters()
+        for bucket in self.buckets:
+            bucket.write(bucket.global_weights)
+        return moved
+
+    def salvage(self) -> list[dict[str, Any]]:
+        """Apply the rounds in flight that have arrived. Undo the start of the others, and describe them."""
+        abandoned = []
+        for number, fragment in enumerate(self.fragments):
+            try:
+                self._wait_and_apply(fragment)
+            except (PeerLost, RuntimeError):
+                abandoned.append({"fragment": number, "weight": fragment.weight, "launched": fragment.abandon()})
+                self.started -= 1
+        return abandoned
+
+    def drop(self) -> None:
+        """Discard the rounds in flight and the step counters."""
+        self.rest()
+        self._restart()
+
+    def restart_at_global_model(self) -> None:
+        """Discard local steps and rounds in flight, and set the local model to the global one."""
+        self.rest()
+        self._restart()
+        for bucket in self.buckets:
+            bucket.write(bucket.global_weights)
+
+    def reset_counters(self) -> None:
+        """Reset the counters of all fragments. No round may be in flight."""
+        assert not any(fragment.in_flight for fragment in self.fragments)
+        self._restart()
+
+    def copy_local_to_global(self) -> None:
+        """Copy the local weights into the global model."""
+        for bucket in self.buckets:
+            bucket.read(bucket.global_weights)
+
+    def _restart(self) -> None:
+        for fragment in self.fragments:
+            fragment.restore(tokens=0.0, since=0, flying=False, weight=0.0)
+
+    def _launch_last(self, fragment: Fragment) -> None:
+        for _ in range(FINAL_ROUND_ATTEMPTS):
+            if not fragment.since:
+                return
+            self._launch(fragment)
+            self._wait_and_apply(fragment)
+        if fragment.since:
+            self._costs.report(
+                f"The last sync round was dropped {FINAL_ROUND_ATTEMPTS} times, so the last {fragment.since} "
+                "steps of all ranks are not in the model, which is that of the last valid round. "
+                "The learning rate may be too high."
+            )
+
+    def _launch(self, fragment: Fragment) -> None:
+        covered = (parameter for each in self.fragments for parameter in each.parameters())
+        check_all_synchronized(self._optimizer, self._module, covered)
+        since = fragment.since
+        self.started += 1
+        if self.status_exchange is not None:
+            ahead, self.notice = self.notice, None
+            self._notices[fragment] = ahead or self.status_exchange.announce(replaced=bool(fragment.replaced))
+        if not fragment.launch():
+            self._report_reset(fragment, since)
+
+    def _wait_and_apply(self, fragment: Fragment) -> None:
+        """Wait for the round in flight, if there is one, and apply it."""
+        self._wait(fragment)
+        if not fragment.in_flight:
+            return
+        if self.tap is not None:
+            number, rows = self.fragments.index(fragment), tuple(bucket.messages for bucket in fragment.buckets)
+            self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
+        fragment.apply()
+        notice = self._notices.pop(fragment, None)
+        if notice is not None:
+            with detect_lost_peers():
+                replaced = notice.read().replaced
+            if replaced:
+                self._align(fragment)
+
+    def _align(self, fragment: Fragment) -> None:
+        assert self.status_exchange is not None
+        with self._costs.time_network_wait(), detect_lost_peers():
+            self.status_exchange.sent_bytes += align_replaced(fragment, self.status_exchange.group)
+
+    def _wait(self, fragment: Fragment) -> None:
+        if not fragment.in_flight:
+            return
+        try:
+            with self._costs.time_network_wait(), detect_lost_peers():
+                counts = fragment.land()
+        except PeerLost as error:
+            if self.status_exchange is not None:
+                error.add_note(FEWER_BATCHES)
+            raise
+        if not counts:
+            self._costs.report("A sync round was dropped on all ranks: a sum was not finite. It is repeated.")
+            zero_non_finite_residuals(part for bucket in fragment.buckets for part in bucket.parts)
+
+    def _report_reset(self, fragment: Fragment, steps: int) -> None:
+        forgotten = zero_non_finite_state(self._optimizer, fragment.parameters())
+        self._costs.report(
+            f"This rank's parameters were not finite: it restarts from the global model, and its last {steps} steps do "
+            f"not count. The optimizer's state of {forgotten} parameters was reset."
+        )
+
+
+class StepCosts:
+    """Collects the bytes, waiting times and user messages of one step.
+
+    Args:
+        wire: The transport, or None for a single rank.
+    """
+
+    def __init__(self, wire: RoundTransport | None) -> None:
+        self._wire = wire
+        self._waits: list[tuple[float, float]] = []
+        self._events = list(wire.notices) if wire is not None else []
+        self._counted_bytes = 0
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that this rank has sent so far."""
+        return sum(each.sent_bytes for each in self._wire.communicators) if self._wire is not None else 0
+
+    def restart(self) -> None:
+        """Exclude earlier traffic on the shared transport from the next step's statistics."""
+        self._waits, self._counted_bytes = [], self.sent_bytes
+        if self._wire is not None:
+            self._wire.clock.reset()
+
+    def report(self, text: str) -> None:
+        """Add a message to the step's events, and log it for scripts, which do not read events."""
+        LOG.warning("%s", text)
+        self._events.append(text)
+
+    @contextlib.contextmanager
+    def time_network_wait(self) -> Iterator[None]:
+        """Record the time that the training thread waits for the network."""
+        begin = time.perf_counter()
+        yield
+        self._waits.append((begin, time.perf_counter()))
+
+    def close_step(self, *, alone: bool) -> SyncStats:
+        """Return the statistics since the last call. Codec time before the first wait counts as overlapped."""
+        waits, self._waits = self._waits, []
+        events, self._events = tuple(self._events), []
+        total = self.sent_bytes
+        sent, self._counted_bytes = total - self._counted_bytes, total
+        waited_s = sum(end - begin for begin, end in waits)
+        if self._wire is None:
+            return SyncStats(waited_s=waited_s, alone=alone, events=events)
+        hidden, exposed = self._wire.clock.split(waits[0][0] if waits else time.perf_counter())
+        intervals = self._wire.clock.intervals()
+        self._wire.clock.reset()
+        exposed.pop("wire")
+        return SyncStats(sent, hidden, exposed, waited_s=waited_s, alone=alone, events=events, intervals=intervals)

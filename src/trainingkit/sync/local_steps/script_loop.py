@@ -1,0 +1,212 @@
+"""Run local steps inside a user's training loop, without calls from that loop.
+
+`sync.script` detects taken and skipped steps, `ReplacementDetector` detects loaded checkpoints, and `GlobalStateDict`
+puts the global model into saved ones. In `settle`, a rank that has run out of batches keeps joining the others' rounds.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.core.logging import LOG
+from trainingkit.sync.contract import SyncStats
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import EverySpec
+from trainingkit.sync.hooks import ModuleHook
+from trainingkit.sync.local_steps.bucket import ModelBucket
+from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.local_steps.rounds import ReplacementDetector, Rounds, StatusExchange
+from trainingkit.sync.script.steps import ScriptModel, StepCounter, local_shard
+
+
+class GlobalStateDict:
+    """Substitutes the global weights in the state dicts of a model and its submodules.
+
+    Attributes:
+        active: Whether local steps are in progress. If not, state dicts are left unchanged.
+    """
+
+    def __init__(self, model: ScriptModel, rounds: Rounds, weights: ReplacementDetector) -> None:
+        self.active = True
+        self._rounds = rounds
+        self._weights = weights
+        parameters = {name: parameter for parameter, name in model.names().items()}
+        self._places: dict[int, tuple[Fragment, ModelBucket, str]] = {
+            id(parameters[name]): (fragment, bucket, name)
+            for fragment in rounds.fragments
+            for bucket in fragment.buckets
+            for name in bucket.named
+        }
+        self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
+        for part in model.module.modules():
+            if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
+                part.register_state_dict_post_hook(ModuleHook(self._fill))
+
+    def _fill(self, part: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
+        if not self.active:
+            return
+        for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
+            held = state.get(prefix + name)
+            if isinstance(held, torch.Tensor) and held is not parameter and id(parameter) in self._places:
+                state[prefix + name] = self._global_value(parameter, held)
+
+    def _global_value(self, parameter: nn.Parameter, held: torch.Tensor) -> torch.Tensor:
+        """Return a parameter's global value, or `held` if that is up to date. Tied parameters share one tensor."""
+        fragment, bucket, name = self._places[id(parameter)]
+        if (not fragment.since and not fragment.in_flight) or self._weights.is_touched(bucket.named[name]):
+            return held
+        key = (id(parameter), self._rounds.started)
+        found = self._cache.get(key)
+        if found is None:
+            found = self._cache[key] = torch.empty_like(held, memory_format=torch.contiguous_format)
+            local_shard(found).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
+        return found
+
+
+FIRST_STEP = (
+    "Ranks now take local steps and synchronize every %d steps. After the last step, call sync.settle() "
+    "on all ranks to merge their models. Until then, model.state_dict() returns the "
+    "global model of the last sync round."
+)
+
+
+class StepTarget(Protocol):
+    """The members of `LocalStepsSync` that `ScriptLoop` uses."""
+
+    steps: int
+    spec: EverySpec
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether ranks still take local steps."""
+        ...
+
+    @property
+    def weight(self) -> float:
+        """This rank's weight in the current step."""
+        ...
+
+    def end_step(self, *, taken: bool, weight: float = 0.0) -> SyncStats:
+        """Count a step and run the sync rounds that are due."""
+        ...
+
+
+class ScriptLoop:
+    """Drives sync rounds from the steps that it detects in a training script.
+
+    Args:
+        optimizer: The optimizer as `rounds` sees it. For a sharded model its parameters are the local shards.
+        group: A dedicated Gloo group with one rank per replica, or None for a single replica.
+    """
+
+    def __init__(
+        self,
+        sync: StepTarget,
+        model: ScriptModel,
+        optimizer: Optimizer,
+        rounds: Rounds,
+        group: dist.ProcessGroup | None,
+    ) -> None:
+        assert model.optimizer is not None
+        self._model = model
+        self._sync = sync
+        self._rounds = rounds
+        self._status_exchange = rounds.status_exchange = StatusExchange(group) if group is not None else None
+        named = {
+            name: p for fragment in rounds.fragments for bucket in fragment.buckets for name, p in bucket.named.items()
+        }
+        self._weights = ReplacementDetector(named, optimizer)
+        self._saving = GlobalStateDict(model, rounds, self._weights)
+        self._handles = [
+            model.optimizer.register_step_pre_hook(self._before_step),
+            model.optimizer.register_step_post_hook(self._after_step),
+        ]
+        self.steps = StepCounter(model, self._on_step_end)
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that this rank has sent for status messages and replaced weights."""
+        return self._status_exchange.sent_bytes if self._status_exchange is not None else 0
+
+    @cpu_default_device()
+    def pause(self) -> None:
+        """Account for skipped steps and replaced weights before the script evaluates or ends."""
+        self.steps.flush()
+        self._before_step()
+
+    @cpu_default_device()
+    def join_remaining_rounds(self) -> None:
+        """Join the rounds of ranks that are still training, with weight zero, until all have called `settle`.
+
+        Raises:
+            PeerLost: If another rank has failed.
+        """
+        if self._status_exchange is None:
+            return
+        while True:
+            replaced = any(fragment.replaced for fragment in self._rounds.fragments)
+            notice = self._status_exchange.announce(training=False, steps=self._sync.steps, replaced=replaced)
+            with detect_lost_peers():
+                status = notice.read()
+            if not status.training:
+                break
+            self._rounds.notice, started = notice, self._rounds.started
+            while self._rounds.started == started:
+                self._sync.end_step(taken=False)
+        while self._sync.steps < status.steps:
+            self._sync.end_step(taken=False)
+        if status.replaced:
+            self._rounds.align()
+
+    def remember(self) -> None:
+        """Record weights that the synchronizer wrote, so that they are not mistaken for a loaded checkpoint."""
+        self._model.after_write()
+        self._weights.remember()
+        self._saving.active = self._sync.local_steps
+
+    def leave(self) -> None:
+        """Remove the step hooks, and let `model.state_dict()` return the rank's own weights again."""
+        self._saving.active = False
+        self.close()
+
+    def close(self) -> None:
+        """Remove the step hooks."""
+        self.steps.close()
+        for handle in self._handles:
+            handle.remove()
+
+    @cpu_default_device()
+    def _before_step(self, *_: object) -> None:
+        if not self._sync.local_steps:
+            return
+        self._model.before_read()
+        names = self._model.union_over_shards(self._weights.detect_replaced())
+        if names:
+            self._rounds.take_over(names)
+
+    @cpu_default_device()
+    def _after_step(self, *_: object) -> None:
+        if self._sync.local_steps:
+            self._weights.after_step()
+
+    @cpu_default_device()
+    def _on_step_end(self, taken: bool) -> None:
+        if not self._sync.local_steps:
+            return
+        if (
+            not self._sync.steps
+            and self._status_exchange is not None
+            and dist.get_rank(self._status_exchange.group) == 0
+        ):
+            LOG.warning(FIRST_STEP, self._sync.spec.every.steps)
+        if not taken:
+            self._before_step()  # weights loaded just before a skipped step would otherwise pass for training
+        self._sync.end_step(taken=taken, weight=self._model.replica_weight(self._sync.weight))
+        self.remember()

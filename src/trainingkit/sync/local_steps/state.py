@@ -1,0 +1,309 @@
+"""Save, load and convert the state of local steps. Tensors are flat and keyed by parameter name.
+
+    spec         the codec string
+    fragments    per fragment: its parameter names, the weight and steps since its last round, the round in flight,
+                 and the residual lost to decay
+    update       this rank's residuals `own` and `answer` (`sync.gradients.residuals`), in parameter units
+    local        this rank's weights
+    launched     this rank's weights when the round in flight started, in fp32
+    agreed       equal on all ranks, in fp32: the global `parameters`, the outer `momentum`, and the `mean` in flight
+
+Saving waits for a round in flight and stores its mean, which is applied at its scheduled step after a resume.
+
+The state is converted for a different world size, and for a run that continues with gradient exchange. Every new rank
+computes the same result from the states of all old ranks, and starts from the global model. Updates that had not
+reached it become residuals, or are applied in one last outer step.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from trainingkit.core.errors import CheckpointError
+from trainingkit.core.logging import LOG
+from trainingkit.exchange.messages import mean_factors
+from trainingkit.sync.every import Every, EverySpec, parse_every
+from trainingkit.sync.gradients.residuals import (
+    ResidualState,
+    check_fits,
+    extract_residuals,
+    load_residuals,
+    on_host,
+    residual_views,
+    sum_pending_error,
+)
+from trainingkit.sync.gradients.residuals import redistribute_residuals as spread
+from trainingkit.sync.local_steps.bucket import ModelBucket, outer_step
+from trainingkit.sync.local_steps.fragment import Fragment
+
+Tensors = dict[str, torch.Tensor]
+
+
+def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
+    """Return views of the state. The caller must have waited for all rounds in flight."""
+    buckets = [bucket for fragment in fragments for bucket in fragment.buckets]
+    flying = [bucket for fragment in fragments if fragment.in_flight for bucket in fragment.buckets]
+    return {
+        "spec": str(spec),
+        "fragments": [_counts(fragment) for fragment in fragments],
+        "update": dict(residual_views((part for bucket in buckets for part in bucket.parts), rank)),
+        "local": {n: p.detach().flatten() for bucket in buckets for n, p in bucket.named.items()},
+        "launched": _by_name((bucket, bucket.launched) for bucket in flying),
+        "agreed": {
+            "parameters": _by_name((bucket, bucket.global_weights) for bucket in buckets),
+            "momentum": _by_name((bucket, bucket.momentum) for bucket in buckets),
+            "mean": _by_name((bucket, bucket.mean()) for bucket in flying),
+        },
+    }
+
+
+def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
+    """Load a state. If its fragments, period or outer optimizer differ, pending rounds are applied immediately."""
+    same = fragments[0].replica_agrees(_same_rounds(state, fragments, spec.every))
+    if not same or _outer_settings(parse_every(state["spec"]).every) != _outer_settings(spec.every):
+        if any(each["flying"] for each in state["fragments"]):
+            LOG.info("the snapshot used different settings (%s), so its pending rounds are applied now", state["spec"])
+        state = apply_pending_rounds(state)
+    counted = state["fragments"] if same else [_merge_counters(state)] * len(fragments)
+    for fragment, counts in zip(fragments, counted, strict=True):
+        fragment.restore(**{key: counts[key] for key in ("tokens", "since", "flying", "weight")})
+    _put_decayed(fragments, [each.get("decayed", []) for each in state["fragments"]])
+    for fragment in fragments:
+        for bucket in fragment.buckets:
+            _fill_bucket(bucket, state)
+    lost = _fill_residuals(fragments, state, rank)
+    if lost:
+        LOG.warning("%d residuals were dropped: another rank sums these values since the buckets changed", lost)
+
+
+def apply_pending_rounds(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state with its pending rounds applied, using the settings that started them."""
+    every = parse_every(state["spec"]).every
+    agreed = {key: dict(tensors) for key, tensors in state["agreed"].items()}
+    local = dict(state["local"])
+    for name, mean in agreed["mean"].items():
+        parameter, momentum = agreed["parameters"][name].clone(), agreed["momentum"].get(name)
+        momentum = momentum.clone() if momentum is not None else None
+        outer_step(parameter, mean.clone(), momentum, every)
+        local[name] = (local[name].float() + (parameter - state["launched"][name])).to(local[name].dtype)
+        agreed["parameters"][name] = parameter
+        if momentum is not None:
+            agreed["momentum"][name] = momentum
+    counts = [{**each, "flying": False} for each in state["fragments"]]
+    return {**state, "fragments": counts, "local": local, "launched": {}, "agreed": {**agreed, "mean": {}}}
+
+
+def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None:
+    """Raise CheckpointError unless the state matches the names and sizes of these parameters."""
+    sizes = {n: p.numel() for fragment in fragments for bucket in fragment.buckets for n, p in bucket.named.items()}
+    found = {name: tensor.numel() for name, tensor in state["agreed"]["parameters"].items()}
+    odd = sorted(name for name in sizes | found if sizes.get(name) != found.get(name))
+    if odd:
+        raise CheckpointError(
+            "The snapshot's global weights do not match this model.",
+            field=f"sync.agreed.{odd[0]}",
+            found=f"{found[odd[0]]} elements" if odd[0] in found else "no such parameter",
+            expected=f"{sizes[odd[0]]} elements" if odd[0] in sizes else "no such parameter",
+            next_step="Resume with the model that made the snapshot.",
+        )
+    check_fits(ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]), sizes)
+
+
+def _put_decayed(fragments: Sequence[Fragment], decayed: Sequence[Sequence[float]]) -> None:
+    """Restore the decay totals per bucket. If the buckets have changed, assign their sum to the first one."""
+    alike = [len(fragment.buckets) for fragment in fragments] == [len(each) for each in decayed]
+    total = sum(sum(each) for each in decayed)
+    for number, fragment in enumerate(fragments):
+        for index, bucket in enumerate(fragment.buckets):
+            bucket.decayed = decayed[number][index] if alike else total if (number, index) == (0, 0) else 0.0
+
+
+def _counts(fragment: Fragment) -> dict[str, Any]:
+    return {
+        "names": list(fragment.names),
+        "tokens": fragment.tokens,
+        "since": fragment.since,
+        "flying": fragment.in_flight,
+        "weight": fragment.weight,
+        "decayed": [bucket.decayed for bucket in fragment.buckets],
+    }
+
+
+def _merge_counters(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return counters for a different split into fragments, as if all had last synchronized in the oldest round."""
+    counts = state["fragments"]
+    tokens, since = max(each["tokens"] for each in counts), max(each["since"] for each in counts)
+    return {"tokens": tokens, "since": since, "flying": False, "weight": 0.0}
+
+
+def _same_rounds(state: Mapping[str, Any], fragments: Sequence[Fragment], every: Every) -> bool:
+    theirs = parse_every(state["spec"]).every
+    names = [each["names"] for each in state["fragments"]]
+    return (theirs.steps, theirs.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
+
+
+def _outer_settings(every: Every) -> tuple[float, float, bool]:
+    return every.outer_lr, every.outer_momentum, every.nesterov
+
+
+def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
+    agreed = state["agreed"]
+    for flat, tensors in (
+        (bucket.global_weights, agreed["parameters"]),
+        (bucket.momentum, agreed["momentum"]),
+        (bucket.delta, agreed["mean"]),
+        (bucket.launched, state["launched"]),
+    ):
+        for name, view in _named_views(bucket, flat):
+            view.copy_(tensors[name]) if name in tensors else view.zero_()
+    with torch.no_grad():
+        for name, parameter in bucket.named.items():
+            parameter.copy_(state["local"][name].view(parameter.shape))
+
+
+def _fill_residuals(fragments: Sequence[Fragment], state: Mapping[str, Any], rank: int) -> int:
+    """Load residuals, zeroing missing ones. Returns the number of elements that this rank no longer owns."""
+    lost = 0
+    for bucket in (bucket for fragment in fragments for bucket in fragment.buckets):
+        own, answer = (
+            {name: saved[name] for name in bucket.named if name in saved}
+            for saved in (state["update"]["own"], state["update"]["answer"])
+        )
+        residuals = on_host(ResidualState(own=own, answer=answer), copy=True)  # they may be views of this bucket
+        bucket.forget_residuals()
+        lost += sum(load_residuals(part, rank, residuals) for part in bucket.parts)
+    return lost
+
+
+def _by_name(pairs: Iterator[tuple[ModelBucket, torch.Tensor | None]]) -> Tensors:
+    return {name: view for bucket, flat in pairs for name, view in _named_views(bucket, flat)}
+
+
+def _named_views(bucket: ModelBucket, flat: torch.Tensor | None) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield each parameter's name and slice of a flat tensor, or nothing if the tensor is None."""
+    if flat is None:
+        return
+    for name, (_, view) in zip(bucket.named, bucket.views(flat), strict=True):
+        yield name, view.flatten()
+
+
+Stored = Mapping[str, Any]
+GRADIENTS = "gradients"
+"""The key of the gradient synchronizer's state, in a run that switched to local steps (`sync.switching`)."""
+
+
+def is_local_steps(state: Stored) -> bool:
+    """Return whether a state was saved during local steps."""
+    return "agreed" in state
+
+
+def was_detached(state: Stored) -> bool:
+    """Return whether a state was saved after `detach` had switched to plain DDP."""
+    return bool(state.get("detached", False))
+
+
+def log_detached(state: Stored) -> None:
+    """Warn that a detached state is resumed with the other kind of synchronizer, which turns compression back on.
+
+    `detach` persists only for the same kind (local steps or gradients). Choosing the other kind overrides it.
+    """
+    before, now = "gradients", "ranks take local steps"
+    if is_local_steps(state):
+        before, now = "local steps", "gradients are compressed"
+    left = any(bool(values.any()) for values in state.get("update", {}).get("own", {}).values())
+    dropped = "; its residuals are dropped" if left else ""
+    LOG.warning("the snapshot's synchronizer (%s) was detached, but from now on %s%s", before, now, dropped)
+
+
+def outstanding_updates(states: Sequence[Stored]) -> Tensors:
+    """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
+
+    It sums the residuals, the rounds in flight, and each rank's weighted steps since its last round.
+
+    Args:
+        states: The states of all ranks, in rank order.
+    """
+    total = sum_pending_error(
+        [ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states]
+    )
+    for name, parameter in states[0]["agreed"]["parameters"].items():
+        total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
+    for name, mean in states[0]["agreed"]["mean"].items():
+        total[name] += mean
+    for number, fragment in enumerate(states[0]["fragments"]):
+        factors = mean_factors([state["fragments"][number]["tokens"] for state in states])
+        for name in fragment["names"]:
+            for state, factor in zip(states, factors, strict=True):
+                total[name] += _since_last_round(state, name).double() * (factor / len(states))
+    return total
+
+
+def redistribute(states: Sequence[Stored], *, alone: bool) -> dict[str, Any]:
+    """Return the state that every rank loads after a change of the world size.
+
+    Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
+    so they are applied to its local weights instead.
+    """
+    others = {GRADIENTS: gradient_state(states, None)} if GRADIENTS in states[0] and not alone else {}
+    states = [apply_pending_rounds(state) for state in states]
+    parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
+    mean = {name: values.float() for name, values in outstanding_updates(states).items()}
+    ahead = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
+    return {
+        **{name: value for name, value in states[0].items() if name != GRADIENTS},
+        **others,
+        "fragments": [
+            {**first, "tokens": 0.0, "decayed": _mean_decayed(each)}
+            for first, each in zip(
+                states[0]["fragments"], zip(*(s["fragments"] for s in states), strict=True), strict=True
+            )
+        ],
+        "update": {"own": {} if alone else mean, "answer": {}},
+        "local": {name: values.to(local[name].dtype) for name, values in ahead.items()},
+    }
+
+
+def _mean_decayed(fragment: Sequence[Stored]) -> list[float]:
+    """Return a fragment's decay totals per bucket, averaged over ranks."""
+    return [statistics.fmean(each) for each in zip(*(counts.get("decayed", ()) for counts in fragment), strict=True)]
+
+
+def gradient_state(states: Sequence[Stored], rank: int | None) -> dict[str, Any]:
+    """Return the gradient synchronizer's state that was saved alongside local steps, or an empty dict.
+
+    Args:
+        states: The states of all old ranks, in rank order.
+        rank: The rank whose state to return, or None to average the residuals for a different world size.
+    """
+    waiting = [state.get(GRADIENTS, {}) for state in states]
+    if rank is not None or not any(extract_residuals(each)["own"] for each in waiting):
+        return dict(waiting[rank or 0])
+    kept = {name: value for name, value in waiting[0].items() if name not in ("own", "answer", "moment", "values")}
+    return {**kept, **spread([extract_residuals(each) for each in waiting], 1)[0]}
+
+
+def final_model(states: Sequence[Stored]) -> Tensors:
+    """Apply all outstanding updates in one last outer step, and return flat fp32 weights by name.
+
+    The outer momentum is ignored after `detach`, because training has moved on without it.
+    """
+    states = [apply_pending_rounds(state) for state in states]
+    every = parse_every(states[0]["spec"]).every
+    agreed = states[0]["agreed"]
+    model: Tensors = {}
+    for name, mean in outstanding_updates(states).items():
+        model[name] = agreed["parameters"][name].clone()
+        momentum = agreed["momentum"].get(name) if not was_detached(states[0]) else None
+        outer_step(model[name], mean.float(), momentum.clone() if momentum is not None else None, every)
+    return model
+
+
+def _since_last_round(state: Stored, name: str) -> torch.Tensor:
+    """Return a rank's weights at its last round minus its current weights, as a flat fp32 tensor."""
+    local = state["local"][name]
+    begin = state["launched"].get(name, state["agreed"]["parameters"][name])
+    return begin.to(local.dtype).float() - local.float()

@@ -1,0 +1,486 @@
+"""Switch between gradient exchange and local steps as the policy decides, at the same step boundary on all ranks.
+
+`commit` and `abort` go to the active `CompressedSync` or `LocalStepsSync`, and a switch follows if the next step's
+level needs the other one. Step numbers continue across switches, so a replay is bitwise equal. See
+docs/decisions/0014-every-in-auto.md.
+
+Starting local steps sends nothing, because the replicas are equal. Changing their settings sends nothing either.
+Ending them takes a final round, merges the optimizer states and applies the residuals (`merge_optimizers`).
+Sync rounds borrow the idle communicators and threads of `CompressedSync`, which keeps its gradient residuals meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.core.errors import StepError
+from trainingkit.optim.check_optimizer import describe_missing_parameters
+from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange, is_released
+from trainingkit.sync.auto.measurement import Measurement, RoundTimer
+from trainingkit.sync.auto.policy import Policy
+from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import EverySpec, parse_every
+from trainingkit.sync.gradients.buckets import BucketShape
+from trainingkit.sync.gradients.compressed import CompressedSync
+from trainingkit.sync.gradients.residuals import on_host
+from trainingkit.sync.hooks import ModuleHook, register_step_hooks
+from trainingkit.sync.local_steps.build import assemble_sync, trainable_by_name
+from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
+from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps, log_detached, was_detached
+from trainingkit.sync.local_steps.synchronizer import LocalStepsSync, enable_gradient_sync
+from trainingkit.sync.protocols import GradientMessages
+from trainingkit.sync.reducer import ddp_process_group
+
+
+class Transitions:
+    """Switches one model between modes. Rounds cover the parameters that were trainable at construction."""
+
+    def __init__(self, gradients: CompressedSync, optimizer: Optimizer) -> None:
+        self._gradients = gradients
+        self._ddp = gradients.ddp
+        self._optimizer = optimizer
+        self._named = trainable_by_name(self._ddp.module)
+
+    def check(self) -> None:
+        """Check that the optimizer states so far could be merged. All ranks must call this before local steps.
+
+        Raises:
+            StepError: On every rank, if the states cannot be merged.
+            PeerLost: If another rank has failed.
+        """
+        with detect_lost_peers():
+            merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
+
+    def refusal(self) -> str:
+        """Return the reason why local steps are not possible, or "". All ranks must call this."""
+        try:
+            self.check()
+        except StepError as error:
+            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
+            return f"no local steps in this run, because the optimizer states could not be merged afterwards. {why}"
+        return ""
+
+    def start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
+        """Start local steps from the next step."""
+        rounds = assemble_sync(
+            self._ddp,
+            self._named,
+            self._optimizer,
+            spec,
+            self._gradients.wire(str(spec.codec)),
+            ranks=ddp_process_group(self._ddp).size(),
+            bucket_bytes=int(self._ddp.bucket_bytes_cap),
+        )
+        rounds.weight = self._gradients.weight
+        rounds.adopt()
+        return rounds
+
+    def change(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
+        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
+
+        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
+        """
+        every = old.spec.every
+        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
+        if settles:
+            with detect_lost_peers():
+                old.settle()
+        new = self.start_local_steps(spec)
+        with detect_lost_peers():
+            new.load_state_dict(old.state_views())
+        if settles:
+            new.adopt()
+        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
+        return new
+
+    def end_local_steps(self, rounds: LocalStepsSync) -> None:
+        """End local steps, and exchange gradients from the next step.
+
+        Raises:
+            StepError: On every rank, if the optimizer states cannot be merged. Local steps then stay active.
+            PeerLost: If another rank has failed.
+        """
+        rounds.join(ddp_process_group(self._ddp), next(self._ddp.parameters()).device)
+        enable_gradient_sync(self._ddp)
+        self._gradients.rejoin()
+
+
+class SwitchingSync(Sync):
+    """Compresses gradients or takes local steps. Create it with `sync.build.build_sync`.
+
+    The training loop must call `commit` or `abort` after every step.
+
+    Attributes:
+        gradients: The gradient synchronizer, which owns the policy and counts all steps.
+        rounds: The synchronizer for local steps while they are active, otherwise None.
+    """
+
+    def __init__(self, gradients: CompressedSync, optimizer: Optimizer) -> None:
+        super().__init__(gradients.ddp, ranks=gradients.ranks)
+        self.gradients = gradients
+        self.rounds: LocalStepsSync | None = None
+        self._timer: RoundTimer | None = None
+        self._ddp = gradients.ddp
+        self._transitions = Transitions(gradients, optimizer)
+        gradients.policy.ask(self._transitions.refusal)
+        self._follow_policy()
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether the next step is a local step."""
+        return self.rounds is not None
+
+    @property
+    def weight(self) -> float:
+        """This rank's weight in the mean of gradients or weight updates."""
+        return self.gradients.weight
+
+    @weight.setter
+    def weight(self, weight: float) -> None:
+        self.gradients.weight = weight
+        if self.rounds is not None:
+            self.rounds.weight = weight
+
+    @property
+    def weighs(self) -> bool:
+        """Always true: both modes use a weighted mean."""
+        return True
+
+    @property
+    def scaler(self) -> Any:
+        """The loop's GradScaler. Only gradient exchange needs it, since weight updates are not scaled."""
+        return self.gradients.scaler
+
+    @scaler.setter
+    def scaler(self, scaler: Any) -> None:
+        self.gradients.scaler = scaler
+
+    def micro_batch(self, *, last: bool) -> contextlib.AbstractContextManager[object]:
+        """Accumulate gradients locally, except in the last micro-batch of a step that exchanges them."""
+        return contextlib.nullcontext() if self.local_steps else self.gradients.micro_batch(last=last)
+
+    def begin(self) -> None:
+        """Start a step, first switching modes if a journal replay has advanced the policy."""
+        self._follow_policy()
+        if not self.local_steps:
+            self.gradients.begin()
+
+    def commit(self) -> SyncStats:
+        """Finish an applied step, then switch modes if the policy asks for it.
+
+        Raises:
+            StepError: If the step should have exchanged gradients but did not.
+            PeerLost: If another rank has failed.
+        """
+        return self._end_step(taken=True)
+
+    def abort(self) -> SyncStats:
+        """Finish a skipped step. All ranks must skip together, except during local steps."""
+        return self._end_step(taken=False)
+
+    def settle(self) -> bool:
+        """Merge outstanding local steps, and return whether there were any."""
+        return self.rounds.settle() if self.rounds is not None else False
+
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        """Temporarily use the global model's weights, if local steps are active."""
+        return self.rounds.global_weights() if self.rounds is not None else contextlib.nullcontext()
+
+    def sync_period(self) -> tuple[int, int]:
+        """Return the sync period of the active mode."""
+        return (self.rounds or self.gradients).sync_period()
+
+    def rest(self) -> None:
+        """Wait for sync rounds in flight. They are still applied at their scheduled step."""
+        if self.rounds is not None:
+            self.rounds.rest()
+
+    def detach(self) -> None:
+        """Switch permanently to plain DDP. All ranks must call this."""
+        if self.rounds is not None:
+            self._end_local_steps(self.rounds)
+        self.gradients.detach()
+
+    def describe(self) -> dict[str, Any]:
+        """Return details of the policy and the exchange, which both modes share."""
+        return self.gradients.describe()
+
+    def stats(self) -> dict[str, Any]:
+        """Return the details from `describe`, plus totals over both modes."""
+        return self.gradients.stats()
+
+    def close(self) -> None:
+        """Stop the exchange threads. No backward pass may follow."""
+        self._stop_timing()
+        self.gradients.close()
+
+    def salvage(self) -> dict[str, Any]:
+        """Salvage the active mode's state, and the gradient residuals. See `Sync.salvage`."""
+        self._stop_timing()
+        gradients = self.gradients.salvage()
+        return gradients if self.rounds is None else {**self.rounds.salvage(), GRADIENTS: gradients}
+
+    @property
+    def compresses(self) -> bool:
+        """Always true: both modes use a codec."""
+        return True
+
+    @property
+    def policy(self) -> Policy:
+        """The gradient synchronizer's policy, which controls both modes."""
+        return self.gradients.policy
+
+    @property
+    def exchanges(self) -> int:
+        """The number of steps so far, including local steps."""
+        return self.gradients.exchanges
+
+    def report_loss(self, loss: float) -> None:
+        """Record the loss, so that the policy's guards can detect spikes."""
+        self.gradients.report_loss(loss)
+
+    def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
+        """Set the callbacks for changes of the compression level and of bucket formats."""
+        self.gradients.listen(on_change, on_format)
+
+    @property
+    def gradient_messages(self) -> GradientMessages | None:
+        """The journal's access to the steps that exchange gradients."""
+        return self.gradients.gradient_messages
+
+    @property
+    def no_messages(self) -> str:
+        """Names the hierarchical exchange, which cannot be journaled."""
+        return self.gradients.no_messages
+
+    def continues(self, state_dict: Mapping[str, Any]) -> bool:
+        """Return whether the state has local steps that this policy allows, and was not detached."""
+        texts = {str(_spec(level)) for level in self.gradients.policy.levels if level.local_steps}
+        return is_local_steps(state_dict) and state_dict["spec"] in texts and not was_detached(state_dict)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of `state_views` in host memory."""
+        return on_host(self.state_views(), copy=True)
+
+    def state_views(self) -> dict[str, Any]:
+        """Return the state of the active mode. During local steps it also includes the gradient residuals."""
+        if self.rounds is None:
+            return self.gradients.state_views()
+        return {**self.rounds.state_views(), GRADIENTS: self.gradients.state_views()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a state and its mode. All ranks must call this.
+
+        A detached state of local steps is ignored, and training continues from the current weights.
+
+        Raises:
+            CheckpointError: If the state belongs to a different model.
+        """
+        self._stop_timing()
+        self.rounds = None
+        enable_gradient_sync(self._ddp)
+        local_steps = is_local_steps(state_dict)
+        if local_steps and was_detached(state_dict):
+            log_detached(state_dict)
+            local_steps, state_dict = False, {}
+        self.gradients.load_state_dict(state_dict.get(GRADIENTS, {}) if local_steps else state_dict)
+        if local_steps:
+            self.rounds = self._transitions.start_local_steps(parse_every(state_dict["spec"]))
+            self._watch(self.rounds)
+            self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS})
+        self._follow_policy()
+
+    def _end_step(self, *, taken: bool) -> SyncStats:
+        if self.rounds is None:
+            stats = self.gradients.commit() if taken else self.gradients.abort()
+        else:
+            stats = self._local_step(self.rounds, taken=taken)
+        begin = time.perf_counter()
+        self._follow_policy()
+        return replace(stats, waited_s=stats.waited_s + time.perf_counter() - begin)
+
+    def _local_step(self, rounds: LocalStepsSync, *, taken: bool) -> SyncStats:
+        begin = time.perf_counter()
+        stats = rounds.commit() if taken else rounds.abort()
+        spent_s = time.perf_counter() - begin
+        measurement = Measurement()
+        if self._timer is not None:
+            phases = (stats.hidden, stats.exposed)
+            code_s = sum(phase.get(stage, 0.0) for phase in phases for stage in ("encode", "decode"))
+            self._timer.add(code_s, spent_s, self.gradients.take_transfers())
+            ends_round = rounds.steps % rounds.spec.every.steps == 0 or self.policy.is_starting
+            measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
+        self.gradients.record_local_step(measurement, _shapes(rounds))
+        return replace(stats, events=(*stats.events, *self.policy.take_notices()))
+
+    def _follow_policy(self) -> None:
+        if self.gradients.detached:
+            return
+        level = self.gradients.policy.at(self.gradients.steps)
+        if level.local_steps:
+            spec, old = _spec(level), self.rounds
+            if old is not None and str(spec) == str(old.spec):
+                return
+            self.rounds = self._transitions.change(old, spec) if old is not None else self._start_local_steps(spec)
+            self._watch(self.rounds)
+        elif self.rounds is not None:
+            self._end_local_steps(self.rounds)
+
+    def _start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
+        """Start local steps. Under a replay policy, first check that the optimizers can be merged again."""
+        if not self.gradients.policy.watches:
+            self._transitions.check()
+        return self._transitions.start_local_steps(spec)
+
+    def _watch(self, rounds: LocalStepsSync) -> None:
+        """Start timing local steps, if the policy needs measurements."""
+        if self.gradients.policy.watches:
+            self._timer = self._timer or RoundTimer(self._ddp)
+            self._timer.restart()
+            self.gradients.take_transfers()
+
+    def _end_local_steps(self, rounds: LocalStepsSync) -> None:
+        self._transitions.end_local_steps(rounds)
+        self._stop_timing()
+        self.rounds = None
+
+    def _stop_timing(self) -> None:
+        if self._timer is not None:
+            self._timer.close()
+            self._timer = None
+
+
+def _spec(level: Level) -> EverySpec:
+    return parse_every(str(level))
+
+
+def _shapes(rounds: LocalStepsSync) -> list[BucketShape]:
+    """Describe the weight buckets as gradient buckets, with the last layers first."""
+    buckets = [bucket for fragment in rounds.fragments for bucket in fragment.buckets]
+    sizes = [{name: parameter.numel() for name, parameter in bucket.named.items()} for bucket in reversed(buckets)]
+    return [BucketShape(tuple(each), each) for each in sizes]
+
+
+NO_LOCAL_STEPS = "no local steps in this run, because "
+
+
+class ScriptSwitchingSync(SwitchingSync):
+    """The synchronizer of `compress(model, optimizer=optimizer)`.
+
+    Args:
+        group: A dedicated Gloo group of the same ranks, on which local steps exchange their step counts.
+    """
+
+    def __init__(self, gradients: CompressedSync, optimizer: Optimizer, group: dist.ProcessGroup) -> None:
+        self._optimizer = optimizer
+        self._status_group = group
+        self._stepped = False
+        super().__init__(gradients, optimizer)
+        gradients.policy.ask(self._refusal)
+        # The hook keeps this object alive as long as the model, even if the script drops the result of `compress`.
+        self._handles = [
+            self._ddp.register_forward_pre_hook(ModuleHook(self._before_forward), prepend=True),
+            *register_step_hooks(None, self._after_step),
+        ]
+
+    @property
+    def scaler(self) -> Any:
+        """The loop's GradScaler."""
+        return self.gradients.scaler
+
+    @scaler.setter
+    def scaler(self, scaler: Any) -> None:
+        self.gradients.scaler = scaler
+        if self.rounds is not None:
+            self.rounds.scaler = scaler
+
+    def begin(self) -> None:
+        """Commit any exchange that is still open."""
+        (self.rounds or self.gradients).begin()
+
+    def commit(self) -> SyncStats:
+        """Finish an applied step. A script does not need to call this."""
+        return (self.rounds or self.gradients).commit()
+
+    def abort(self) -> SyncStats:
+        """Finish a skipped step."""
+        return (self.rounds or self.gradients).abort()
+
+    def detach(self) -> None:
+        """Switch permanently to plain DDP. All ranks must call this."""
+        rounds = self.rounds
+        super().detach()
+        if rounds is not None:
+            rounds.leave_script()
+            self.gradients.steps += rounds.steps
+
+    def stats(self) -> dict[str, Any]:
+        """Return the details from `describe`, plus totals over both modes."""
+        stats = super().stats()
+        if self.rounds is None:
+            return stats
+        return {**stats, "steps": stats["steps"] + self.rounds.steps, "rounds": self.rounds.rounds}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a state and its mode. All ranks must call this.
+
+        Raises:
+            CheckpointError: If the state belongs to a different model.
+        """
+        if self.rounds is not None:
+            self.rounds.rest()
+            self.rounds.leave_script()
+        super().load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Remove the hooks and stop the exchange threads."""
+        for handle in self._handles:
+            handle.remove()
+        if self.rounds is not None:
+            self.rounds.leave_script()
+        super().close()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as None, so that a copied or saved model has no synchronizer."""
+        return type(None), ()
+
+    def _watch(self, rounds: LocalStepsSync) -> None:
+        """Let the rounds detect the script's steps. Nothing is timed, because the level is final."""
+        rounds.follow_script(self._status_group)
+        if self.scaler is not None:
+            rounds.scaler = self.scaler
+
+    def _refusal(self) -> str:
+        if self._ddp._join_config.enable:
+            return NO_LOCAL_STEPS + "the loop uses DDP's join"
+        if describe_missing_parameters(self._ddp.module, self._optimizer):
+            return NO_LOCAL_STEPS + "the optimizer that was passed to compress lacks some trainable parameters"
+        return self._transitions.refusal()
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        self._stepped |= optimizer is self._optimizer
+
+    def _before_forward(self, module: nn.Module, _args: Any) -> None:
+        if torch.is_grad_enabled() and module.training:
+            compiling = torch.compiler.is_compiling()
+            between_steps: Any = torch.compiler.disable(self._between_steps) if compiling else self._between_steps
+            between_steps()
+
+    def _between_steps(self) -> None:
+        stepped, self._stepped = self._stepped, False
+        # Under `join`, a rank without batches runs no forward pass, and commits in its communication hook instead.
+        if stepped and self.rounds is None and not self._ddp._join_config.enable:
+            with cpu_default_device():
+                self.gradients.commit_open_step()
+                self._follow_policy()

@@ -1,0 +1,108 @@
+"""Decode the recorded messages of any number of ranks, in a process that is not one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from trainingkit.codec import Codec
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.queue import OrderedQueue
+from trainingkit.exchange.timing import StageClock
+from trainingkit.sync.build import EXEMPT_CODEC
+from trainingkit.sync.every import parse_every
+from trainingkit.sync.gradients.buckets import Buckets, Codecs
+from trainingkit.sync.gradients.residuals import ResidualState
+from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport
+from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
+from trainingkit.sync.protocols import BucketMessages, mean_again
+
+
+class GradientDecoder:
+    """Reconstructs the mean gradients of consecutive steps.
+
+    Args:
+        wire_format: That of the `CompressedSync` which exchanged the messages.
+        moment: The second moments before the first step.
+    """
+
+    def __init__(
+        self, model: nn.Module, wire_format: Sequence[Any], ranks: int, moment: Mapping[str, torch.Tensor]
+    ) -> None:
+        exchange, _, names, *flags = wire_format
+        self._matrices = {name: Codec(name) for name in names}
+        codecs = Codecs(self._matrices, Codec(EXEMPT_CODEC), exchange)
+        compressed = compressed_names(model, with_embeddings="embeddings" in flags)
+        self._sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items()}
+        self._buckets = Buckets(
+            codecs,
+            _make_stub_communicators(ranks),
+            compressed,
+            clock=StageClock(),
+            weight=float,
+            normalise=True,
+            shapes=matrix_shapes(model),
+        )
+        self._buckets.load(ResidualState(own={}, answer={}, moment=dict(moment)), self._sizes)
+
+    def __call__(self, messages: Sequence[BucketMessages]) -> dict[str, torch.Tensor]:
+        """Return one step's flat gradients by name."""
+        for name in {each.codec for each in messages} - self._matrices.keys():  # "auto" does not list all its codecs
+            self._matrices[name] = Codec(name)
+        return mean_again(self._buckets, messages, self._sizes, rank=0)
+
+    @property
+    def moment(self) -> dict[str, torch.Tensor]:
+        """The second moments after the latest step."""
+        return self._buckets.state().get("moment", {})
+
+
+def apply_round(
+    model: nn.Module,
+    agreed: Mapping[str, Mapping[str, torch.Tensor]],
+    wire_format: Sequence[Any],
+    fragment: int,
+    rows: Sequence[torch.Tensor],
+) -> None:
+    """Take a sync round's outer step on `agreed` (see `sync.every.state`), in place.
+
+    Args:
+        wire_format: That of the `LocalStepsSync` which exchanged the messages.
+        rows: The messages of each of the fragment's buckets, as [ranks, bytes] uint8.
+    """
+    exchange, matrices, exempt, spec, fragments = wire_format
+    every, parameters = parse_every(spec).every, {name: each for each, name in parameter_names(model).items()}
+    compressed = compressed_names(model, with_embeddings=every.embeddings)
+    for names, messages in zip(fragments[fragment], rows, strict=True):
+        wire = RoundTransport(
+            Codec(matrices),
+            Codec(exempt),
+            exchange,
+            _make_stub_communicators(len(messages)),
+            compressed,
+            {},
+            StageClock(),
+            cast(OrderedQueue, None),
+        )
+        bucket = ModelBucket({name: parameters[name] for name in names}, every, wire, float)
+        flats = {"parameters": bucket.global_weights, "momentum": bucket.momentum}
+        pairs = [
+            (flat[span], agreed[kind][name])
+            for kind, flat in flats.items()
+            if flat is not None
+            for name, span in bucket.spans.items()
+        ]
+        for view, stored in pairs:
+            view.copy_(stored)
+        bucket.apply_again(messages)
+        for view, stored in pairs:
+            stored.copy_(view)
+
+
+def _make_stub_communicators(ranks: int) -> list[Communicator]:
+    """Return stand-ins for the communicators of an exchange. Decoding reads only their sizes."""
+    return [cast(Communicator, SimpleNamespace(rank=0, world_size=ranks))] * 2

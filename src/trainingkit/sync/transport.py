@@ -1,0 +1,318 @@
+"""Set up the transport of a synchronizer: its islands, exchange algorithm, process groups, codecs and device.
+
+An island is a group of ranks that share a fast network. All ranks must call the functions that take a group.
+
+The first rank compiles the codecs, and the others load the result from the disk cache. They wait on the job's store,
+because compiling can outlast a collective's timeout.
+
+The codec runs where the residuals and the other state are kept. On the host it needs no GPU memory, but full gradients
+cross the bus twice. The host and the GPU give the same bits, so ranks may differ, except within an island.
+"""
+
+from __future__ import annotations
+
+import datetime
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands
+from trainingkit.cluster.probe.collectives import probe_islands
+from trainingkit.codec import Codec
+from trainingkit.codec.size import factor_spec, is_low_rank
+from trainingkit.compat.distributed import default_store
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_bytes
+from trainingkit.device import is_gpu, synchronize, unreserved_bytes
+from trainingkit.exchange import messages
+from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.parts import HOST, Layout, Part, Residuals, Values
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
+from trainingkit.exchange.timing import WireMeter
+from trainingkit.kernels.moments import warm as warm_moments
+from trainingkit.sync.control import max_over_ranks, next_group_key
+from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
+from trainingkit.tuning import Tuner
+
+FIELD = "sync.islands"
+COMPILE_TIMEOUT = datetime.timedelta(minutes=10)
+
+
+@dataclass(frozen=True)
+class ExchangeSetup:
+    """An exchange algorithm with its communicators.
+
+    Args:
+        exchange: The algorithm's registered name.
+        islands: The islands. A flat exchange has a single island with all ranks.
+        reason: A sentence for the user that explains the choice of islands.
+    """
+
+    exchange: str
+    communicators: list[Communicator]
+    islands: Islands
+    reason: str
+
+    def describe(self) -> dict[str, object]:
+        """Return the islands and the reason for them, for the report and the decision log."""
+        return {"islands": [list(group) for group in self.islands.groups], "islands_reason": self.reason}
+
+
+def set_up_exchange(
+    group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float, meter: WireMeter | None, low_rank: bool = False
+) -> ExchangeSetup:
+    """Find the islands, choose the exchange and create its communicators. All ranks must call this.
+
+    Args:
+        choice: "auto", "off", or islands given as ranks within `group`.
+        timeout_s: Timeout of one collective.
+        meter: Measures the compressed traffic. Traffic within an island is not counted.
+        low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
+
+    Raises:
+        ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
+    """
+    found = _without_islands(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
+    exchange = pick_exchange(found.islands.ranks, found.islands, low_rank=low_rank)
+    if len(found.islands.groups) > 1 and exchange != HIERARCHICAL:
+        reason = f"the islands {found.islands} are of different sizes or of one rank each, so there is one level"
+        found = DetectedIslands(Islands.flat(found.islands.ranks), f"{reason} ({found.reason})")
+    if dist.get_rank(group) == 0 and exchange == HIERARCHICAL:
+        LOG.info("the exchange has two levels: fp32 inside %s, compressed between; %s", found.islands, found.reason)
+    elif dist.get_rank(group) == 0:
+        LOG.info("the exchange has one level: %s", found.reason)
+    groups = EXCHANGES.get(exchange).groups(found.islands)
+    across = range(1, len(groups) - 1) if exchange == HIERARCHICAL else range(len(groups))
+    nccl_at = 0 if exchange == HIERARCHICAL and "nccl" in dist.get_backend_config(group) else None
+    communicators = [
+        Communicator(
+            _own_group(group, grouping, timeout_s, with_nccl=number == nccl_at), meter if number in across else None
+        )
+        for number, grouping in enumerate(groups)
+    ]
+    return ExchangeSetup(exchange, communicators, found.islands, found.reason)
+
+
+def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float) -> DetectedIslands:
+    """Return the configured islands, or measure them. All ranks must call this.
+
+    Raises:
+        ConfigError: If the islands do not match the group's ranks.
+    """
+    ranks = dist.get_world_size(group)
+    if choice == NO_ISLANDS:
+        return DetectedIslands(Islands.flat(ranks), f'{FIELD} = "{NO_ISLANDS}"')
+    if choice != AUTO_ISLANDS:
+        return DetectedIslands(_parse_explicit_islands(choice, ranks), f"{FIELD} says so")
+    if ranks < FEWEST_RANKS:
+        return probe_islands(group)
+    measuring = new_group(dist.get_process_group_ranks(group), timeout_s)
+    try:
+        return probe_islands(measuring)
+    finally:
+        dist.destroy_process_group(measuring)
+
+
+def _without_islands(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
+    if choice not in (AUTO_ISLANDS, NO_ISLANDS):
+        raise ConfigError(
+            "The lowrank codec does not support islands.",
+            field=FIELD,
+            found=str(choice),
+            expected=f"{AUTO_ISLANDS!r} or {NO_ISLANDS!r}",
+            next_step="Remove the setting. To send one message per host, shard the model within each host.",
+        )
+    return DetectedIslands(Islands.flat(dist.get_world_size(group)), "every rank gathers all low-rank factors")
+
+
+def _own_group(
+    group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, with_nccl: bool
+) -> dist.ProcessGroup:
+    """Create the process group for the entry of `grouping` that contains this rank."""
+    whole = dist.get_process_group_ranks(group)
+    own = next(ranks for ranks in grouping if dist.get_rank(group) in ranks)
+    return new_group([whole[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
+
+
+def _parse_explicit_islands(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
+    assert not isinstance(choice, str)
+    islands = Islands.from_groups(choice, field=FIELD)
+    if islands.ranks != ranks:
+        raise ConfigError(
+            "sync.islands does not match the ranks of this job.",
+            field=FIELD,
+            found=f"{islands.ranks} ranks in {[list(group) for group in islands.groups]}",
+            expected=f"the ranks 0 to {ranks - 1}",
+            next_step=f'Name each of them once, or set {FIELD} = "auto".',
+        )
+    return islands
+
+
+def compile_on_one_rank(
+    codecs: Sequence[Codec],
+    group: dist.ProcessGroup,
+    *,
+    moments: bool = False,
+    tuner: Tuner | None = None,
+    device: torch.device = HOST,
+) -> None:
+    """Compile codecs on the first rank and then on the others. All ranks of the group must call this.
+
+    Args:
+        moments: Also compile the kernels for normalization.
+        tuner: Times the kernels on the first rank. Other ranks on that host reuse its choices.
+        device: Where the codecs will run. GPU kernels are also compared with the reference there.
+    """
+
+    def compile_all() -> None:
+        for codec in codecs:
+            codec.warm(tuner, device)
+            if is_low_rank(codec.spec):
+                Codec(factor_spec(codec.spec)).warm(None, device)
+        if moments:
+            warm_moments(device)
+
+    first_rank_first(group, compile_all)
+
+
+def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> None:
+    """Run a task on the group's first rank, then on all other ranks, which can reuse its disk cache.
+
+    All ranks must call this. It returns when every rank has finished.
+    """
+    ranks, rank, store = dist.get_process_group_ranks(group), dist.get_rank(), default_store()
+    key = next_group_key("compiled", ranks)
+    if rank != ranks[0]:
+        store.wait([f"{key}/{ranks[0]}"], COMPILE_TIMEOUT)
+    task()
+    store.set(f"{key}/{rank}", "")
+    store.wait([f"{key}/{each}" for each in ranks], COMPILE_TIMEOUT)
+
+
+PROBE_ELEMENTS = 1 << 22
+"""About the size of a large model's bucket, so that launches and copies have their usual share."""
+PROBE_TRIALS = 3
+
+
+def codec_seconds(codec: Codec, elements: int, device: torch.device) -> float:
+    """Estimate the time to encode `elements` gradients, copy the message to the host and back, and decode it."""
+    layout = Layout(min(elements, PROBE_ELEMENTS), 1, codec.granule)
+    values = torch.linspace(-1.0, 1.0, layout.padded, dtype=torch.float32, device=device)
+    parts = [Part(codec, layout, Values.from_tensor(values), Residuals.zeros(layout, device))]
+    message = messages.new_messages(parts, 1)
+    synchronize(device)
+    seconds = []
+    for _ in range(PROBE_TRIALS):
+        begin = time.perf_counter()
+        messages.encode(parts, message, weight=1.0)
+        messages.decode(parts, message)
+        seconds.append(time.perf_counter() - begin)
+    return min(seconds) * elements / layout.padded
+
+
+# Bytes per trainable parameter.
+CODEC_BYTES = 10
+"""Two copies of the residual, and an allowance for the buckets that are being encoded and decoded."""
+OWNER_BYTES = 8
+"""Two copies of the residual of the shard that a rank owns."""
+ISLAND_BYTES = 10
+"""The fp32 rows that an island exchanges, if all buckets are in flight."""
+MOMENT_BYTES = 12
+LOCAL_STEPS_BYTES = 16
+UPDATE_BYTES = 12
+"""Gradients and Adam's moments, which do not exist before the first step."""
+ADAM_BYTES = 8
+"""Adam's moments, which may be missing even later, because a GradScaler can skip the first steps."""
+
+SHARE_AFTER_A_STEP = 0.8
+"""The fraction of the free memory that the state may take once the allocator has reserved a whole step's peak."""
+SHARE_AT_START = 1 / 3
+"""The same before the first step, when the size of the activations is unknown."""
+
+
+def model_device(model: nn.Module) -> torch.device:
+    """Return the GPU of the model's first trainable parameter, or the host."""
+    device = next((parameter.device for parameter in model.parameters() if parameter.requires_grad), HOST)
+    return device if is_gpu(device) else HOST
+
+
+def check_residuals(setting: str) -> None:
+    """Raise ConfigError unless `setting` is a value of `sync.residuals`."""
+    if setting not in RESIDUAL_PLACES:
+        raise ConfigError(
+            "Unknown location for the residuals.",
+            field="residuals",
+            found=repr(setting),
+            expected=", ".join(map(repr, RESIDUAL_PLACES)),
+            next_step="Leave it out to keep them on the GPU if they fit.",
+        )
+
+
+def codec_device(model: nn.Module, setting: str) -> torch.device:
+    """Return the device to compile codecs for. If the state turns out not to fit, they are compiled on first use."""
+    return HOST if setting == "host" else model_device(model)
+
+
+class StatePlacement:
+    """Chooses the device for the state of one model's exchange.
+
+    Args:
+        setting: The value of `sync.residuals`.
+        exchange: The registered name of the exchange algorithm.
+    """
+
+    def __init__(self, model: nn.Module, setting: str, exchange: str, communicators: Sequence[Communicator]) -> None:
+        self._model = model
+        self._setting = setting
+        self._island = communicators[0].group if exchange == HIERARCHICAL else None
+        role = EXCHANGES.get(exchange).role(communicators)
+        owner_bytes = OWNER_BYTES / role.shards if role.owned is not None else 0
+        self._bytes = CODEC_BYTES + owner_bytes + (ISLAND_BYTES if self._island is not None else 0)
+        self._after_a_step = False
+        self._notices: tuple[str, ...] = ()
+
+    def step_done(self) -> None:
+        """Record that this process has completed a training step."""
+        self._after_a_step = True
+
+    def take_notices(self) -> tuple[str, ...]:
+        """Return the messages for the user since the last call."""
+        notices, self._notices = self._notices, ()
+        return notices
+
+    def choose(self, extra_bytes: int) -> torch.device:
+        """Return the device for a new state. All ranks must call this, between two exchanges.
+
+        Args:
+            extra_bytes: Bytes per parameter that the caller adds, such as `MOMENT_BYTES`.
+        """
+        device, elements = codec_device(self._model, self._setting), trainable_elements(self._model)
+        if not is_gpu(model_device(self._model)):
+            return HOST
+        needed, free = (self._bytes + extra_bytes) * elements, unreserved_bytes(device)
+        share, reserve = (SHARE_AFTER_A_STEP, ADAM_BYTES) if self._after_a_step else (SHARE_AT_START, UPDATE_BYTES)
+        room = share * max(0, free - reserve * elements)
+        short = self._setting == "auto" and needed > room
+        if not max_over_ranks(self._island, [short or device == HOST])[0]:
+            return device
+        if device == HOST:
+            return HOST
+        reason = (
+            f"its state needs {format_bytes(needed)} and the GPU can spare {format_bytes(room)}"
+            if short
+            else "another rank of this island does so"
+        )
+        notice = (
+            f"Compression runs on the CPU, which is slower, because {reason}. "
+            'Set sync.residuals = "device" (residuals="device" in compress) to use the GPU anyway.'
+        )
+        LOG.warning("%s", notice)
+        self._notices += (notice,)
+        return HOST
