@@ -14,7 +14,7 @@ from trainingkit.bench.balance.spec import BalanceSpec, Found, Setting
 from trainingkit.bench.result import read
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
-from trainingkit.parallel.stage_cut import StagePartition
+from trainingkit.parallel.stage_partition import StagePartition
 
 
 def found(balanced: float) -> Found:

@@ -12,8 +12,8 @@ from trainingkit.cli.recover import format_step_ranges, recover
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots
+from trainingkit.recovery.in_memory import folder_of_run
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, row_name
-from trainingkit.recovery.memory import folder_of_run
 from trainingkit.trainer.loop.skipped_batches import read_skips, write_skips
 
 

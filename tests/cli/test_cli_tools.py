@@ -64,7 +64,7 @@ def exported_loss(folder: Path, run: RunFolder) -> float:
     from transformers import AutoModelForCausalLM
 
     from trainingkit.config.recipe import load_run_recipe
-    from trainingkit.data.evaluation import eval_batches
+    from trainingkit.data.batch import eval_batches
 
     model = AutoModelForCausalLM.from_pretrained(folder)
     model.eval()

@@ -11,9 +11,10 @@ import pytest
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.section import choose
-from trainingkit.data import SOURCES, Corpus, bpesample
-from trainingkit.data.bpesample import Sampler
-from trainingkit.data.tokenize import BuildOptions, build_tokens
+from trainingkit.data import SOURCES, Corpus
+from trainingkit.data.text import tokenizer as bpesample
+from trainingkit.data.text.build import BuildOptions, build_tokens
+from trainingkit.data.text.tokenizer import BpeSampler
 
 TEXT = "Grüße aus dem Wald, sagte der Bär, und ging über die Brücke.\n" * 40
 ROWS = [f"Zeile {i} über Bären" for i in range(120)]
@@ -121,7 +122,7 @@ def test_a_tokenizer_of_other_text_is_noticed(tmp_path: Path) -> None:
 
 
 def test_vocab_and_merges_are_the_tokenizer_json(tmp_path: Path) -> None:
-    from trainingkit.data.tokenizer import load_tokenizer, train_bpe
+    from trainingkit.data.text.tokenizer import load_tokenizer, train_bpe
 
     whole = train_bpe(iter([TEXT]), 300)
     whole.model.save(str(tmp_path))
@@ -133,7 +134,7 @@ def test_vocab_and_merges_are_the_tokenizer_json(tmp_path: Path) -> None:
 def test_a_vocabulary_of_words_is_the_tokenizer_json(tmp_path: Path) -> None:
     from tokenizers.implementations.bert_wordpiece import BertWordPieceTokenizer
 
-    from trainingkit.data.tokenizer import load_tokenizer
+    from trainingkit.data.text.tokenizer import load_tokenizer
 
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "grusse", "aus", "dem", "wald", ",", "##er", "b"]
     (tmp_path / "vocab.txt").write_text("\n".join(words) + "\n")
@@ -147,7 +148,7 @@ def test_a_vocabulary_of_words_is_the_tokenizer_json(tmp_path: Path) -> None:
 
 
 def test_text_without_spaces_is_sampled_within_the_budget() -> None:
-    sampler = Sampler(budget=1000)
+    sampler = BpeSampler(budget=1000)
     assert sampler("plain words pass as they are", 0.1) == ["plain words pass as they are"]
     parts = [sampler("熊" * 200 + " end", step / 10) for step in range(1, 11)]
     words = [word for part in parts for word in part[1:]]

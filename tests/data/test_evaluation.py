@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 
 
 class Numbers:

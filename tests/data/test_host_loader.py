@@ -3,8 +3,7 @@
 import numpy as np
 import pytest
 
-from trainingkit.data.host_loader import HostLoader
-from trainingkit.data.loader import Loader
+from trainingkit.data.loader import HostLoader, Loader
 
 
 class Numbers(list):

@@ -9,7 +9,8 @@ from PIL import Image
 
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.section import choose
-from trainingkit.data import SOURCES, Corpus, imagesurvey
+from trainingkit.data import SOURCES, Corpus
+from trainingkit.data.images import pixels
 
 
 def open_data(**table) -> Corpus:
@@ -131,7 +132,7 @@ def test_images_that_cannot_be_used_are_found_at_the_start(tmp_path: Path, damag
 
 
 def test_an_image_that_was_cut_off_is_found_without_decoding_all(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(imagesurvey, "FULL_DECODE_MAX_BYTES", 0)
+    monkeypatch.setattr(pixels, "FULL_DECODE_MAX_BYTES", 0)
     write_folders(tmp_path)
     cut(tmp_path / "cat" / "0.png")
     assert any("damaged" in note and "cat/0.png" in note for note in open_data(path=str(tmp_path)).info.notes)

@@ -8,7 +8,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES
 from trainingkit.data.batch import gather
-from trainingkit.data.tokenize import BuildOptions, build_tokens
+from trainingkit.data.text.build import BuildOptions, build_tokens
 
 
 def open_images(path):

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.data.corpus import text_files
-from trainingkit.data.rows import TableError, decoding, read_rows
+from trainingkit.data.rows import TableError, read_rows
+from trainingkit.data.rows import row as decoding
+from trainingkit.data.text.conversion import text_files
 
 TEXTS = [f"Parcel {i} came late, but the chair is solid." for i in range(12)]
 RECORDS = [{"id": f"doc_{i}", "text": text} for i, text in enumerate(TEXTS)]

@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.section import choose
-from trainingkit.data import SOURCES, Corpus, Source, digest, split
-from trainingkit.data.digest import digest_files
-from trainingkit.data.files import DataFile, find_files
-from trainingkit.data.stream import MappedFiles, StreamSlice
-from trainingkit.data.windows import Windows
+from trainingkit.data import SOURCES, Corpus, Source, splits
+from trainingkit.data import files as digest
+from trainingkit.data.files import DataFile, digest_files, find_files
+from trainingkit.data.text.streams import MappedFiles, StreamSlice, Windows
 
 
 def open_data(**table) -> Corpus:
@@ -202,15 +201,15 @@ def test_a_file_that_shrinks_is_an_error_not_a_crash(make) -> None:
 @settings(deadline=None, max_examples=50)
 @given(names=st.lists(st.text(max_size=8), min_size=2, max_size=60, unique=True), share=st.floats(0.001, 0.999))
 def test_split_by_name_fills_both_sides_and_ignores_company(names: list[str], share: float) -> None:
-    chosen = split.hold_out_by_name(names, share)
+    chosen = splits.hold_out_by_name(names, share)
     assert 0 < sum(chosen) < len(names)
-    assert split.hold_out_by_name(names[::-1], share) == chosen[::-1]
+    assert splits.hold_out_by_name(names[::-1], share) == chosen[::-1]
 
 
 @settings(deadline=None, max_examples=50)
 @given(n=st.integers(0, 400), share=st.floats(0.001, 0.999))
 def test_split_by_rows_is_a_partition(n: int, share: float) -> None:
-    train, held = split.rows(n, share)
+    train, held = splits.split_rows(n, share)
     assert np.array_equal(np.sort(np.concatenate([train, held])), np.arange(n))
     assert n < 2 or (len(train) and len(held))
 

@@ -13,12 +13,12 @@ from trainingkit.cli.data import data_build
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.section import choose
 from trainingkit.core.toml import apply_overrides
-from trainingkit.data import SOURCES, documents
-from trainingkit.data.documents import pieces, split_documents
+from trainingkit.data import SOURCES
 from trainingkit.data.files import find_files
-from trainingkit.data.manifest import read_manifest
-from trainingkit.data.shards import ShardWriter
-from trainingkit.data.tokenize import BuildOptions, build_tokens
+from trainingkit.data.text import documents
+from trainingkit.data.text.build import BuildOptions, build_tokens
+from trainingkit.data.text.documents import read_pieces, split_documents
+from trainingkit.data.text.token_folder import ShardWriter, read_manifest
 
 WORDS = ["the", "quick", "brown", "fox", "jumps", "over", "lazy", "dogs", "über", "naïve", "東京", "def", "return"]
 
@@ -113,7 +113,7 @@ def test_pieces_are_the_document_whatever_the_blocks(tmp_path_factory, content: 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(documents, "BLOCK_BYTES", block)
         patch.setattr(documents, "LONGEST_PIECE", cut)
-        got = list(pieces([documents.Span(files[0], 0, files[0].n_bytes)]))
+        got = list(read_pieces([documents.Span(files[0], 0, files[0].n_bytes)]))
     whole = (b"x" + content).decode(errors="surrogateescape")
     strays = sum("\udc80" <= char <= "\udcff" for char in whole)
     assert "".join(piece.text for piece in got) == documents._STRAY_BYTE.sub("\ufffd", whole)
@@ -130,7 +130,7 @@ def test_few_files_are_cut_between_characters_and_nothing_is_lost(tmp_path_facto
         (folder / str(i)).write_bytes(text.encode())
     files, _ = find_files(str(folder))
     train, held = split_documents(files, share)
-    got = [piece for span in (*train, *held) for piece in pieces([span])]
+    got = [piece for span in (*train, *held) for piece in read_pieces([span])]
     assert "".join(piece.text for piece in got) == "".join(texts)
     assert not sum(piece.replaced for piece in got)
 

@@ -11,7 +11,8 @@ import transformers
 from torch import nn
 
 from support.tensor_meter import TensorMeter
-from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads, cross_entropy
+from trainingkit.models import chunked_loss
+from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
@@ -32,8 +33,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(autouse=True)
 def narrow_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cross_entropy, "CPU_CHUNK", 1)
-    monkeypatch.setattr(cross_entropy, "GPU_CHUNK", 1)
+    monkeypatch.setattr(chunked_loss, "CPU_CHUNK", 1)
+    monkeypatch.setattr(chunked_loss, "GPU_CHUNK", 1)
 
 
 def build(family: str = "LlamaForCausalLM", vocabulary: int = VOCABULARY) -> Any:

@@ -17,7 +17,7 @@ from trainingkit.models import export_shards
 from trainingkit.models.deferred import DeferredTensor, materialize
 from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.loop.loss import find_loss
@@ -92,7 +92,7 @@ def load_part(_context, folder, degrees):
     mesh, parts = Mesh(Degrees(**degrees), "cpu"), []
 
     def load(model):
-        parts.append(place(model, mesh, loss=find_loss, weigh=len, sample=SAMPLE, micro_batches=2).parts)
+        parts.append(parallelize(model, mesh, loss=find_loss, weigh=len, sample=SAMPLE, micro_batches=2).parts)
 
     model = build(folder, deferred=True)
     assert isinstance(model.lm_head.weight, DeferredTensor)

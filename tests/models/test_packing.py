@@ -17,7 +17,7 @@ from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.models.packing.layout import Layout, group_by_length
-from trainingkit.parallel.recompute import checkpoint_blocks
+from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
 IGNORED = -100
 LENGTHS, PREFIX = (90, 9, 14, 15), 3

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from trainingkit.models.walk import Walk, modules_of, parameters_of
+from trainingkit.models.parameters import ModuleCache, modules_of, parameters_of
 
 
 def tree(shape: list[int], shared: nn.Module) -> nn.Module:
@@ -35,7 +35,7 @@ def test_the_same_modules_and_parameters_in_the_same_order(shape: list[int]) -> 
 
 def test_a_walk_is_repeated_only_where_something_has_changed() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    walk = Walk(model)
+    walk = ModuleCache(model)
     assert walk.changed() and not walk.changed()
     changes = {
         "a module replaced": lambda: model.__setitem__(0, nn.Linear(2, 2)),

@@ -13,7 +13,7 @@ from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.local_steps.build import build_local_steps
 
 STEPS = 5
@@ -32,7 +32,9 @@ def local_steps(
     rows = slice(*(ROWS * (mesh.data_rank + end) // mesh.degrees.data_ranks for end in (0, 1)))
     own = {name: value[rows] for name, value in batch(family, ROWS).items()}
     options: dict[str, Any] = {"micro_batches": 2} if mesh.degrees.pipeline > 1 else {}
-    placed = place(MODELS[family](), mesh, loss=find_loss, weigh=lambda b: len(b["labels"]), sample=own, **options)
+    placed = parallelize(
+        MODELS[family](), mesh, loss=find_loss, weigh=lambda b: len(b["labels"]), sample=own, **options
+    )
     optimizer = torch.optim.SGD(placed.parts.parameters(), lr=0.05, momentum=0.9)
     group = mesh.group("replicate")
     copies = build_local_steps(

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from parallel.tiny_models import MODELS, batch
 from ranks import Context
 from trainingkit.parallel import Degrees
+from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import shard_model
-from trainingkit.parallel.recompute import checkpoint_blocks
+from trainingkit.parallel.parallel_model import shard_model
 from trainingkit.parallel.splitting import split_model
 
 ROWS, STEPS, RATE = 8, 5, 0.05

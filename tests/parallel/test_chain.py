@@ -11,9 +11,8 @@ from torch import nn
 
 from parallel import combinations, tiny_models
 from trainingkit.core.errors import ConfigError
-from trainingkit.parallel.blocks import check_chain, model_blocks, outline_model
-from trainingkit.parallel.recompute import checkpoint_blocks
-from trainingkit.parallel.side_paths import check_side_paths
+from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
+from trainingkit.parallel.blocks import check_chain, check_side_paths, model_blocks, outline_model
 
 
 class Pairs(nn.Module):

@@ -19,7 +19,7 @@ from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import wrap
 from trainingkit.sync.gradients.step_ddp import StepDDP
@@ -123,7 +123,7 @@ def tied_gradient_after_exchange(_context: Context) -> torch.Tensor | None:
     mesh = Mesh(Degrees(replicate=2, pipeline=2), "cpu")
     torch.manual_seed(0)
     model, sample = llama(tie_word_embeddings=True, vocab_size=1001), batch("llama", 2)
-    placed = place(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
+    placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
     codec = ("all|int4(block=64)", "none")[mesh.place("pipeline")]  # levels that "auto" may choose
     ddp = wrap(placed.parts, mesh.group("replicate"), bucket_mb=1.0, kind=StepDDP)
     with contextlib.closing(MeshSync(placed, build_sync(ddp, codec, warmup_steps=0))) as sync:
@@ -164,7 +164,9 @@ def test_the_finetune_recipe_gives_the_same_model_on_every_axis(tmp_path: Path) 
 def frozen_tie_gradients(_context: Context) -> list[Any]:
     model, sample = runs.tied(), batch("llama", 2)
     model.get_submodule("lm_head").requires_grad_(False)
-    placed = place(model, Mesh(Degrees(pipeline=2), "cpu"), loss=find_loss, weigh=len, sample=sample, micro_batches=2)
+    placed = parallelize(
+        model, Mesh(Degrees(pipeline=2), "cpu"), loss=find_loss, weigh=len, sample=sample, micro_batches=2
+    )
     placed.module(**sample).backward()
     placed.all_reduce_tied_gradients()
     return [placed.parts.get_parameter(name).grad for name in placed.ties]

@@ -11,7 +11,7 @@ from parallel.tiny_models import batch, llama
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess, wrap
 from trainingkit.sync.gradients.step_ddp import StepDDP
@@ -25,7 +25,7 @@ def tied_update(_context, local_steps):
     torch.manual_seed(0)
     # With these sizes, quantization blocks straddle the tied weight and its neighbors, which differ between stages.
     model, sample = llama(tie_word_embeddings=True, vocab_size=1001, intermediate_size=301), batch("llama", 2)
-    placed = place(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
+    placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
     optimizer, group = torch.optim.SGD(placed.parts.parameters(), lr=0.1), mesh.group("replicate")
     if local_steps:
         replicas = build_local_steps(
@@ -57,7 +57,7 @@ def tied_gradient(_context, embeddings):
     torch.manual_seed(0)
     model, sample = llama(tie_word_embeddings=True, vocab_size=8000), batch("llama", 2)
     mesh = Mesh(Degrees(pipeline=2), "cpu")
-    placed = place(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2, boundary="int8")
+    placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2, boundary="int8")
     with contextlib.closing(MeshSync(placed, SingleProcess(placed.parts), embeddings=embeddings)) as sync:
         before = written_bytes()
         sync.begin()

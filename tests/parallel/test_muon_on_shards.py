@@ -19,7 +19,7 @@ from ranks import Context, Pool
 from trainingkit.optim import OPTIMIZERS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 
 STEPS = 3
 LAYOUTS = [("llama", {"shard": 2}), ("resnet", {"shard": 2}), ("llama", {"tensor": 2})]
@@ -38,7 +38,9 @@ def over_ranks(context: Context, family: str, degrees: dict[str, int], form: str
     """Return the final weights and each step's gradients. All ranks see the same samples."""
     torch.manual_seed(0)
     mesh, samples = Mesh(Degrees(**degrees), "cpu"), batch(family, ROWS)
-    placed = place(MODELS[family](), mesh, loss=find_loss, weigh=lambda piece: len(piece["labels"]), sample=samples)
+    placed = parallelize(
+        MODELS[family](), mesh, loss=find_loss, weigh=lambda piece: len(piece["labels"]), sample=samples
+    )
     optimizer = OPTIMIZERS.get("muon")(ns_form=form).build(placed.module)
     placed.parts.replace_optimizer_params(optimizer)
     gradients = []

@@ -13,7 +13,7 @@ from parallel.one_process import find_loss
 from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 
 
 def count_labels(batch: Any) -> int:
@@ -22,7 +22,7 @@ def count_labels(batch: Any) -> int:
 
 def compare_with_one_process(_context: Context, unlabelled: int) -> None:
     batch, plain, mesh = tiny_models.batch("llama", 2), combinations.llama(), Mesh(Degrees(pipeline=2), "cpu")
-    placed = place(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)
+    placed = parallelize(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)
     batch["labels"][:unlabelled] = -100
     loss, expected = placed.module(**batch), plain(**batch).loss
     loss.backward()
@@ -40,7 +40,7 @@ def test_loss_and_gradients_match_one_process(pool: Any, unlabelled: int) -> Non
 def compare_ragged_batches(_context: Context) -> None:
     batch, plain = tiny_models.batch("llama", 2), combinations.llama()
     mesh = Mesh(Degrees(pipeline=2, shard=2), "cpu")
-    placed = place(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)
+    placed = parallelize(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)
     for lengths in ((8, 8), (8, 5), (8, 8)):
         batches = [{name: value[:, :length].clone() for name, value in batch.items()} for length in lengths]
         placed.module(**batches[mesh.data_rank]).backward()

@@ -13,13 +13,13 @@ from parallel import combinations
 from parallel.one_process import find_loss
 from ranks import Context
 from trainingkit.core.errors import CheckpointError
-from trainingkit.models.stand_ins import stand_in
+from trainingkit.models.parameters import mark_proxy
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.optim.state_bytes import decode, encode, room
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
-from trainingkit.parallel.quantized_shards import Region, reshard_state
+from trainingkit.parallel.parallel_model import parallelize
+from trainingkit.parallel.sharded_state import Region, reshard_state
 
 
 def select(full: torch.Tensor, region: Region) -> torch.Tensor:
@@ -30,7 +30,7 @@ def select(full: torch.Tensor, region: Region) -> torch.Tensor:
 
 def misplaced_shards(_context: Context, degrees: Degrees) -> list[str]:
     full = combinations.mixtral().state_dict()
-    placed = place(combinations.mixtral(), Mesh(degrees, "cpu"), loss=find_loss, weigh=len)
+    placed = parallelize(combinations.mixtral(), Mesh(degrees, "cpu"), loss=find_loss, weigh=len)
     regions = {part: Region.from_parameter(parameter) for part, parameter in placed.parts.pairs()}
     named = placed.parts.named_parameters()
     return [name for name, part in named if not torch.equal(part, select(full[name], regions[part]))]
@@ -69,7 +69,7 @@ def test_resharding_keeps_every_value_within_two_roundings(seed: int) -> None:
 
 
 def test_an_empty_shard_has_no_step_count_to_save() -> None:
-    shard = stand_in(torch.nn.Parameter(torch.zeros(0, 8192)), torch.zeros(1, 8192))
+    shard = mark_proxy(torch.nn.Parameter(torch.zeros(0, 8192)), torch.zeros(1, 8192))
     shard.grad = torch.zeros_like(shard)
     optimizer = SmallStates(torch.optim.AdamW([shard]))
     optimizer.state[shard]["step"] = torch.tensor(3.0)  # as loaded on resume

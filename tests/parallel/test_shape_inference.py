@@ -7,7 +7,7 @@ from parallel.one_process import ROWS, find_loss
 from parallel.tiny_models import MODELS, batch
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 
 
 def same_batch_twice(context, schedule):
@@ -16,7 +16,7 @@ def same_batch_twice(context, schedule):
     for block in model.blocks:
         block.extend([torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.5)])
     mesh, samples = Mesh(Degrees(pipeline=2), "cpu"), batch("plain", ROWS)
-    module = place(
+    module = parallelize(
         model,
         mesh,
         loss=find_loss,

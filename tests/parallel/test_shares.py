@@ -14,7 +14,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.optim.hidden_matrices import hidden_matrices
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.tensor import check_heads
 
 
@@ -33,7 +33,7 @@ def test_ranks_draw_alike_where_they_work_on_the_same_samples(pool: Pool) -> Non
 
 def matrices_on(_context: Context) -> list[str]:
     mesh = Mesh(Degrees(pipeline=2), "cpu")
-    placed = place(MODELS["llama"](), mesh, loss=find_loss, weigh=len, sample=batch("llama", 2), micro_batches=2)
+    placed = parallelize(MODELS["llama"](), mesh, loss=find_loss, weigh=len, sample=batch("llama", 2), micro_batches=2)
     found = {id(parameter) for parameter in hidden_matrices(placed.module)}
     return [name for name, parameter in placed.parts.named_parameters() if id(parameter) in found]
 

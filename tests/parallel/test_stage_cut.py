@@ -26,9 +26,9 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel.blocks import outline_model
-from trainingkit.parallel.cutting import cut
 from trainingkit.parallel.degrees import Degrees
-from trainingkit.parallel.stage_cut import StagePartition, split
+from trainingkit.parallel.stage_partition import StagePartition, partition_blocks
+from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.trainer.balance.build import explain_partition
 from trainingkit.trainer.balance.stages import WINDOW, RepartitionPolicy, StageBalance
 from trainingkit.trainer.trainer import Trainer
@@ -43,7 +43,7 @@ def test_no_other_cut_has_a_shorter_longest_stage(costs: list[int], speeds: list
         parts = itertools.pairwise((0, *ends, len(costs)))
         return max(sum(costs[a:b]) / speed for (a, b), speed in zip(parts, speeds, strict=True))
 
-    found = split([float(cost) for cost in costs], speeds)
+    found = partition_blocks([float(cost) for cost in costs], speeds)
     assert [*itertools.chain.from_iterable(found)] == [*range(len(costs))] and all(found)
     every = itertools.combinations(range(1, len(costs)), 3)
     assert longest(tuple(part.stop for part in found[:-1])) == min(map(longest, every))
@@ -57,26 +57,26 @@ def test_blocks_follow_speed(layers: int, speeds: list[float] | None, blocks: tu
     with torch.device("meta"):
         model = llama(num_hidden_layers=layers, vocab_size=8)
     ranks = 2 if speeds is None else len(speeds)
-    assert cut(model, outline_model(model), "1f1b", ranks, tokens=8, speeds=speeds).blocks == blocks
+    assert plan_stages(model, outline_model(model), "1f1b", ranks, tokens=8, speeds=speeds).blocks == blocks
 
 
 def test_a_fast_stage_gets_no_more_than_fits() -> None:
     model = plain()
     for most, blocks in (([2, 4], (2, 2)), ([1, 1], (3, 1))):
-        assert cut(model, outline_model(model), "1f1b", 2, speeds=[9.0, 1.0], most=most).blocks == blocks
+        assert plan_stages(model, outline_model(model), "1f1b", 2, speeds=[9.0, 1.0], most=most).blocks == blocks
 
 
 def test_the_head_is_work_of_the_last_stage() -> None:
     """A head of some 20 layers leaves the last stage one block."""
     with torch.device("meta"):
         model = llama(num_hidden_layers=12, vocab_size=4000, tie_word_embeddings=True)
-    assert cut(model, outline_model(model), "1f1b", 2).blocks == (11, 1)
+    assert plan_stages(model, outline_model(model), "1f1b", 2).blocks == (11, 1)
 
 
 def test_blocks_that_differ_do_not_tell_a_slow_machine() -> None:
     sizes = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 8), nn.Linear(8, 8))
-    assert not cut(sizes, outline_model(sizes), "1f1b", 2).known
-    assert cut(plain(), outline_model(plain()), "1f1b", 2).known
+    assert not plan_stages(sizes, outline_model(sizes), "1f1b", 2).known
+    assert plan_stages(plain(), outline_model(plain()), "1f1b", 2).known
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess, wrap
 from trainingkit.sync.gradients.step_ddp import StepDDP
@@ -43,7 +43,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
     """This rank's part of the mesh's, made whole."""
     torch.manual_seed(0)
     mesh = Mesh(Degrees(**degrees), "cpu")
-    placed = place(MODELS["plain"](), mesh, loss=find_loss, weigh=_labels, sample=samples())
+    placed = parallelize(MODELS["plain"](), mesh, loss=find_loss, weigh=_labels, sample=samples())
     group = mesh.group("replicate")
     copies: Any = SingleProcess(placed.parts)
     if mesh.degrees.replicate > 1:

@@ -6,12 +6,16 @@ import pytest
 
 from ranks import Context, Pool
 from trainingkit.core.errors import CheckpointError, ConfigError
-from trainingkit.recovery import Found
+from trainingkit.recovery import SnapshotStatus
 from trainingkit.recovery.all_ranks import on_all_ranks
 
 
 def value_of(rank: int) -> object:
-    return {rank: (0.1, float("inf"), b"\0"), "found": [Found(rank, Path("a/b"), None)], "own": {"@type": "path"}}
+    return {
+        rank: (0.1, float("inf"), b"\0"),
+        "found": [SnapshotStatus(rank, Path("a/b"), None)],
+        "own": {"@type": "path"},
+    }
 
 
 def exchange(context: Context) -> None:

@@ -11,7 +11,7 @@ import pytest
 from journal_files import BASE, BUCKETS, RANKS, message, scans, write
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.journal import Base, Cover, check_reaches, cover, frames, row_name, slots
+from trainingkit.recovery.journal import Base, Coverage, check_reaches, cover, row_name, segments, slots
 from trainingkit.recovery.journal.coverage import LAG_STEPS
 
 
@@ -22,7 +22,7 @@ def journal(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def covered(journal: Path, base: Base = BASE) -> Cover:
+def covered(journal: Path, base: Base = BASE) -> Coverage:
     return cover(base, scans(journal))
 
 
@@ -38,7 +38,7 @@ def end_of(journal: Path, rank: int, step: int) -> int:
     return whole.rindex(b"TKJR", 0, min(start for start, _ in entry.blobs.values()))
 
 
-def all_messages(found: Cover) -> bool:
+def all_messages(found: Coverage) -> bool:
     return all(
         step.blob(row_name(bucket, row)) == message(step.step, bucket, row)
         for step in found.steps
@@ -162,7 +162,7 @@ def test_a_rank_whose_disk_was_full_has_lost_what_followed(tmp_path: Path, monke
     """Its process went on, so the others' records count: its file must not look as after a kill."""
     for rank in (0, 2):
         write(tmp_path, rank, range(11, 31))
-    resting = frames.write
+    resting = segments.write_record
 
     def full(handle: Any, parts: Any) -> int:
         if len(scans(tmp_path)[1].entries) < 14:
@@ -170,7 +170,7 @@ def test_a_rank_whose_disk_was_full_has_lost_what_followed(tmp_path: Path, monke
         handle.write(parts[0][:40])
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(frames, "write", full)
+    monkeypatch.setattr(segments, "write_record", full)
     with pytest.raises(AssertionError):  # `write` expects no problem
         write(tmp_path, 1, range(11, 31))
     found = covered(tmp_path)

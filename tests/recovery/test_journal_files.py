@@ -14,10 +14,9 @@ from hypothesis import strategies as st
 from journal_files import BUCKETS, RANKS, head_of, message, origin, rows_of, scans, write
 
 from ranks import until
-from trainingkit.recovery.journal import JournalWriter, Scan, differing, frames, patched, row_name, slots
-from trainingkit.recovery.journal.outdated import find_unneeded_segments
+from trainingkit.recovery.journal import JournalWriter, Scan, differing, patched, row_name, segments, slots
 from trainingkit.recovery.journal.segments import segment_path
-from trainingkit.recovery.journal.writer import QUEUE_STEPS
+from trainingkit.recovery.journal.writer import QUEUE_STEPS, find_unneeded_segments
 
 LEAVES = st.sampled_from([None, False, True, 0, 1, -1, 1 << 70, 0.0, 0.5, 1.0, float("inf"), "", "a", "$"])
 NAMES = st.sampled_from(["", "a", "b", "$", "$a", "a$"])
@@ -158,8 +157,8 @@ def test_a_segment_that_is_there_is_not_written_over(tmp_path: Path) -> None:
 
 def hold(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """From now on the disk takes nothing, until the event is set."""
-    taken, resting = threading.Event(), frames.write
-    monkeypatch.setattr(frames, "write", lambda handle, parts: taken.wait() and resting(handle, parts))
+    taken, resting = threading.Event(), segments.write_record
+    monkeypatch.setattr(segments, "write_record", lambda handle, parts: taken.wait() and resting(handle, parts))
     return taken
 
 

@@ -13,9 +13,8 @@ from journal_files import RANKS, write
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots, find
+from trainingkit.recovery.in_memory import folder_of_run, former_folders, rescue
 from trainingkit.recovery.journal import MARK, roll_back, slots, survey
-from trainingkit.recovery.memory import folder_of_run, former_folders
-from trainingkit.recovery.memory_to_disk import rescue
 
 
 def snapshot(run: RunFolder, step: int, attempt: int) -> None:

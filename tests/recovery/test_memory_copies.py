@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.recovery.memory import (
+from trainingkit.recovery.in_memory import (
     ID_FILE,
     folder_of_run,
     former_folders,

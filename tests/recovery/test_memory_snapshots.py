@@ -13,8 +13,7 @@ import torch
 from ranks import Context, Pool
 from trainingkit.recovery import Snapshots, find, load_new
 from trainingkit.recovery.diskspace import NotWritten, write_error
-from trainingkit.recovery.memory import folder_of_run, left_in_memory
-from trainingkit.recovery.memory_to_disk import rescue
+from trainingkit.recovery.in_memory import folder_of_run, left_in_memory, rescue
 
 
 def opened(context: Context, folder: str) -> tuple[Snapshots, Path]:

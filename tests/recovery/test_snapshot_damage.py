@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery import Snapshots, find, layout, load, load_new, newest_good, retention
+from trainingkit.recovery import Snapshots, find, layout, load, load_new, newest_good
 
 TENSORS = {"w": torch.arange(3000.0), "b": torch.arange(3000.0) + 1}
 
@@ -125,7 +125,7 @@ def test_what_was_cut_short_is_reported_and_later_removed(folder):
 
 
 def test_a_set_aside_snapshot_still_counts(folder):
-    (folder / "step-00000002").rename(layout.aside(folder, 2, "replaced"))
+    (folder / "step-00000002").rename(layout.hidden_path(folder, 2, "replaced"))
     assert newest_good(folder)[0].step == 2
     with Snapshots(folder, keep=2) as snapshots:
         snapshots.save(2, TENSORS, {"again": True}, wait=True)
@@ -156,13 +156,13 @@ def test_the_newest_stay_and_the_last_good_one_is_never_removed(tmp_path):
 
 def test_damaged_ones_below_the_newest_good_go_with_a_reason(folder):
     (folder / "step-00000001" / "rank-0.json").unlink()
-    removed = retention.prune(folder, keep=5, just_written=2)
+    removed = layout.prune(folder, keep=5, just_written=2)
     assert [(r.step, r.reason.split(",")[0]) for r in removed] == [(1, "damaged: rank-0.json is missing")]
 
 
 def test_what_was_read_and_found_changed_does_not_count_as_kept(folder):
     changed = folder / "step-00000001"
-    removed = retention.prune(folder, keep=5, just_written=2, distrusted={changed, folder / "step-00000002"})
+    removed = layout.prune(folder, keep=5, just_written=2, distrusted={changed, folder / "step-00000002"})
     assert [(r.path, r.reason) for r in removed] == [(changed, "damaged: its contents have changed")]
 
 

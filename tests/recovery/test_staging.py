@@ -15,9 +15,9 @@ from support.tensor_meter import allocator_peak
 from trainingkit.cluster.machine import CPU_STAGING_BYTES, staging_limit
 from trainingkit.core.errors import CheckpointError
 from trainingkit.device import Event
-from trainingkit.recovery import Snapshots, find, layout, load_new, staging, store, tensor_stream
-from trainingkit.recovery.lazy import open_tensors
-from trainingkit.recovery.tensor_stream import TensorStream
+from trainingkit.recovery import Snapshots, find, layout, load_new, staging, store
+from trainingkit.recovery.reading import open_tensors
+from trainingkit.recovery.store import TensorStream
 
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 TENSOR_BYTES = 40_000
@@ -33,7 +33,7 @@ def state(device: str = "cpu") -> dict[str, torch.Tensor]:
 def small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "FILE_BYTES", TENSOR_BYTES)
     monkeypatch.setattr(staging, "BLOCK_BYTES", 1 << 14)
-    monkeypatch.setattr(tensor_stream, "CHUNK_BYTES", 25_000)
+    monkeypatch.setattr(store, "CHUNK_BYTES", 25_000)
 
 
 @pytest.mark.parametrize("kind", DEVICES)

@@ -12,8 +12,8 @@ from test_snapshots_alone import every_kind, same_bits
 
 from support.tensor_meter import allocator_peak
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery import lazy, store, tensor_stream
-from trainingkit.recovery.tensor_stream import TensorStream
+from trainingkit.recovery import reading, store
+from trainingkit.recovery.store import TensorStream
 
 FILE = "ours.safetensors"
 
@@ -30,7 +30,7 @@ def contents(path: Path) -> tuple[dict, set[str]]:
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("chunk_bytes", [8, 40, 1 << 20])
 def test_files_are_interchangeable_with_those_of_dcp(tmp_path: Path, monkeypatch, chunk_bytes: int) -> None:
-    monkeypatch.setattr(tensor_stream, "CHUNK_BYTES", chunk_bytes)
+    monkeypatch.setattr(store, "CHUNK_BYTES", chunk_bytes)
     tensors = every_kind() | {'größe "x"': torch.tensor([1 + 2j]).conj(), "expanded": torch.ones(()).expand(3, 5)}
     dense = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in tensors.items()}
     writer = dcp.HuggingFaceStorageWriter(str(tmp_path / "dcp"), save_distributed=True)
@@ -45,30 +45,30 @@ def test_files_are_interchangeable_with_those_of_dcp(tmp_path: Path, monkeypatch
 
 
 def test_casting_and_transposing_take_two_chunks_and_reading_takes_none(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(tensor_stream, "CHUNK_BYTES", 4096)
+    monkeypatch.setattr(store, "CHUNK_BYTES", 4096)
     weight, target = torch.randn(300, 200).t(), torch.empty(200, 300, dtype=torch.bfloat16)
     assert allocator_peak(lambda: write(tmp_path, {"w": weight}, torch.bfloat16)) <= 2 * 4096
     mapped_bytes = (tmp_path / FILE).stat().st_size
-    assert allocator_peak(lambda: target.copy_(lazy.open_tensors(lambda: tmp_path)["w"])) <= mapped_bytes + 4096
+    assert allocator_peak(lambda: target.copy_(reading.open_tensors(lambda: tmp_path)["w"])) <= mapped_bytes + 4096
     assert target.equal(weight.bfloat16())
 
 
 @pytest.mark.parametrize("limit", [1, 256])
 def test_opened_tensors_behave_like_loaded_ones(tmp_path: Path, monkeypatch, limit: int) -> None:
-    monkeypatch.setattr(lazy, "MAX_LAZY_PER_FILE", limit)
+    monkeypatch.setattr(reading, "MAX_LAZY_PER_FILE", limit)
     saved = every_kind()
     write(tmp_path, saved | {"rank-1/own": torch.ones(1)})
-    opened = lazy.open_tensors(lambda: tmp_path)
-    assert isinstance(opened["tied"].detach(), lazy.StoredTensor) == (limit > 1)
+    opened = reading.open_tensors(lambda: tmp_path)
+    assert isinstance(opened["tied"].detach(), reading.StoredTensor) == (limit > 1)
     assert (opened["tied"].view(-1)[2:] * 2).equal(saved["tied"].view(-1)[2:] * 2)
-    loaded = lazy.materialize(opened)
+    loaded = reading.materialize(opened)
     (tmp_path / FILE).unlink()
     assert loaded.keys() == saved.keys() and all(same_bits(loaded[name], saved[name]) for name in saved)
 
 
 def test_a_stored_tensor_refuses_writes_and_reports_a_lost_file(tmp_path: Path) -> None:
     write(tmp_path, {"w": torch.ones(3)})
-    stored = lazy.open_tensors(lambda: tmp_path)["w"]
+    stored = reading.open_tensors(lambda: tmp_path)["w"]
     with pytest.raises(AssertionError, match="would modify"):
         stored.add_(1)
     (tmp_path / FILE).unlink()

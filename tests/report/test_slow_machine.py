@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from trainingkit.core.records import StartRecord, StepRecord
-from trainingkit.parallel.stage_cut import StagePartition
+from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.report.rundata import RankData
 from trainingkit.report.slow_machine import slow_machine
 from trainingkit.report.slow_stage import slow_stage

@@ -11,8 +11,7 @@ from compressed_models import compressed, digest, gradients, wrapped
 from torch import nn
 
 from ranks import Context, Pool
-from trainingkit.recovery.jsonstate import dumps, loads
-from trainingkit.recovery.treestate import attach_tensors, detach_tensors
+from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors, dumps, loads
 from trainingkit.sync.auto.bucket_formats import FIRST_STEPS, RENEW_STEPS
 from trainingkit.sync.auto.levels import FormatChoice
 from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_error

@@ -15,8 +15,7 @@ from torch import nn
 
 from ranks import Context, Pool, RankFailed
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.jsonstate import dumps, loads
-from trainingkit.recovery.treestate import attach_tensors, detach_tensors
+from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors, dumps, loads
 from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.residuals import (

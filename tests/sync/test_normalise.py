@@ -20,8 +20,7 @@ from torch import nn
 
 from ranks import Context, Pool, RankFailed
 from trainingkit.codec import Codec, parse
-from trainingkit.recovery.jsonstate import dumps, loads
-from trainingkit.recovery.treestate import attach_tensors, detach_tensors
+from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors, dumps, loads
 from trainingkit.sync.build import default_warmup
 from trainingkit.sync.gradients.bucket_parts import FLOOR, BucketPart, SecondMoment, Segment, normalization_unit
 from trainingkit.sync.gradients.plain import SingleProcess

@@ -17,7 +17,7 @@ from ranks import Context, Pool
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.replica_sync import ReplicaSync
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
 from trainingkit.sync.build import AutoSettings, build_sync
@@ -43,7 +43,7 @@ def switching(context: Context, model: nn.Module, optimizer: Any) -> Sync:
 def on_a_mesh(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
     """Two copies of the model on a mesh, which exchange in a codec."""
     mesh = Mesh(Degrees(replicate=2), "cpu")
-    placed = place(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
+    placed = parallelize(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
     ddp = wrap(placed.parts, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
     return MeshSync(placed, build_sync(ddp, INT4))
 

@@ -18,7 +18,7 @@ from trainingkit.config.recipe import load_recipe, load_run_recipe, save_recipe,
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.offer import Offer, local_recipe, local_run_folder, shared_table
-from trainingkit.tasks import opening, workers
+from trainingkit.tasks import encoding, opening
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.trainer.setup.agreement import settings_fingerprint
 from trainingkit.trainer.setup.open_data import open_data
@@ -140,18 +140,18 @@ def test_only_the_start_of_a_very_long_chat_is_rendered(prepare, tmp_path, monke
 
 
 def test_worker_processes_give_the_same_samples_and_errors(prepare, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(workers, "usable_cores", lambda: 2)
-    monkeypatch.setattr(workers, "SERIAL_S", 1e9)
+    monkeypatch.setattr(encoding, "usable_cores", lambda: 2)
+    monkeypatch.setattr(encoding, "SERIAL_S", 1e9)
     expected = prepare(write_chats(tmp_path / "a.jsonl", 600)).info.sha256
-    assert set(workers.map_in_order(lambda _: os.getpid(), range(3))) == {os.getpid()}
-    monkeypatch.setattr(workers, "SERIAL_S", 0.0)
-    assert os.getpid() not in workers.map_in_order(lambda _: os.getpid(), range(3))
+    assert set(encoding.map_in_order(lambda _: os.getpid(), range(3))) == {os.getpid()}
+    monkeypatch.setattr(encoding, "SERIAL_S", 0.0)
+    assert os.getpid() not in encoding.map_in_order(lambda _: os.getpid(), range(3))
     assert prepare(write_chats(tmp_path / "b.jsonl", 600)).info.sha256 == expected
     with pytest.raises(DataError, match="no role") as caught:
         prepare(write_rows(tmp_path / "c.jsonl", [{"messages": chat(1)}] * 300 + [{"messages": [{"content": "x"}]}]))
     assert caught.value.found == "c.jsonl, line 301"
     with pytest.raises(DataError, match="was killed"):
-        list(workers.map_in_order(os._exit, [1]))
+        list(encoding.map_in_order(os._exit, [1]))
 
 
 @pytest.mark.parametrize(

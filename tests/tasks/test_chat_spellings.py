@@ -15,8 +15,8 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.chats import pair_format
 from trainingkit.data.conversations import detect_layout, read_conversation
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow
 from trainingkit.tasks.chat_samples import ChatEncoder
+from trainingkit.tasks.sample_cache import DroppedRow
 
 TEMPLATE = (
     "{{ tools | tojson if tools }}{% for m in messages %}<|im_start|>{{ m.role }}:"

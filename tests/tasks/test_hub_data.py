@@ -8,7 +8,7 @@ from support.mock_hub import NAME, mock_hub
 from support.pretrained import write_chats
 from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.data.tokenize import BuildOptions, build_tokens
+from trainingkit.data.text.build import BuildOptions, build_tokens
 from trainingkit.trainer.setup.open_data import open_data
 
 

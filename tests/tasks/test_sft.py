@@ -10,7 +10,7 @@ from transformers import AutoTokenizer
 from support.pretrained import CHATML, chat, tiny_chat_model, write_chats, write_rows
 from support.task_oracles import chat_labels
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 
 USER, ANSWER = {"role": "user", "content": "Hi\n\nthere"}, {"role": "assistant", "content": "Yes"}
 FORMATS = {

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from support.task_oracles import MODEL_CLASSES, compare_with_transformers
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.models import MODELS
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.tasks import TASKS

@@ -9,9 +9,9 @@ from support.pretrained import write_chats, write_rows
 from support.task_oracles import picture, sentence, write_data
 from trainingkit.core.errors import DataError, TrainingKitError
 from trainingkit.data import SOURCES
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.loader import Loader
-from trainingkit.data.tokenize import BuildOptions, build_tokens
+from trainingkit.data.text.build import BuildOptions, build_tokens
 
 TEXT = "".join(f"{sentence(number)}\n" for number in range(200))
 

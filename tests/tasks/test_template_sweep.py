@@ -13,9 +13,9 @@ import pytest
 from support.pretrained import tiny_tokenizer
 from trainingkit.data.chats import conversation_format
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import EncodedRow
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.chat_template import with_fixed_date
+from trainingkit.tasks.sample_cache import EncodedRow
 
 FOLDER = Path(importlib.util.find_spec("trl").origin).with_name("chat_templates")
 REPRESENTATIVE = {"deepseek_r1_distill", "gemma4", "glm4moe", "gptoss", "llama3_1", "phi3", "qwen3", "qwen3_5_nothink"}

@@ -7,7 +7,7 @@ from typing import Any
 
 from small_runs import open_alone
 
-from trainingkit.recovery.journal import Cover, Step
+from trainingkit.recovery.journal import Coverage, Step
 from trainingkit.trainer.checkpoint.journal.replay import find_common_state, reconstruct_state
 
 
@@ -22,7 +22,7 @@ def state(batches: int, kept: dict[str, Any], **other: Any) -> dict[str, Any]:
 def taken(tmp_path: Path, before: dict[str, Any], after: dict[int, dict[str, Any]]) -> dict[str, Any]:
     """What rank 1 goes on with."""
     step = Step(9, 1, {}, {}, {rank: {"extra": extra} for rank, extra in after.items()}, {})
-    common = find_common_state(open_alone(tmp_path), Cover((step,), 1, None, (1,)), before)
+    common = find_common_state(open_alone(tmp_path), Coverage((step,), 1, None, (1,)), before)
     return reconstruct_state(before, next(iter(after.values())), common)
 
 

@@ -20,7 +20,7 @@ from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import EventRecord, Record, StartRecord, StepRecord
 from trainingkit.recovery import find
-from trainingkit.recovery.interval import best_interval_s, between_failures_s
+from trainingkit.recovery.snapshots import best_interval_s, between_failures_s
 from trainingkit.trainer.checkpoint.snapshot_interval import (
     AdaptiveSchedule,
     StepSchedule,

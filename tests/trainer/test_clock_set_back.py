@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.core.records import EventRecord, Record, StartRecord
-from trainingkit.recovery.interval import best_interval_s, between_failures_s
+from trainingkit.recovery.snapshots import best_interval_s, between_failures_s
 from trainingkit.trainer.checkpoint.snapshot_interval import failure_history
 
 

@@ -12,7 +12,7 @@ from trainingkit.config.recipe import read_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
 from trainingkit.trainer.export import export_model
 from trainingkit.trainer.loop.evaluate import eval_limit

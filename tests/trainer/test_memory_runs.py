@@ -13,7 +13,7 @@ from torch import nn
 from ranks import Context, Fault, Pool, RankFailed
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.memory import folder_of_run
+from trainingkit.recovery.in_memory import folder_of_run
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 9

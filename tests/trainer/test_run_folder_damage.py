@@ -21,7 +21,7 @@ from ranks import Context, Fault, Pool, RankFailed
 from trainingkit.config.recipe import Recipe, load_recipe, load_run_recipe, save_recipe
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import Found, Snapshots, load_new, manifest, newest_good
+from trainingkit.recovery import Snapshots, SnapshotStatus, load_new, manifest, newest_good
 from trainingkit.recovery.journal import JournalWriter, scan, slots
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.rng import seed_all
@@ -43,7 +43,7 @@ def train(context: Context, folder: str) -> None:
             kit.step(loss_fn, batch)
 
 
-def content(found: Found) -> str:
+def content(found: SnapshotStatus) -> str:
     """A hash over all that the snapshot gives to the ranks that made it."""
     return digest([load_new(found.path, rank=rank, of=rank) for rank in range(RANKS)])
 
@@ -60,7 +60,7 @@ def pristine(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def whole(pristine: Path) -> dict[int, str]:
     """Content by step."""
     places = sorted(RunFolder(pristine).snapshots.glob("step-*"))
-    return {int(path.name[5:]): content(Found(int(path.name[5:]), path, None, RANKS)) for path in places}
+    return {int(path.name[5:]): content(SnapshotStatus(int(path.name[5:]), path, None, RANKS)) for path in places}
 
 
 def newest(run: RunFolder) -> Path:

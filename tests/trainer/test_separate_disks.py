@@ -17,9 +17,9 @@ from ranks import Context, Pool
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import diskspace, find, layout, load_new, newest_good
-from trainingkit.recovery.best import best_snapshot
 from trainingkit.recovery.journal import roll_back
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
+from trainingkit.recovery.reading import best_snapshot
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.rng import seed_all
@@ -140,7 +140,7 @@ def test_a_damaged_copy_is_replaced_from_a_peer(pool: Pool, tmp_path: Path) -> N
 def test_a_kill_between_the_renames_loses_nothing(pool: Pool, tmp_path: Path) -> None:
     train(pool, tmp_path, "ab", stop=5)
     folder = tmp_path / "b/snapshots"
-    layout.published_path(folder, 5).rename(layout.aside(folder, 5, "partial"))
+    layout.published_path(folder, 5).rename(layout.hidden_path(folder, 5, "partial"))
     assert train(pool, tmp_path, "ab") == train(pool, tmp_path, "ss")
 
 

@@ -50,7 +50,7 @@ def data_build(
     from trainingkit.cli.progress import shown
     from trainingkit.core.status import Status
     from trainingkit.core.units import format_bytes, format_count, parse_bytes
-    from trainingkit.data.tokenize import BuildOptions, build_tokens
+    from trainingkit.data.text.build import BuildOptions, build_tokens
 
     n_bytes = parse_bytes(shard_bytes, field="--shard-bytes")
     options = BuildOptions(tokenizer, train_bpe, n_bytes, validation_share, separator, text_column)

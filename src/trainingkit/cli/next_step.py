@@ -44,10 +44,11 @@ def next_step(run: RunFolder, otherwise: str) -> str:
 
 def newest_step(run: RunFolder) -> int | None:
     """Return the step of the latest snapshot whose file names and sizes are complete. Contents are not verified."""
-    from trainingkit.recovery.find_snapshots import judge
-    from trainingkit.recovery.layout import list_snapshot_folders
+    from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 
     complete = (
-        place.step for place in list_snapshot_folders(run.snapshots) if judge(place, contents=False).problem is None
+        place.step
+        for place in list_snapshot_folders(run.snapshots)
+        if verify_snapshot(place, contents=False).problem is None
     )
     return max(complete, default=None)

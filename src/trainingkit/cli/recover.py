@@ -19,7 +19,7 @@ from trainingkit.core.units import format_bytes
 
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder
-    from trainingkit.recovery.journal import Lead, Rollback, Scan, Survey
+    from trainingkit.recovery.journal import RecoveryPoint, Rollback, Scan, Survey
     from trainingkit.trainer.loop.skipped_batches import Span
 
 
@@ -76,7 +76,7 @@ def recover(
 
 def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
     from trainingkit.core.runfolder import RunFolder
-    from trainingkit.recovery.collect import collect_shards
+    from trainingkit.recovery.locate import collect_shards
 
     if not alone:
         raise ConfigError(
@@ -197,7 +197,7 @@ def parse_skip_span(text: str, to_step: int | None) -> Span:
     return first, last
 
 
-def snapshot_for_step(survey: Survey, step: int) -> Lead | None:
+def snapshot_for_step(survey: Survey, step: int) -> RecoveryPoint | None:
     """Return the newest intact snapshot from which `step` can be recovered, or None."""
     good = (lead for lead in survey.leads if lead.found.problem is None)
     return next((lead for lead in good if lead.reaches(step)), None)
@@ -275,7 +275,7 @@ def print_survey(survey: Survey, run: RunFolder) -> None:
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _describe_snapshot(lead: Lead) -> str:
+def _describe_snapshot(lead: RecoveryPoint) -> str:
     snapshot = lead.found
     if snapshot.problem is not None:
         return f"step {snapshot.step}: {'not finished' if snapshot.unfinished else 'damaged'}: {snapshot.problem}"
@@ -292,7 +292,7 @@ def _describe_snapshot(lead: Lead) -> str:
     return f"{intact}; the journal{rank_count} extends to step {lead.end}{without}{_reason_suffix(lead)}"
 
 
-def _reason_suffix(lead: Lead) -> str:
+def _reason_suffix(lead: RecoveryPoint) -> str:
     return f" ({lead.covered.why})" if lead.covered.why else ""
 
 
@@ -325,7 +325,7 @@ def _describe_recoverable_steps(survey: Survey, run: RunFolder) -> list[str]:
     return lines
 
 
-def print_rollback_preview(survey: Survey, lead: Lead, run: RunFolder, step: int, skips: Skips) -> None:
+def print_rollback_preview(survey: Survey, lead: RecoveryPoint, run: RunFolder, step: int, skips: Skips) -> None:
     """Print what a rollback would do."""
     moved = [f"the snapshot of step {each.found.step}" for each in survey.leads if each.found.step > lead.found.step]
     if any(scan.entries and scan.entries[-1].step > step for scan in survey.scans):

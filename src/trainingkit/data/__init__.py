@@ -1,6 +1,6 @@
 """Data sources, a reproducible sample order, and loaders that resume at the exact sample.
 
-Import `Loader` from `trainingkit.data.loader` and `eval_batches` from `trainingkit.data.evaluation`. They are not
+Import `Loader` from `trainingkit.data.loader` and `eval_batches` from `trainingkit.data.batch`. They are not
 re-exported, so that this package does not import torch.
 """
 

@@ -1,15 +1,18 @@
-"""Collate NumPy samples into batches of tensors."""
+"""Read NumPy samples from a source and collate them into batches of tensors.
+
+Training batches come from `trainingkit.data.loader`. Evaluation batches cover a fixed, evenly spaced subset of a
+source, which is divided among the ranks.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
 
 from trainingkit.core.errors import DataError, TrainingKitError
-from trainingkit.data.contract import Source
-from trainingkit.data.padding import Padding
+from trainingkit.data.contract import Padding, Source
 
 Batch = dict[str, torch.Tensor]
 
@@ -79,3 +82,22 @@ def _tensor(name: str, values: list[np.ndarray]) -> torch.Tensor:
             expected="integers, floats or booleans",
             next_step="Turn text and objects into numbers in the data source.",
         ) from error
+
+
+def eval_batches(
+    source: Source, batch_size: int, rank: int = 0, world_size: int = 1, limit: int | None = None
+) -> Iterator[Batch]:
+    """Yield this rank's batches without shuffling. The last one may be smaller, and a rank may get none.
+
+    Args:
+        limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
+    """
+    own = select_indices(len(source), limit)[rank::world_size]
+    for start in range(0, len(own), batch_size):
+        yield gather(source, own[start : start + batch_size])
+
+
+def select_indices(n: int, limit: int | None) -> np.ndarray:
+    """Return min(n, limit) evenly spaced, increasing int64 indices."""
+    count = n if limit is None else min(n, limit)
+    return np.arange(count, dtype=np.int64) * n // max(count, 1)

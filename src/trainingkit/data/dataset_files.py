@@ -15,11 +15,11 @@ from typing import Any, Literal
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
-from trainingkit.data.idx import idx_folder
-from trainingkit.data.imagefolder import SUFFIXES
-from trainingkit.data.manifest import MANIFEST_NAME
+from trainingkit.data.images.folders import IMAGE_SUFFIXES
+from trainingkit.data.images.idx import idx_folder
 from trainingkit.data.rows import Row, is_table, read_rows
-from trainingkit.data.split_names import TRAIN, find_splits
+from trainingkit.data.splits import TRAIN, find_splits
+from trainingkit.data.text.token_folder import MANIFEST_NAME
 
 HEAD_ROWS = 200
 """The number of rows from which the format and the columns are inferred."""
@@ -147,7 +147,7 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
     if root.is_dir() and idx_folder(root) is not None:
         return DatasetFiles(path, "images")
     files = _data_files(path, "data.path")
-    if 2 * sum(file.path.suffix.lower() in SUFFIXES for file in files) > len(files):
+    if 2 * sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files):
         return DatasetFiles(path, "images")
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):

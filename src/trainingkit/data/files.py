@@ -1,12 +1,21 @@
-"""Find the data files that a file name, folder or glob refers to."""
+"""The files of a dataset: find them from a name, folder or glob, open them, and compute their digest.
+
+Compressed files are decompressed transparently. The digest takes bounded time for a dataset of any size.
+"""
 
 from __future__ import annotations
 
+import bz2
 import glob
+import gzip
+import hashlib
+import lzma
 import os
-from collections.abc import Iterable
+import zlib
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO, Any
 
 from trainingkit.core.errors import DataError
 
@@ -152,3 +161,100 @@ def total_bytes(files: Iterable[DataFile]) -> int:
 def files_cache_key(files: Iterable[DataFile]) -> str:
     """Return a cache key made of each file's path, size and modification time."""
     return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)
+
+
+FULL_UP_TO_BYTES = 256 * 10**6
+BLOCK_BYTES = 1 << 16
+SAMPLED_BLOCKS = 4096
+
+
+def digest_files(files: Sequence[DataFile]) -> str:
+    """Return the hex SHA-256 of the files in the given order.
+
+    The digest always covers each file's size and relative POSIX name. If the files total at most 256 MB, each file's
+    content follows its name and size. Otherwise, all names and sizes are followed by 4096 blocks of 64 KiB, evenly
+    spaced over the concatenated files and truncated at file ends. A change between two blocks then goes undetected
+    unless it alters a file's size.
+
+    Raises:
+        DataError: If a file cannot be read.
+    """
+    digest = hashlib.sha256()
+    whole = sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES
+    for file in files:
+        digest.update(f"{file.name}\0{file.n_bytes}\0".encode("utf-8", "surrogateescape"))
+        if whole:
+            _hash_range(digest, file, 0, file.n_bytes)
+    if not whole:
+        for file, start in _sampled_blocks(files):
+            _hash_range(digest, file, start, min(BLOCK_BYTES, file.n_bytes - start))
+    return digest.hexdigest()
+
+
+def sampled_digest_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
+    """Return a note for `DataInfo.notes` if the digest covers only sampled blocks."""
+    if sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES:
+        return ()
+    return (f"sha256 covers names, sizes and {SAMPLED_BLOCKS} evenly spread blocks of {BLOCK_BYTES} bytes.",)
+
+
+def _sampled_blocks(files: Sequence[DataFile]) -> list[tuple[DataFile, int]]:
+    """Return the (file, offset) of each sampled block, in order."""
+    total = sum(file.n_bytes for file in files)
+    places: list[tuple[DataFile, int]] = []
+    remaining = iter(files)
+    file, begin = next(remaining), 0
+    for block in range(SAMPLED_BLOCKS):
+        position = block * (total - BLOCK_BYTES) // (SAMPLED_BLOCKS - 1)
+        while position >= begin + file.n_bytes:
+            begin += file.n_bytes
+            file = next(remaining)
+        places.append((file, position - begin))
+    return places
+
+
+def _hash_range(digest: hashlib._Hash, file: DataFile, start: int, count: int) -> None:
+    try:
+        with open(file.path, "rb") as handle:
+            handle.seek(start)
+            while count > 0 and (block := handle.read(min(count, 1 << 20))):
+                digest.update(block)
+                count -= len(block)
+    except OSError as error:
+        raise DataError(
+            f"A data file cannot be read: {error.strerror}.",
+            field="data.path",
+            found=str(file.path),
+            expected="a readable file",
+            next_step="Check its permissions, or remove it from the folder.",
+        ) from error
+
+
+COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
+"""Magic bytes of the supported compression formats."""
+READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
+"""The exceptions that reading a damaged file can raise."""
+
+
+def compression_format(head: bytes) -> str | None:
+    """Return the compression format of a file that starts with `head`, or None."""
+    return next((name for mark, name in COMPRESSION_MAGIC.items() if head.startswith(mark)), None)
+
+
+def open_decompressed(path: Path) -> IO[bytes]:
+    """Open a file for reading, decompressing it if necessary.
+
+    Raises:
+        OSError: If the file cannot be read.
+        ImportError: If the file is compressed with zstd and pyarrow is not installed.
+    """
+    with open(path, "rb") as handle:
+        kind = compression_format(handle.read(8))
+    openers: dict[str | None, Any] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open, "zstd": _open_zstd}
+    return openers.get(kind, open)(path, "rb")
+
+
+def _open_zstd(path: Path, mode: str) -> Any:
+    import pyarrow
+
+    return pyarrow.CompressedInputStream(pyarrow.OSFile(str(path), mode), "zstd")

@@ -16,7 +16,7 @@ from typing import Any
 
 from trainingkit.core.textfile import SAMPLE, detect_encoding
 from trainingkit.core.units import parse_number
-from trainingkit.data.streams import open_decompressed
+from trainingkit.data.files import open_decompressed
 
 Row = dict[str, Any]
 SAMPLE_ROWS = 100

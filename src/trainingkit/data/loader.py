@@ -1,17 +1,19 @@
-"""An infinite, resumable batch loader that prefetches in threads.
+"""Infinite, resumable batch loaders that prefetch in threads.
 
 Global batch g consists of the positions [g * G, (g + 1) * G) of the sample order, with G = batch_size * world_size.
 Each rank takes a contiguous slice of it: `batch_size` samples, or as many as `deal` assigns. Prefetched batches count
-as consumed only once they are delivered.
+as consumed only once they are delivered. `HostLoader` serves `data.per_host`, where each host reads its own dataset.
 """
 
 from __future__ import annotations
 
+import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 
@@ -19,7 +21,98 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.data.batch import Batch, gather
 from trainingkit.data.contract import Source
 from trainingkit.data.order import SampleOrder
-from trainingkit.data.prefetch import Prefetcher
+
+T = TypeVar("T")
+
+
+@dataclass
+class _PrefetchState(Generic[T]):
+    """State shared with the threads. They do not reference the Prefetcher, so it can be garbage-collected."""
+
+    fetch: Callable[[int], T]
+    depth: int
+    to_start: int = 0
+    to_deliver: int = 0
+    stopped: bool = False
+    ready: dict[int, T] = field(default_factory=dict)
+    failed: dict[int, BaseException] = field(default_factory=dict)
+    changed: threading.Condition = field(default_factory=threading.Condition)
+
+
+class Prefetcher(Generic[T]):
+    """Delivers fetch(0), fetch(1), ... in order, computing them ahead of time in background threads.
+
+    Args:
+        fetch: Computes one item. It is called once per number, from several threads concurrently.
+        threads: The number of threads. With 0, `take` computes each item itself.
+        depth: The maximum number of items that are started but not yet taken. It must be at least 1.
+
+    The threads are daemons. They exit on `close`, or when this object is garbage-collected.
+    """
+
+    def __init__(self, fetch: Callable[[int], T], *, threads: int, depth: int) -> None:
+        self._shared: _PrefetchState[T] = _PrefetchState(fetch, depth)
+        self.threads = [
+            threading.Thread(target=_prefetch_loop, args=(self._shared,), name=f"data-{number}", daemon=True)
+            for number in range(threads)
+        ]
+        for thread in self.threads:
+            thread.start()
+        weakref.finalize(self, _stop, self._shared)
+
+    def take(self) -> T:
+        """Return the next item. If fetching it failed, raise that error now and on every later call."""
+        shared = self._shared
+        if not self.threads:
+            item = shared.fetch(shared.to_deliver)
+            shared.to_deliver += 1
+            return item
+        with shared.changed:
+            assert not shared.stopped, "take() after close()"
+            number = shared.to_deliver
+            shared.changed.wait_for(lambda: number in shared.ready or number in shared.failed)
+            if number in shared.failed:
+                raise shared.failed[number]
+            shared.to_deliver += 1
+            shared.changed.notify_all()
+            return shared.ready.pop(number)
+
+    def close(self) -> None:
+        """Stop the threads and wait for their current items."""
+        _stop(self._shared)
+        for thread in self.threads:
+            thread.join()
+
+
+def _stop(shared: _PrefetchState[T]) -> None:
+    with shared.changed:
+        shared.stopped = True
+        shared.changed.notify_all()
+
+
+def _prefetch_loop(shared: _PrefetchState[T]) -> None:
+    while True:
+        with shared.changed:
+            shared.changed.wait_for(lambda: shared.stopped or shared.to_start < shared.to_deliver + shared.depth)
+            if shared.stopped:
+                return
+            number = shared.to_start
+            shared.to_start += 1
+        _fetch_one(shared, number)
+
+
+def _fetch_one(shared: _PrefetchState[T], number: int) -> None:
+    """Compute one item and store the result or the exception for `take`."""
+    try:
+        item = shared.fetch(number)
+    except BaseException as error:  # `take` re-raises it
+        with shared.changed:
+            shared.failed[number] = error
+            shared.changed.notify_all()
+        return
+    with shared.changed:
+        shared.ready[number] = item
+        shared.changed.notify_all()
 
 
 class Loader:
@@ -213,3 +306,47 @@ def _data_mismatch_error(name: str, found: Any, own: Any) -> DataError:
         expected=str(own),
         next_step="Resume with the data and the seed the run began with, or start a new run.",
     )
+
+
+class HostLoader(Loader):
+    """Divides a host's dataset among that host's ranks only. All ranks take batches of the same size.
+
+    The saved position still counts the samples of all ranks, so it is valid on every host.
+
+    Args:
+        local_rank, local_world_size: This rank's index among the ranks of its host, and their number.
+        options: The remaining arguments of `Loader`.
+    """
+
+    def __init__(self, source: Source, *, local_rank: int, local_world_size: int, **options: Any) -> None:
+        super().__init__(source, **options)
+        self._local_rank = local_rank
+        self._local_world_size = local_world_size
+        self._resized = False
+
+    @property
+    def epoch(self) -> float:
+        """The number of passes over this host's dataset so far."""
+        return self._host_samples() / self.order.n
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a position, which may have been saved by a host whose dataset has another length."""
+        super().load_state_dict({**state_dict, "length": self.order.n})
+        if self._resized:  # each host continues where it was in its own data
+            self._samples = self._samples // state_dict["world_size"] * self.world_size
+
+    def resize_host(self, local_rank: int, local_world_size: int) -> None:
+        """Complete `resize` with this rank's place on its host. Load the position next."""
+        self._local_rank, self._local_world_size, self._resized = local_rank, local_world_size, True
+
+    def _host_samples(self) -> int:
+        return self._samples * self._local_world_size // self.world_size
+
+    def _start(self) -> Prefetcher[Batch]:
+        source, order, size = self.source, self.order, self.batch_size
+        first, stride = self._host_samples() + self._local_rank * size, self._local_world_size * size
+        return Prefetcher(
+            lambda number: gather(source, order.indices(first + number * stride, size)),
+            threads=self.threads,
+            depth=self.depth,
+        )

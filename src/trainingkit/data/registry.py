@@ -1,4 +1,8 @@
-"""The registry of data sources: a new kind of data is a new file in `trainingkit.data.sources`."""
+"""The registry of data sources, and the base classes of their settings.
+
+A new kind of data is a new file in `trainingkit.data.sources`. It subclasses `DataSection`, `FileSection` if it reads
+files, or `HubDatasetSection` if its `path` may also name a dataset on the Hugging Face Hub.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,14 @@ from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field
 
+from trainingkit.core import hub
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import user_path
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
 from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import digest_files
-from trainingkit.data.files import DataFile
+from trainingkit.data.files import DataFile, digest_files
+from trainingkit.data.rows import is_table
 
 
 class DataSection(Section):
@@ -76,3 +83,57 @@ class FileSection(DataSection):
 
 
 SOURCES: Registry[type[DataSection]] = Registry("data source", "trainingkit.data.sources")
+
+
+class HubDatasetSection(FileSection):
+    """A local path or a Hub dataset. Its files are downloaded as they are; dataset scripts never run."""
+
+    revision: str | None = Field(default=None, description="branch, tag or commit of a Hub dataset; a run records it")
+    validation_revision: str | None = Field(default=None, description="like `revision`, for `validation_path`")
+    subset: str | None = Field(default=None, description="read only this subfolder, such as one configuration")
+
+    def pinned(self) -> Self:
+        """Return these settings with the revision of a Hub dataset resolved to a commit."""
+        commits: dict[str, str | None] = {}
+        if _is_on_hub(self.path, self.revision) and not hub.is_commit(self.revision):
+            commits["revision"] = self._download().commit
+        if not hub.is_commit(self.validation_revision) and (validation := self._download_validation()):
+            commits["validation_revision"] = validation.commit
+        return self.model_copy(update=commits)
+
+    def local_validation_path(self) -> str | None:
+        """Return the location of `validation_path` on this machine, downloading a Hub dataset if necessary."""
+        resolved = self._download_validation()
+        return str(resolved.path) if resolved else self.validation_path
+
+    def local_path(self) -> str:
+        """Return the location of the data on this machine, downloading a Hub dataset if necessary."""
+        if _is_on_hub(self.path, self.revision):
+            return str(self._download().path / (self.subset or ""))
+        if self.revision is not None:
+            raise ConfigError(
+                "`data.revision` applies only to a dataset on the Hub.",
+                field="data.revision",
+                found=f"{self.revision!r} with the local path {self.path}",
+                next_step="Remove data.revision, or set data.path to OWNER/NAME.",
+            )
+        return str(Path(self.path) / self.subset) if self.subset else self.path
+
+    def _download_validation(self) -> hub.ResolvedSource | None:
+        # The path may be replaced by a local one on resume, so a recorded revision does not make it a Hub name.
+        name, revision = self.validation_path, self.validation_revision
+        if name is None or not _is_on_hub(name, None):
+            return None
+        return hub.resolve(name, field="data.validation_path", revision=revision, files=["*"], repo_type="dataset")
+
+    def _download(self) -> hub.ResolvedSource:
+        files = [f"{self.subset}/*" if self.subset else "*"]
+        return hub.resolve(self.path, field="data.path", revision=self.revision, files=files, repo_type="dataset")
+
+
+def _is_on_hub(name: str, revision: str | None) -> bool:
+    if not hub.is_hub_name(name, revision):
+        return False
+    # A mistyped local path such as data/chats.jsonl must be reported as missing, not looked up on the Hub.
+    path = user_path(name)
+    return revision is not None or not (path.parent.exists() or is_table(path) or path.suffix == ".txt")

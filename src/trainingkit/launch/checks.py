@@ -14,7 +14,7 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.memory import left_in_memory
+from trainingkit.recovery.in_memory import left_in_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
 

@@ -16,8 +16,8 @@ from torch import nn
 
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import materialize_parameter
-from trainingkit.models.hffolder import read_config
 from trainingkit.models.lora import to_peft_model
+from trainingkit.models.model_folder import read_config
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 ADAPTER_CONFIG = "adapter_config.json"

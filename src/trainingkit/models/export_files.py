@@ -16,8 +16,7 @@ from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.logging import LOG
-from trainingkit.models.hffolder import read_config
-from trainingkit.models.weights import OTHER_SUFFIXES, PARTIAL_DOWNLOAD_SUFFIXES
+from trainingkit.models.model_folder import OTHER_SUFFIXES, PARTIAL_DOWNLOAD_SUFFIXES, read_config
 
 CONFIG = "config.json"
 GENERATION_CONFIG = "generation_config.json"

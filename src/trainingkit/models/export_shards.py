@@ -22,7 +22,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from trainingkit.models.deferred import DeferredTensor, values_of
-from trainingkit.models.weights import INDEX, SINGLE, weight_files
+from trainingkit.models.model_folder import WEIGHTS_FILE, WEIGHTS_INDEX, weight_files
 
 SHARD_BYTES = 1_000_000_000
 """The target size of a file. A block is never split, because transformers may fuse its tensors when saving."""
@@ -144,7 +144,7 @@ def save_weights(
     shards = _fill_shards([*blocks.values(), *({(False, name): value} for name, value in copied.items())])
     weight_map, total = {}, 0
     for number, shard in enumerate(shards, 1):
-        file = SINGLE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        file = WEIGHTS_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
         if len(shards) > 1:
             notify(f"Writing {file}")
         sizes = _write_shard(model, shard, layout, folder / file)
@@ -153,7 +153,7 @@ def save_weights(
     if len(shards) > 1:
         parameters = model.num_parameters() + sum(value.numel() for value in copied.values())
         index = {"metadata": {"total_parameters": parameters, "total_size": total}, "weight_map": weight_map}
-        (folder / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+        (folder / WEIGHTS_INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def _write_shard(model: Any, shard: dict[tuple[bool, str], Tensor], layout: Layout, path: Path) -> dict[str, int]:

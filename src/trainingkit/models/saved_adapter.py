@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
-from trainingkit.models.weights import ADAPTER, check_weight_file
+from trainingkit.models.model_folder import ADAPTER_WEIGHTS, check_weight_file
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -42,16 +42,16 @@ class SavedAdapter:
         Raises:
             ModelError: If the files are missing or damaged, or are not those of a supported LoRA adapter.
         """
-        source = hub.resolve(name, field="lora.adapter", revision=revision, files=(CONFIG, ADAPTER))
+        source = hub.resolve(name, field="lora.adapter", revision=revision, files=(CONFIG, ADAPTER_WEIGHTS))
         try:
             settings = dict(json.loads((source.path / CONFIG).read_bytes()))
-            check_weight_file(source.path / ADAPTER)
+            check_weight_file(source.path / ADAPTER_WEIGHTS)
         except (OSError, ValueError, TypeError, RecursionError, ModelError) as error:
             raise ModelError(
                 "This is not a complete peft adapter.",
                 field="lora.adapter",
                 found=f"{name}: {error.found if isinstance(error, ModelError) else error}",
-                expected=f"a folder or Hub repository with {CONFIG} and {ADAPTER}",
+                expected=f"a folder or Hub repository with {CONFIG} and {ADAPTER_WEIGHTS}",
                 next_step="Check the path. To get a run's adapter, use `trainingkit export RUN FOLDER`.",
             ) from error
         adapter = cls(name, source.path, source.commit, settings)
@@ -151,7 +151,7 @@ class SavedAdapter:
         """Return the tensors of the adapters and token rows, or else all other tensors."""
         from safetensors import safe_open
 
-        with safe_open(self.folder / ADAPTER, framework="pt", backend="pread") as file:
+        with safe_open(self.folder / ADAPTER_WEIGHTS, framework="pt", backend="pread") as file:
             keys = [key for key in file.offset_keys() if (".lora_" in key or "trainable_tokens" in key) == adapters]
             return {key: file.get_tensor(key) for key in keys}
 

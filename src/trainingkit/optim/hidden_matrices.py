@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from trainingkit.models.inputs_outputs import embeddings, head, parameter_ids
+from trainingkit.models.parameters import embeddings, head, parameter_ids
 
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 """Layers with weights of shape [out, in, ...]. Transposed convolutions start with `in`, so AdamW updates them."""

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from trainingkit.models.stand_ins import parameter_of
+from trainingkit.models.parameters import parameter_of
 from trainingkit.optim.matrix_layout import PLAIN, Layout
 from trainingkit.optim.newton_schulz import by_gram, iterated
 from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, cut_of, is_dtensor, own_part

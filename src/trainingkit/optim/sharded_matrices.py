@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from trainingkit.models.stand_ins import parameter_of
+from trainingkit.models.parameters import parameter_of
 
 Work = Callable[[Sequence[int], Sequence[Tensor]], Sequence[Tensor]]
 """Maps indexes and their full tensors to tensors of the same shapes."""

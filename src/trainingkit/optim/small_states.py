@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.models.stand_ins import parameter_of
+from trainingkit.models.parameters import parameter_of
 from trainingkit.optim import adamw_bytes, adamw_gpu
 from trainingkit.optim.state_bytes import SQUARES, decode, encode, room
 

@@ -59,7 +59,7 @@ def possible_meshes(ranks: int, *, expert: int = 1) -> Iterator[Degrees]:
             yield Degrees(replicate=replicate, pipeline=pipeline, shard=shard, tensor=tensor, expert=expert)
 
 
-def distance(one: Degrees, other: Degrees) -> float:
+def mesh_distance(one: Degrees, other: Degrees) -> float:
     """Return the sum over all axes of the absolute log2 ratio between two meshes' degrees."""
     pairs = zip(asdict(one).values(), asdict(other).values(), strict=True)
     return sum(abs(math.log2(a / b)) for a, b in pairs)

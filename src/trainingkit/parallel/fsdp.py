@@ -1,22 +1,29 @@
-"""Apply FSDP2 to a model block by block, and choose the dtypes in which parameters are gathered and reduced."""
+"""Apply FSDP2 to a model block by block, and choose the dtypes in which parameters are gathered and reduced.
+
+All shard ranks must take part in every forward pass. `repeat_last_batch` keeps them in step when they have different
+numbers of batches.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import safetensors.torch
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json
 from trainingkit.compat.distributed import tree_flatten, tree_unflatten
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk
 from trainingkit.parallel.tensor import shard_experts
 from trainingkit.precision.frozen_base import has_bf16_base
+from trainingkit.recovery import attach_tensors, detach_tensors
 
 
 @dataclass(frozen=True)
@@ -106,3 +113,35 @@ def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
             leaves[index] = leaf.clone()
             return tree_unflatten(leaves, structure)
     return output
+
+
+_END = object()
+
+
+def repeat_last_batch(batches: Iterable[Any], group: dist.ProcessGroup) -> Iterator[tuple[Any, bool]]:
+    """Yield each batch and whether it counts. A rank that runs out repeats a batch, which does not count.
+
+    All ranks of the group must exhaust the iterator.
+    """
+    iterator, last = iter(batches), _END
+    while True:
+        batch = next(iterator, _END)
+        rank_counts = torch.tensor([batch is not _END, batch is not _END or last is not _END], dtype=torch.int64)
+        dist.all_reduce(rank_counts, group=group)
+        if not rank_counts[0]:
+            return
+        if rank_counts[1] < dist.get_world_size(group):
+            borrowed = _broadcast_first_batch(batch, group)
+            last = last if last is not _END else borrowed
+        last = last if batch is _END else batch
+        yield last, batch is not _END
+
+
+def _broadcast_first_batch(batch: Any, group: dist.ProcessGroup) -> Any:
+    """Return the batch of the first rank that has one, for ranks that have had none."""
+    source = all_gather_json(batch is not _END, group).index(True)
+    tensors, structure = detach_tensors(batch if dist.get_rank(group) == source else {}, "batch")
+    payload = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
+    structure, size = broadcast_json([structure, len(payload)], group, src=source)
+    payload = broadcast_bytes(payload, group, src=source, max_bytes=size)
+    return attach_tensors(structure, safetensors.torch.load(payload))

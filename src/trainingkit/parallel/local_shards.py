@@ -14,9 +14,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from trainingkit.models.inputs_outputs import EndParts, embeddings, head, parameter_ids
-from trainingkit.models.stand_ins import stand_in
-from trainingkit.recovery.dtensors import own_part, part_like
+from trainingkit.models.parameters import EmbeddingOrHeadShards, embeddings, head, mark_proxy, parameter_ids
+from trainingkit.recovery.dtensors import dtensor_like, local_shard
 
 
 class LocalShards(nn.Module):
@@ -45,10 +44,14 @@ class LocalShards(nn.Module):
         for name, parameter in parameters.items():
             part = parameter
             if isinstance(parameter, DTensor) or parameter in replicated:
-                part = stand_in(nn.Parameter(own_part(parameter), requires_grad=parameter.requires_grad), parameter)
+                part = mark_proxy(
+                    nn.Parameter(local_shard(parameter), requires_grad=parameter.requires_grad), parameter
+                )
                 self._parameter_of_shard[part] = parameter
             owner, _, leaf = name.rpartition(".")
-            _ensure_submodule(self, owner, EndParts if name in ends else nn.Module).register_parameter(leaf, part)
+            _ensure_submodule(self, owner, EmbeddingOrHeadShards if name in ends else nn.Module).register_parameter(
+                leaf, part
+            )
         for name, buffer in buffers.items():
             owner, _, leaf = name.rpartition(".")
             _ensure_submodule(self, owner).register_buffer(leaf, buffer)
@@ -73,7 +76,7 @@ class LocalShards(nn.Module):
     def refresh_views(self) -> None:
         """Point each shard at its parameter's current memory, which FSDP may move in the first forward pass."""
         for part, parameter in self._parameter_of_shard.items():
-            part.data = own_part(parameter)
+            part.data = local_shard(parameter)
 
     def take_gradients(self) -> None:
         """Set each shard's gradient from its parameter's gradient."""
@@ -87,7 +90,7 @@ class LocalShards(nn.Module):
             return
         gradient: Any = spread.grad
         if isinstance(gradient, DTensor):  # a tensor-parallel gradient may have other placements
-            gradient = own_part(gradient.redistribute(spread.device_mesh, spread.placements))
+            gradient = local_shard(gradient.redistribute(spread.device_mesh, spread.placements))
         part.grad = gradient
 
     def write_back_gradients(self) -> None:
@@ -96,15 +99,15 @@ class LocalShards(nn.Module):
             if part.grad is None or not isinstance(parameter, DTensor):
                 continue
             if parameter.grad is None:
-                parameter.grad = part_like(part.grad, parameter)
-            elif own_part(parameter.grad).data_ptr() != part.grad.data_ptr():
-                own_part(parameter.grad).copy_(part.grad)
+                parameter.grad = dtensor_like(part.grad, parameter)
+            elif local_shard(parameter.grad).data_ptr() != part.grad.data_ptr():
+                local_shard(parameter.grad).copy_(part.grad)
 
     def share_gradients(self) -> None:
         """Make each parameter's gradient a view of its shard's gradient, which DDP has moved into a bucket."""
         for part, parameter in self._parameter_of_shard.items():
             if part.grad is not None:
-                parameter.grad = part_like(part.grad, parameter) if isinstance(parameter, DTensor) else part.grad
+                parameter.grad = dtensor_like(part.grad, parameter) if isinstance(parameter, DTensor) else part.grad
 
     def replace_optimizer_params(self, optimizer: Optimizer) -> None:
         """Replace the parameters of a new optimizer with their local shards."""

@@ -13,10 +13,9 @@ from typing import Any
 
 import torch
 
-from trainingkit.parallel.early_exchange import EarlyExchange
+from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.pipeline import Pipeline
-from trainingkit.parallel.placing import ParallelModel
-from trainingkit.parallel.replica_sync import ReplicaSync
+from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
 from trainingkit.sync.contract import Sync, clip_to_norm
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 

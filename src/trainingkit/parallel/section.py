@@ -10,7 +10,7 @@ from pydantic import Field, field_validator
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
-from trainingkit.parallel.degrees import Degrees, distance, possible_meshes
+from trainingkit.parallel.degrees import Degrees, mesh_distance, possible_meshes
 from trainingkit.planner.schedule import trained_schedules
 
 MAX_SUGGESTIONS = 3
@@ -119,7 +119,7 @@ def _invalid_mesh_error(
     found: str, expected: str, wanted: Degrees, ranks: int, fits: Callable[[Degrees], bool]
 ) -> ConfigError:
     meshes = [other for other in possible_meshes(ranks, expert=wanted.expert) if fits(other)]
-    nearest = sorted(meshes, key=lambda other: distance(wanted, other))[:MAX_SUGGESTIONS]
+    nearest = sorted(meshes, key=lambda other: mesh_distance(wanted, other))[:MAX_SUGGESTIONS]
     return ConfigError(
         "The parallel degrees do not form a valid mesh.",
         field="parallel",

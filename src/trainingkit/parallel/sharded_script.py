@@ -25,11 +25,10 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
 from trainingkit.compat.distributed import current_backward, root_mesh
 from trainingkit.core.errors import ConfigError
-from trainingkit.parallel.early_exchange import EarlyExchange
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
-from trainingkit.parallel.replica_sync import ReplicaSync
+from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
 from trainingkit.parallel.weighted_shards import scale_reductions
-from trainingkit.recovery.dtensors import own_part
+from trainingkit.recovery.dtensors import local_shard
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
@@ -298,7 +297,7 @@ class ShardOptimizerView:
 
 
 def _part(value: Any) -> Any:
-    return own_part(value) if isinstance(value, torch.Tensor) else value
+    return local_shard(value) if isinstance(value, torch.Tensor) else value
 
 
 def _group(replicas: Replicas) -> dist.ProcessGroup:

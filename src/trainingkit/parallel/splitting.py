@@ -11,18 +11,22 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
-from trainingkit.models.facts import describe_model
+from trainingkit.models.summary import describe_model
 from trainingkit.optim.hidden_matrices import hidden_matrices
-from trainingkit.parallel.blocks import check_chain, count_parameters, model_blocks, outline_model, trace_loss
-from trainingkit.parallel.cutting import cut
+from trainingkit.parallel.blocks import (
+    check_chain,
+    check_side_paths,
+    count_parameters,
+    model_blocks,
+    outline_model,
+    trace_loss,
+)
 from trainingkit.parallel.local_shards import embedding_and_head_names
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.micro_batch_weights import Denominator, Weigh, Weighting
-from trainingkit.parallel.pipeline import Pipeline
-from trainingkit.parallel.schedules import SCHEDULES
-from trainingkit.parallel.side_paths import check_side_paths
+from trainingkit.parallel.pipeline import Denominator, Pipeline, Weigh, Weighting
 from trainingkit.parallel.stage import Stage, has_router_loss
-from trainingkit.parallel.stage_cut import StagePartition
+from trainingkit.parallel.stage_partition import StagePartition
+from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
 from trainingkit.parallel.tensor import apply_parallel_plans
 from trainingkit.precision.by_measurement import hidden_linear_layers
 
@@ -109,7 +113,7 @@ def split_model(
         return SplitModel(model, mesh, [chunk(model, model)], experts, names, ends, facts)
 
     assert sample is not None
-    stages = cut(
+    stages = plan_stages(
         model,
         outline,
         schedule,

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 from torch import nn
 
-from trainingkit.models.inputs_outputs import embeddings, head
+from trainingkit.models.parameters import embeddings, head
 from trainingkit.precision.device_formats import FormatOption
 from trainingkit.precision.formats import FORMATS
 from trainingkit.precision.operands import UNKNOWN, OperandSamples, RoundingStats

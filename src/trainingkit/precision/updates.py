@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.kernels.reference.draws import draws
-from trainingkit.models.stand_ins import parameter_of, stand_in
+from trainingkit.models.parameters import mark_proxy, parameter_of
 
 CHUNK = 1 << 24
 SAMPLED_EVERY, SAMPLES, ELEMENTS = 16, 4, 4096
@@ -197,7 +197,7 @@ def _bf16_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
 
 def _fp32_copy(parameter: nn.Parameter) -> torch.Tensor:
     assert parameter.grad is not None
-    copy = stand_in(parameter.detach().float(), parameter)
+    copy = mark_proxy(parameter.detach().float(), parameter)
     copy.grad = parameter.grad.float()
     return copy
 

@@ -13,14 +13,14 @@
     {'epoch': 1}
 """
 
-from trainingkit.recovery.find_snapshots import Found, find, newest_good
-from trainingkit.recovery.modelstate import restore_training, training_tensors
+from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors
+from trainingkit.recovery.layout import SnapshotStatus, find, newest_good
 from trainingkit.recovery.reading import load, load_new, read_shared, read_states
 from trainingkit.recovery.snapshots import Snapshots
-from trainingkit.recovery.treestate import attach_tensors, detach_tensors
+from trainingkit.recovery.training_state import restore_training, training_tensors
 
 __all__ = [
-    "Found",
+    "SnapshotStatus",
     "Snapshots",
     "attach_tensors",
     "detach_tensors",

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 
-def own_part(tensor: Tensor) -> Tensor:
+def local_shard(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or a plain tensor as it is, detached."""
     part = tensor.to_local() if isinstance(tensor, DTensor) else tensor
     return part.detach()
@@ -22,13 +22,13 @@ def shard_offsets(tensor: Tensor) -> tuple[int, ...]:
     return (0,) * tensor.dim()
 
 
-def own_bytes(tensors: Iterable[Tensor]) -> int:
+def local_bytes(tensors: Iterable[Tensor]) -> int:
     """Return the bytes that the tensors occupy on this rank. `DTensor.nbytes` would count all ranks."""
-    parts = map(own_part, tensors)
+    parts = map(local_shard, tensors)
     return sum(part.numel() * part.element_size() for part in parts)
 
 
-def part_like(own: Tensor, spread: DTensor) -> DTensor:
+def dtensor_like(own: Tensor, spread: DTensor) -> DTensor:
     """Wrap the shard `own` in a DTensor with the placement of `spread`.
 
     Unlike `DTensor.from_local`, this does not move the shard to the mesh's device.

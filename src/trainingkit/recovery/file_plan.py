@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.recovery import store
-from trainingkit.recovery.index import FROZEN, MODEL, PER_RANK, STATE
-from trainingkit.recovery.tensor_stream import TensorStream
+from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE
+from trainingkit.recovery.store import TensorStream
 
 HEADER_BYTES = 256
 """A generous estimate of one tensor's entry in a safetensors header."""

@@ -1,8 +1,9 @@
-"""Encode state as JSON losslessly, preserving types and the bits of floats.
+"""Encode nested state as JSON losslessly, preserving types and the bits of floats.
 
 JSON has no tuples, bytes, non-finite floats or non-string keys. Each is written as an object with one tagged key:
 `$tuple` holds a list, `$bytes` and `$float` (8 bytes, big-endian) hold hex digits, and `$dict` holds key-value pairs.
 Nothing is pickled: any other type (tensors, arrays, sets, objects) raises an error that names the value's path.
+`detach_tensors` takes the tensors out of a state first, and `attach_tensors` puts them back.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import math
 import struct
 from collections.abc import Mapping
 from typing import Any
+
+from torch import Tensor
 
 from trainingkit.core.errors import CheckpointError
 
@@ -101,3 +104,50 @@ _DECODERS = {
     "$float": lambda digits: struct.unpack(">d", bytes.fromhex(digits))[0],
     "$dict": lambda pairs: {_decode(key): _decode(item) for key, item in pairs},
 }
+
+TENSOR_PLACEHOLDER = "$tensor"
+"""Key of the placeholder that replaces a tensor."""
+
+
+def detach_tensors(state: Any, prefix: str) -> tuple[dict[str, Tensor], Any]:
+    """Return a state's tensors, named `prefix/key/...`, and the state with placeholders for them.
+
+    Args:
+        state: Nested dicts, lists and tuples of plain values and tensors. Keys must be strings other than `TENSOR_PLACEHOLDER`.
+
+    Raises:
+        CheckpointError: If two tensors would get the same name, because a key contains a slash or is not a string.
+    """
+    tensors: dict[str, Tensor] = {}
+    return tensors, _detach(state, prefix, tensors)
+
+
+def _detach(value: Any, name: str, tensors: dict[str, Tensor]) -> Any:
+    """Move tensors into `tensors`. A recursive closure would keep them alive until the next garbage collection."""
+    if isinstance(value, Tensor):
+        if name in tensors:
+            raise CheckpointError(
+                "Two tensors of a state have the same name.",
+                field=name,
+                found="keys that are identical when joined by '/'",
+                expected="another path for each tensor",
+                next_step="Rename a key.",
+            )
+        tensors[name] = value
+        return {TENSOR_PLACEHOLDER: name}
+    if isinstance(value, Mapping):
+        return {key: _detach(item, f"{name}/{key}", tensors) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)([_detach(item, f"{name}/{index}", tensors) for index, item in enumerate(value)])
+    return value
+
+
+def attach_tensors(plain: Any, tensors: Mapping[str, Tensor]) -> Any:
+    """Replace the placeholders from `detach_tensors` with their tensors."""
+    if isinstance(plain, Mapping):
+        if set(plain) == {TENSOR_PLACEHOLDER}:
+            return tensors[plain[TENSOR_PLACEHOLDER]]
+        return {key: attach_tensors(item, tensors) for key, item in plain.items()}
+    if isinstance(plain, (list, tuple)):
+        return type(plain)([attach_tensors(item, tensors) for item in plain])
+    return plain

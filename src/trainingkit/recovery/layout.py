@@ -1,19 +1,26 @@
-"""Folder names of snapshots, and renames between them that are safe against a crash at any point.
+"""The snapshot folders of a run: how they are named, listed, verified and pruned.
 
-step-00000120/             published: it was complete when it was renamed
-.step-00000120.partial/    being written, or interrupted; never read
-.step-00000120.replaced/   complete, moved aside for a new snapshot of the same step; still readable
-.step-00000120.removed/    being deleted; never read
+The name of a folder shows its state. The renames between these names are safe against a crash at any point.
+
+    step-00000120/             published: it was complete when it was renamed
+    .step-00000120.partial/    being written, or interrupted; never read
+    .step-00000120.replaced/   complete, moved aside for a new snapshot of the same step; still readable
+    .step-00000120.removed/    being deleted; never read
+
+Only a disk's leader prunes old snapshots, and only once a new one is durable.
 """
 
 from __future__ import annotations
 
 import re
 import shutil
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core.files import fsync_folder
+from trainingkit.recovery import manifest
+from trainingkit.recovery.manifest import MANIFEST, BadManifest, Manifest
 
 _NAME = re.compile(r"(?:step-(\d{8,})|\.step-(\d{8,})\.(partial|replaced|removed))")
 PUBLISHED = "published"
@@ -21,7 +28,7 @@ _KIND_ORDER = {PUBLISHED: 0, "replaced": 1, "partial": 2, "removed": 3}
 
 
 @dataclass(frozen=True)
-class Place:
+class SnapshotFolder:
     """One folder below the snapshots folder; `kind` is "published", "replaced", "partial" or "removed"."""
 
     step: int
@@ -40,18 +47,18 @@ def published_path(folder: Path, step: int) -> Path:
     return folder / f"step-{step:08d}"
 
 
-def aside(folder: Path, step: int, kind: str) -> Path:
+def hidden_path(folder: Path, step: int, kind: str) -> Path:
     """Return the path of a "partial", "replaced" or "removed" snapshot of `step`."""
     return folder / f".step-{step:08d}.{kind}"
 
 
-def list_snapshot_folders(folder: Path) -> list[Place]:
+def list_snapshot_folders(folder: Path) -> list[SnapshotFolder]:
     """List all snapshot folders by name, newest step first, and within a step the published one first."""
-    found: list[Place] = []
+    found: list[SnapshotFolder] = []
     for path in folder.iterdir() if folder.is_dir() else ():
         match = _NAME.fullmatch(path.name)
         if match and path.is_dir():
-            found.append(Place(int(match[1] or match[2]), match[3] or PUBLISHED, path))
+            found.append(SnapshotFolder(int(match[1] or match[2]), match[3] or PUBLISHED, path))
     return sorted(found, key=lambda place: (-place.step, _KIND_ORDER[place.kind]))
 
 
@@ -65,7 +72,7 @@ def published_paths(folder: Path) -> list[Path]:
 
 def begin(folder: Path, step: int) -> Path:
     """Create the partial folder for `step`. Raise OSError if it already exists."""
-    partial = aside(folder, step, "partial")
+    partial = hidden_path(folder, step, "partial")
     partial.mkdir()
     fsync_folder(folder)
     return partial
@@ -73,7 +80,7 @@ def begin(folder: Path, step: int) -> Path:
 
 def discard(folder: Path, step: int) -> None:
     """Delete the partial folder of `step`, if there is one."""
-    partial = aside(folder, step, "partial")
+    partial = hidden_path(folder, step, "partial")
     if partial.exists():
         shutil.rmtree(partial)
 
@@ -87,7 +94,7 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
     """
     final = published_path(folder, step)
     if final.exists():
-        replaced = aside(folder, step, "replaced")
+        replaced = hidden_path(folder, step, "replaced")
         if not old_is_good:
             remove(folder, step, final)
         else:
@@ -95,16 +102,149 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
                 remove(folder, step, replaced)
             final.rename(replaced)
             fsync_folder(folder)
-    aside(folder, step, "partial").rename(final)
+    hidden_path(folder, step, "partial").rename(final)
     fsync_folder(folder)
     return final
 
 
 def remove(folder: Path, step: int, path: Path) -> None:
     """Delete a snapshot folder. It is renamed first, so that an interrupted deletion does not look like damage."""
-    trash = aside(folder, step, "removed")
+    trash = hidden_path(folder, step, "removed")
     if trash.exists():
         shutil.rmtree(trash)
     if path != trash:
         path.rename(trash)
         shutil.rmtree(trash)
+
+
+_RANK_FILE = re.compile(r"rank-(\d+)\.json")
+
+
+@dataclass(frozen=True)
+class SnapshotStatus:
+    """The result of verifying one snapshot.
+
+    Args:
+        step: The number of steps committed when it was taken, parsed from the folder name.
+        path: The snapshot's folder.
+        problem: How a file differs from the manifest, or None if all files match.
+        world_size: The number of ranks that wrote it, or None if the manifest cannot be read.
+        unfinished: Whether the snapshot is still being written or its write was interrupted.
+    """
+
+    step: int
+    path: Path
+    problem: str | None
+    world_size: int | None = None
+    unfinished: bool = False
+
+
+def find(folder: Path) -> list[SnapshotStatus]:
+    """Verify and return all snapshots in `folder`, newest first.
+
+    A snapshot that is still being written, or whose write was interrupted, is listed with that as its problem.
+    """
+    return list(_verify_all(folder))
+
+
+def newest_good(folder: Path) -> tuple[SnapshotStatus | None, list[SnapshotStatus]]:
+    """Return the newest intact snapshot, and the newer ones that are damaged or unfinished."""
+    skipped: list[SnapshotStatus] = []
+    for found in _verify_all(folder):
+        if found.problem is None:
+            return found, skipped
+        skipped.append(found)
+    return None, skipped
+
+
+def verify_snapshot(place: SnapshotFolder, *, contents: bool = True) -> SnapshotStatus:
+    """Verify one snapshot folder. With `contents=False`, compare only file names and sizes."""
+    if place.kind == "partial":
+        return SnapshotStatus(
+            place.step, place.path, "it is being written, or its writing was cut short", unfinished=True
+        )
+    try:
+        listed = manifest.read(place.path)
+    except BadManifest as error:
+        return SnapshotStatus(place.step, place.path, f"{manifest.MANIFEST}: {error}")
+    invalid = manifest_problem(place.path, listed)
+    if invalid is not None:
+        return SnapshotStatus(place.step, place.path, invalid)
+    problem = manifest.mismatch(place.path, listed, checksums_of=None if contents else set())
+    return SnapshotStatus(place.step, place.path, problem, listed.world_size)
+
+
+def _verify_all(folder: Path) -> Iterator[SnapshotStatus]:
+    return (verify_snapshot(place) for place in list_snapshot_folders(folder) if place.kind != "removed")
+
+
+def manifest_problem(path: Path, listed: Manifest) -> str | None:
+    """Check that a manifest has the folder's step and one state per rank. Return the problem, or None."""
+    step = step_of(path)
+    if step is not None and listed.step != step:
+        return f"{MANIFEST} belongs to another snapshot: found step {listed.step}, expected {step}"
+    ranks = sorted(int(match[1]) for name in listed.files if (match := _RANK_FILE.fullmatch(name)))
+    if ranks == list(range(listed.world_size)):
+        return None
+    found = ", ".join(map(str, ranks)) or "none"
+    return f"{MANIFEST} says {listed.world_size} ranks: found the state of ranks {found}, expected one of each"
+
+
+@dataclass(frozen=True)
+class RemovedSnapshot:
+    """A folder that was deleted, and why."""
+
+    step: int
+    path: Path
+    reason: str
+
+
+def prune(
+    folder: Path, *, keep: int, just_written: int, distrusted: Collection[Path] = (), best: Sequence[int] = ()
+) -> list[RemovedSnapshot]:
+    """Delete the snapshots that are no longer needed.
+
+    These are intact snapshots beyond the newest `keep`, earlier versions of a step, and damaged or unfinished snapshots
+    that are not newer than the newest intact one.
+
+    The snapshot of step `just_written` has just been verified, so it counts as intact and is kept regardless of `keep`.
+    For the others, only the manifest, file names and sizes are checked, to avoid rereading them at every save. Folders
+    in `distrusted` have failed a full verification. The first intact snapshot among the steps in `best` is also kept.
+
+    Raises:
+        OSError: If a folder cannot be removed.
+    """
+    removed: list[RemovedSnapshot] = []
+    for place, reason in _find_unneeded_folders(list_snapshot_folders(folder), keep, just_written, distrusted, best):
+        remove(folder, place.step, place.path)
+        removed.append(RemovedSnapshot(place.step, place.path, reason))
+    return removed
+
+
+def _find_unneeded_folders(
+    places: list[SnapshotFolder], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
+) -> Iterator[tuple[SnapshotFolder, str]]:
+    faults = {place: _find_problem(place, just_written, distrusted) for place in places}
+    good = sorted({place.step for place, fault in faults.items() if fault is None}, reverse=True)
+    kept = {*good[:keep], just_written, next((step for step in best if step in good), just_written)}
+    seen: set[int] = set()
+    for place, fault in faults.items():
+        if fault is not None:
+            if place.kind == "removed" or place.step <= good[0]:
+                yield place, f"damaged: {fault}"
+        elif place.step not in kept:
+            yield place, f"older than the newest {keep}"
+        elif place.step in seen:
+            yield place, "replaced by a later snapshot of the same step"
+        else:
+            seen.add(place.step)
+
+
+def _find_problem(place: SnapshotFolder, just_written: int, distrusted: Collection[Path]) -> str | None:
+    if place.kind == "removed":
+        return "its removal was cut short"
+    if place.kind == PUBLISHED and place.step == just_written:
+        return None
+    if place.path in distrusted:
+        return "its contents have changed"
+    return verify_snapshot(place, contents=False).problem

@@ -1,33 +1,107 @@
-"""Find a snapshot across the disks of a job, and copy to each disk the files that its ranks need."""
+"""Snapshots whose files are spread over the disks of several hosts.
+
+In a running job, `locate` finds the newest snapshot that the disks together can restore, and each disk fetches the
+files that its ranks need. Copies show a progress bar, and have no timeout while data flows. After a run,
+`collect_shards` gathers the shards from copies of the other hosts' run folders.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping
+import mmap
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+import torch
 from torch import Tensor
+from torch.distributed import ProcessGroup
 
-from trainingkit.core.errors import CheckpointError
+from trainingkit.cluster.transfer import send_tensors, transfer_progress
+from trainingkit.core.errors import CheckpointError, ConfigError, PeerLost
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery import layout, manifest
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
 from trainingkit.recovery.file_plan import list_shards, plan_files
-from trainingkit.recovery.find_snapshots import Found, judge
-from trainingkit.recovery.frozen import FrozenTensors, find_intact, link_or_copy
-from trainingkit.recovery.index import FROZEN, MODEL, PER_RANK, STATE, Index, read_index
-from trainingkit.recovery.lazy import Placer, full_tensor, open_tensors
-from trainingkit.recovery.manifest import FileRecord, Manifest
-from trainingkit.recovery.peer_files import copy_from_peers
-from trainingkit.recovery.writing import Target, begin_partial, explained_write_errors, publish, seal
+from trainingkit.recovery.layout import SnapshotStatus, find, verify_snapshot
+from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
+from trainingkit.recovery.reading import Placer, full_tensor, open_tensors
+from trainingkit.recovery.staging import FrozenTensors, find_intact, link_or_copy
+from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, publish, seal
 
-DOING = "choosing a snapshot"
+MAX_OPEN_FILES = 512
+"""Files per transfer. Each memory map holds a file descriptor."""
+_COPYING = "copying files between hosts"
+
+
+def copy_from_peers(
+    group: ProcessGroup, wanted: Mapping[str, int], offered: Mapping[str, Path], folder: Path, *, label: str
+) -> None:
+    """Fetch files from other ranks into `folder`. All ranks must call this. Files are memory-mapped, not loaded.
+
+    Args:
+        wanted: The rank to fetch each file from, by the file's path relative to `folder`.
+        offered: The files that other ranks may request from this one, by the same names.
+        label: Title of the progress bar.
+
+    Raises:
+        CheckpointError: On every rank, if a file cannot be read or written, or a peer is lost.
+    """
+    batches: dict[tuple[int, int], list[str]] = defaultdict(list)
+    for receiver, requests in enumerate(on_all_ranks(group, lambda: wanted, doing=_COPYING)):
+        for name, source in requests.items():
+            batches[source, receiver].append(name)
+    for (source, receiver), names in batches.items():
+        paths = [offered[name] if group.rank() == source else folder / name for name in names]
+        for start in range(0, len(paths), MAX_OPEN_FILES):
+            _transfer_files(
+                group, paths[start : start + MAX_OPEN_FILES], source, receiver, f"{label} to rank {receiver}"
+            )
+
+
+def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, receiver: int, label: str) -> None:
+    maps: list[mmap.mmap] = []
+
+    def open_sources() -> list[int]:
+        for path in paths if group.rank() == source else ():
+            with open(path, "rb") as handle:
+                maps.append(mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_COPY))
+        return [len(each) for each in maps]
+
+    def open_targets() -> None:
+        for path, size in zip(paths, sizes, strict=True) if group.rank() == receiver else ():
+            with explained_write_errors(path.parent, sum(sizes)):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with open(path, "wb+") as handle:
+                    os.posix_fallocate(handle.fileno(), 0, size)  # otherwise a full disk raises SIGBUS
+                    maps.append(mmap.mmap(handle.fileno(), size))
+
+    def release_pages() -> None:
+        for each in maps:
+            each.madvise(mmap.MADV_DONTNEED)  # received data stays in the page cache until it is written
+
+    def flush() -> None:
+        for each in maps if group.rank() == receiver else ():
+            each.flush()
+
+    sizes = on_all_ranks(group, open_sources, doing=_COPYING)[source]
+    on_all_ranks(group, open_targets, doing=_COPYING)
+    tensors = [torch.frombuffer(each, dtype=torch.uint8) for each in maps]
+    try:
+        send_tensors(tensors, group, source=source, receivers=[receiver], label=label, after_chunk=release_pages)
+    except PeerLost as error:
+        raise peer_lost(_COPYING, error) from error
+    on_all_ranks(group, flush, doing=_COPYING)
+
+
+_LOCATING = "choosing a snapshot"
 
 
 @dataclasses.dataclass(frozen=True)
-class _Copy:
+class _DiskCopy:
     """One disk's verified part of a snapshot. `folder` is the name of its folder there."""
 
     folder: str
@@ -43,7 +117,9 @@ class LocatedSnapshot:
         lost_ranks: The ranks whose per-rank tensors are on none of the disks.
     """
 
-    def __init__(self, target: Target, copies: Mapping[int, _Copy], notify: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, target: SnapshotTarget, copies: Mapping[int, _DiskCopy], notify: Callable[[str, str], None]
+    ) -> None:
         self._target = target
         self._copies = dict(copies)
         self._notify = notify
@@ -97,17 +173,17 @@ class LocatedSnapshot:
         own = self._copies.get(disks.leader)
         present = dict(own.manifest.files) if own else {}
         lacking = sorted((files | (self._available - set(self._index.holders))) - set(present))
-        requests = on_all_ranks(target.group, lambda: lacking, doing=DOING)
+        requests = on_all_ranks(target.group, lambda: lacking, doing=_LOCATING)
         if not any(requests):
             return
         needed = {name for rank in disks.local_ranks for name in requests[rank]} if disks.is_leader else set()
         offered = {name: self.path / name for name in present}
-        partial = layout.aside(target.folder, self.step, "partial")
-        on_all_ranks(target.group, lambda: self._prepare(needed, present, frozen or {}), doing=DOING)
+        partial = layout.hidden_path(target.folder, self.step, "partial")
+        on_all_ranks(target.group, lambda: self._prepare(needed, present, frozen or {}), doing=_LOCATING)
         wanted = {name: self._source(name)[0] for name in sorted(needed - set(present))}
         copy_from_peers(target.group, wanted, offered, partial, label=f"Copying the snapshot of step {self.step}")
         received = {name: self._source(name)[1] for name in wanted}
-        added = on_all_ranks(target.group, lambda: self._commit(present, received) if needed else None, doing=DOING)
+        added = on_all_ranks(target.group, lambda: self._commit(present, received) if needed else None, doing=_LOCATING)
         for rank, result in enumerate(added):
             if result is not None:
                 self._copies[rank], size = result
@@ -129,7 +205,7 @@ class LocatedSnapshot:
         if not needed:
             return
         folder = self._target.folder
-        partial, earlier = layout.aside(folder, self.step, "partial"), layout.published_paths(folder)
+        partial, earlier = layout.hidden_path(folder, self.step, "partial"), layout.published_paths(folder)
         stored = {name: found for name in needed if name.startswith(FROZEN) and (found := find_intact(name, earlier))}
         size = sum(self._source(name)[1].bytes for name in needed - set(stored))
         with explained_write_errors(folder, size):
@@ -144,30 +220,30 @@ class LocatedSnapshot:
                 if file.name in needed and file.name not in present:
                     present[file.name] = live.write(partial / file.name, file.tensors)
 
-    def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[_Copy, int]:
+    def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[_DiskCopy, int]:
         listed = dataclasses.replace(self._manifest, files={**present, **received})
         path = commit_copied(self._target.folder, listed, set(received))
         self._target.distrusted.discard(path)
-        return _Copy(path.name, listed, None), sum(record.bytes for record in received.values())
+        return _DiskCopy(path.name, listed, None), sum(record.bytes for record in received.values())
 
 
 def commit_copied(folder: Path, listed: Manifest, copied: set[str]) -> Path:
     """Verify the `copied` files of a partial folder, and publish it in place of any snapshot of the same step."""
-    problem = manifest.mismatch(layout.aside(folder, listed.step, "partial"), listed, checksums_of=copied)
+    problem = manifest.mismatch(layout.hidden_path(folder, listed.step, "partial"), listed, checksums_of=copied)
     if problem is not None:
         raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
     with explained_write_errors(folder, listed.total_bytes):
         seal(folder, listed)
         publish(folder, listed.step)
-        replaced = layout.aside(folder, listed.step, "replaced")
+        replaced = layout.hidden_path(folder, listed.step, "replaced")
         if replaced.exists():
             layout.remove(folder, listed.step, replaced)
     return layout.published_path(folder, listed.step)
 
 
 def locate(
-    target: Target, notify: Callable[[str, str], None], *, step: int | None = None
-) -> tuple[LocatedSnapshot | None, list[Found]]:
+    target: SnapshotTarget, notify: Callable[[str, str], None], *, step: int | None = None
+) -> tuple[LocatedSnapshot | None, list[SnapshotStatus]]:
     """Find the newest snapshot that the job's disks together can restore. All ranks must call this.
 
     Args:
@@ -176,10 +252,10 @@ def locate(
     Returns:
         The snapshot or None, and the damaged, unfinished or incomplete snapshots that were skipped.
     """
-    listings = on_all_ranks(target.group, lambda: [place.step for place in _places(target)], doing=DOING)
-    skipped: list[Found] = []
+    listings = on_all_ranks(target.group, lambda: [place.step for place in _places(target)], doing=_LOCATING)
+    skipped: list[SnapshotStatus] = []
     for candidate in sorted({each for steps in listings for each in steps if step in (None, each)}, reverse=True):
-        results = on_all_ranks(target.group, lambda step=candidate: _verify(target, step), doing=DOING)
+        results = on_all_ranks(target.group, lambda step=candidate: _verify(target, step), doing=_LOCATING)
         skipped += [found for _, rejected in results for found in rejected]
         copies = {rank: copy for rank, (copy, _) in enumerate(results) if copy is not None}
         for time_s in sorted({copy.manifest.time_s for copy in copies.values()}, reverse=True):
@@ -190,28 +266,79 @@ def locate(
                 f"the shards written on {hosts} are missing. Resume with those hosts, or add a copy of their run "
                 "folders with `trainingkit recover RUN --collect COPY`"
             )
-            skipped.append(Found(candidate, layout.published_path(target.folder, candidate), problem))
+            skipped.append(SnapshotStatus(candidate, layout.published_path(target.folder, candidate), problem))
     return None, skipped
 
 
-def _places(target: Target) -> list[layout.Place]:
+def _places(target: SnapshotTarget) -> list[layout.SnapshotFolder]:
     places = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
     return [place for place in places if place.kind != "removed"]
 
 
-def _verify(target: Target, step: int) -> tuple[_Copy | None, list[Found]]:
+def _verify(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[SnapshotStatus]]:
     """Return this disk's intact copy of a snapshot, and the copies that were rejected."""
-    sealed = layout.aside(target.folder, step, "partial") / manifest.MANIFEST
+    sealed = layout.hidden_path(target.folder, step, "partial") / manifest.MANIFEST
     if not target.disks.shared and target.disks.is_leader and sealed.exists():
         # The job was killed just before the rename, and other disks may have published this snapshot already.
         with contextlib.suppress(OSError):
             publish(target.folder, step)
-    rejected: list[Found] = []
-    for found in (judge(place) for place in _places(target) if place.step == step):
+    rejected: list[SnapshotStatus] = []
+    for found in (verify_snapshot(place) for place in _places(target) if place.step == step):
         if found.problem is None:
-            return _Copy(found.path.name, manifest.read(found.path), read_index(found.path)), rejected
+            return _DiskCopy(found.path.name, manifest.read(found.path), read_index(found.path)), rejected
         if not found.unfinished:
             target.distrusted.add(found.path)
         where = "" if target.disks.shared else f" (on the disk of rank {target.rank})"
         rejected.append(dataclasses.replace(found, problem=found.problem + where))
     return None, rejected
+
+
+@dataclasses.dataclass(frozen=True)
+class CollectedSnapshot:
+    """The result for one snapshot. `missing` names the hosts whose shards are still absent, if any."""
+
+    step: int
+    added_bytes: int
+    missing: str
+
+
+def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[CollectedSnapshot]:
+    """Add to each snapshot in `folder` the files that only the snapshot folders `sources` have.
+
+    Raises:
+        ConfigError: If a source has no intact snapshot in common with `folder`. Nothing has been changed then.
+    """
+    own, others = _find_intact_snapshots(folder), [_find_intact_snapshots(source) for source in sources]
+    for source, other in zip(sources, others, strict=True):
+        if not own.keys() & other.keys():
+            raise ConfigError(
+                "This folder has no intact snapshot in common with the run.",
+                field="--collect",
+                found=str(source.parent),
+                expected="a complete copy of the same run's folder from another host",
+                next_step="Stop the run, then copy the folder again.",
+            )
+    for key, (path, listed) in own.items():
+        copies = [*(other[key] for other in others if key in other), (path, listed)]
+        files = {name: (where / name, record) for where, each in copies for name, record in each.files.items()}
+        merged = dataclasses.replace(listed, files={name: record for name, (_, record) in files.items()})
+        index, added = read_index(path), merged.total_bytes - listed.total_bytes
+        if added:
+            progress = transfer_progress(f"Collecting step {listed.step}", merged.total_bytes)
+            with explained_write_errors(folder, added), progress as show:
+                begin_partial(folder, listed.step, 0)
+                done = 0
+                for name, (source, record) in files.items():
+                    link_or_copy(source, layout.hidden_path(folder, listed.step, "partial") / name)
+                    done += record.bytes
+                    show(done)
+            commit_copied(folder, merged, set(files) - set(listed.files))
+        missing = index.hosts_of(index.files(MODEL, FROZEN, STATE) - set(files)) if index else ""
+        yield CollectedSnapshot(listed.step, added, missing)
+
+
+def _find_intact_snapshots(folder: Path) -> dict[tuple[int, float], tuple[Path, Manifest]]:
+    """Return the newest intact snapshot of each step, keyed by the step and time that identify it across disks."""
+    paths = {found.step: found.path for found in reversed(find(folder)) if found.problem is None}
+    manifests = {path: manifest.read(path) for path in paths.values()}
+    return {(listed.step, listed.time_s): (path, listed) for path, listed in manifests.items()}

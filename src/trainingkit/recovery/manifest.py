@@ -1,7 +1,11 @@
-"""The manifest of a snapshot folder. It is written last, so its presence marks the snapshot as complete.
+"""The lists of a snapshot's files: the manifest of one folder, and the index of all disks.
 
-`manifest.json` lists every other file with its size and CRC-32, and carries a CRC-32 of its own content. A reader
-accepts only the exact text that this version would write, so it detects any flipped bit.
+`manifest.json` is written last, so its presence marks the snapshot as complete. It lists every other file in the folder
+with its size and CRC-32, and carries a CRC-32 of its own content. A reader accepts only the exact text that this
+version would write, so it detects any flipped bit.
+
+`index.json` is the same on every disk and lists the tensor files of all of them. Files of the same name are
+interchangeable between disks. A snapshot that was written to a single disk has no index.
 """
 
 from __future__ import annotations
@@ -163,3 +167,49 @@ def plain_name(name: str) -> str:
 
 def _parse_record(entry: Any) -> FileRecord:
     return FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
+
+
+INDEX = "index.json"
+
+MODEL = "model"
+"""File name prefix for parameters and buffers."""
+FROZEN = "frozen"
+"""File name prefix for parameters that do not change. The rest of the name is a digest of the contents."""
+STATE = "state"
+"""File name prefix for other tensors that replicas have in common, such as the optimizer state."""
+PER_RANK = "rank"
+"""File name prefix for tensors that belong to one rank, such as its residuals."""
+
+
+@dataclass(frozen=True)
+class Index:
+    """Describes a snapshot across all disks.
+
+    Args:
+        hosts: Each rank's host name, for messages.
+        holders: For each tensor file, the ranks that held its tensors in memory. Their disks have the file.
+        shapes: The full shape of each sharded tensor.
+    """
+
+    hosts: list[str]
+    holders: dict[str, list[int]]
+    shapes: dict[str, list[int]]
+
+    def files(self, *kinds: str, rank: int | None = None) -> set[str]:
+        """Return the names of the files with the given prefixes, optionally only those that `rank` held."""
+        return {name for name, ranks in self.holders.items() if name.startswith(kinds) and rank in (None, *ranks)}
+
+    def hosts_of(self, files: set[str]) -> str:
+        """Name hosts whose disks together have `files`."""
+        ranks = sorted({self.holders[name][0] for name in files})
+        return ", ".join(f"{self.hosts[rank]} (rank {rank})" for rank in ranks)
+
+    def render(self) -> str:
+        """Return the text of `index.json`."""
+        return json.dumps(dataclasses.asdict(self))
+
+
+def read_index(snapshot: Path) -> Index | None:
+    """Return the index of a verified snapshot folder, or None if the snapshot was written to a single disk."""
+    path = snapshot / INDEX
+    return Index(**json.loads(path.read_bytes())) if path.exists() else None

@@ -24,9 +24,8 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
-from trainingkit.recovery.history import History, read_history, write_history
-from trainingkit.recovery.journal.rollback import repeat_rollback
-from trainingkit.recovery.memory import has_memory
+from trainingkit.recovery.in_memory import has_memory
+from trainingkit.recovery.journal.rollback import History, read_history, repeat_rollback, write_history
 from trainingkit.recovery.writing import explained_write_errors
 
 DOING = "comparing the hosts' run folders"

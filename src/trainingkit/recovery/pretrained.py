@@ -19,8 +19,8 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.models.deferred import DeferredTensor, value_chunks
 from trainingkit.recovery import store
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.names import inner, model_tensors
 from trainingkit.recovery.reading import check_all_shards, check_fit, read_shared
+from trainingkit.recovery.training_state import model_tensors, unwrap_model
 
 PRETRAINED = "pretrained"
 """Key of the omitted tensors' digests in a snapshot's shared state."""
@@ -53,7 +53,7 @@ def copy_pretrained_marks(model: nn.Module, wrapper: nn.Module) -> None:
 
 def pretrained_digests(model: nn.Module) -> dict[str, str]:
     """Return the digests that `mark_pretrained` recorded, by parameter name."""
-    return getattr(inner(model), _ATTRIBUTE, {})
+    return getattr(unwrap_model(model), _ATTRIBUTE, {})
 
 
 def agreed_digests(digests: dict[str, str], group: ProcessGroup | None) -> dict[str, str]:

@@ -1,25 +1,31 @@
-"""Load a snapshot. Its files are verified before they are parsed."""
+"""Read a snapshot. Its files are verified before they are parsed.
+
+`load` and `load_new` read all tensors at once. `open_tensors` leaves them on disk, so that restoring needs memory for
+one tensor at a time: callers can check all names, shapes and dtypes before they change anything, and then copy each
+tensor to its place. `best_snapshot` finds the snapshot with the lowest validation loss (`snapshot.keep_best`).
+"""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed import ProcessGroup
+from torch.distributed.tensor import DTensor
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
-from trainingkit.recovery import jsonstate, manifest, store
+from trainingkit.recovery import jsonstate, layout, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.dtensors import dtensor_like, local_shard
 from trainingkit.recovery.file_plan import owner_of
-from trainingkit.recovery.find_snapshots import manifest_problem
-from trainingkit.recovery.index import FROZEN, MODEL, read_index
-from trainingkit.recovery.manifest import BadManifest, Manifest
-from trainingkit.recovery.store import TensorSpec, spec_of
+from trainingkit.recovery.layout import SnapshotStatus, manifest_problem, newest_good, verify_snapshot
+from trainingkit.recovery.manifest import FROZEN, MODEL, BadManifest, Manifest, read_index
+from trainingkit.recovery.store import Reader, TensorSpec, spec_of
 from trainingkit.recovery.writing import SHARED, rank_file
 
 DOING = "reading a snapshot"
@@ -203,3 +209,105 @@ def _state(path: Path, listed: Manifest, rank: int, world_size: int) -> dict[str
 def read_state(path: Path, rank: int) -> dict[str, Any]:
     """Return the JSON state of one rank, without verifying it."""
     return jsonstate.loads((path / rank_file(rank)).read_bytes(), where=rank_file(rank))
+
+
+MAX_LAZY_PER_FILE = 256
+"""A file with more tensors is loaded at once. They are small, and each lazy read would parse the long header again."""
+
+Placer = Callable[[str, TensorSpec], Tensor | None]
+
+
+class StoredTensor(Tensor):
+    """A read-only CPU tensor that every operation reads from disk again. Clone it to keep it.
+
+    Args:
+        fill: Reads the values into a tensor of the same shape.
+    """
+
+    _fill: Callable[[Tensor], None]
+    __torch_function__: Any = torch._C._disabled_torch_function_impl
+
+    def __new__(cls, spec: TensorSpec, fill: Callable[[Tensor], None]) -> StoredTensor:
+        """Create a tensor without storage."""
+        tensor: Any = Tensor._make_wrapper_subclass(cls, spec.shape, dtype=spec.dtype, device=torch.device("cpu"))
+        tensor._fill = fill
+        return tensor
+
+    @classmethod
+    def __torch_dispatch__(  # pyright: ignore[reportIncompatibleMethodOverride]
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        aten, first = torch.ops.aten, args[0]
+        if isinstance(first, StoredTensor):
+            assert not func.overloadpacket.__name__.endswith("_"), f"{func} would modify a stored tensor"
+            if func is aten.detach.default or (func is aten.view.default and tuple(args[1]) == first.shape):
+                return StoredTensor(spec_of(first), first._fill)
+            if func is aten.clone.default and not kwargs:
+                return first._load()
+        elif func is aten.copy_.default and first.shape == args[1].shape:
+            args[1]._fill(first)
+            return first
+        return func(*materialize(args), **materialize(kwargs or {}))
+
+    def _load(self) -> Tensor:
+        values = torch.empty(self.shape, dtype=self.dtype, device="cpu")
+        self._fill(values)
+        return values
+
+
+def full_tensor(_name: str, spec: TensorSpec) -> Tensor:
+    """Place a stored tensor on this rank without sharding it."""
+    return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
+
+
+def open_tensors(folder: Callable[[], Path], *, rank: int = 0, place: Placer = full_tensor) -> dict[str, Tensor]:
+    """Return the common tensors of a verified snapshot and those of `rank`, as `StoredTensor`s or DTensors of them.
+
+    Args:
+        folder: Returns the snapshot's folder, which can be renamed when files arrive from a peer.
+        place: Returns a meta tensor or DTensor that describes the wanted shard, or None to skip the tensor.
+
+    Raises:
+        CheckpointError: If a shard is missing.
+    """
+    reader = Reader(folder())
+    crowded = reader.in_crowded_files(MAX_LAZY_PER_FILE)
+
+    def open_shard(name: str, template: Tensor) -> Tensor:
+        shard = local_shard(template)
+        if name in crowded:
+            return torch.empty_like(shard, device="cpu")
+        items = reader.plan(name, template)
+        return StoredTensor(spec_of(shard), lambda target: reader.execute(items, {name: target}, folder()))
+
+    tensors: dict[str, Tensor] = {}
+    for name, spec in reader.specs.items():
+        if owner_of(name) in (None, rank) and (template := place(name, spec)) is not None:
+            shard = open_shard(name, template)
+            tensors[name] = dtensor_like(shard, template) if isinstance(template, DTensor) else shard
+    reader.read({name: tensor for name, tensor in tensors.items() if name in crowded})
+    return tensors
+
+
+def materialize(state: Any) -> Any:
+    """Return a nested state with each `StoredTensor` loaded, for code that may keep or modify its tensors."""
+    if type(state) is dict:
+        return {key: materialize(item) for key, item in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(map(materialize, state))
+    return state._load() if isinstance(state, StoredTensor) else state
+
+
+IMPROVEMENTS = "improvements"
+"""Key in a snapshot's shared state: [step, loss] of each evaluation so far that beat all earlier ones, best first."""
+VALIDATION = "validation"
+"""Key in a snapshot's shared state that identifies the samples on which those losses were measured."""
+
+
+def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
+    """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
+    newest, _ = newest_good(folder)
+    improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
+    places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
+    ranked = ((verify_snapshot(place), loss) for step, loss in improvements for place in places if place.step == step)
+    return next(((found, loss) for found, loss in ranked if found.problem is None), None)

@@ -1,4 +1,13 @@
-"""Save asynchronously: stage what fits in memory, write in a thread, and report a failure at the next call."""
+"""Save snapshots asynchronously, and choose how often to save them.
+
+A save stages what fits in memory, writes in a thread, and reports a failure at the next call.
+
+The interval balances the cost of saving against the work lost in a failure. It follows J. T. Daly, "A higher order
+estimate of the optimum checkpoint interval for restart dumps", FGCS 22 (2006), equation 37, which refines J. W. Young's
+sqrt(2 d M) (CACM 17, 1974). With d seconds that a snapshot costs training and M seconds between failures,
+
+    t = sqrt(2 d M) (1 + sqrt(d / 2M) / 3 + d / 18M) - d     for d < 2M, else M
+"""
 
 from __future__ import annotations
 
@@ -22,14 +31,21 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.all_ranks import wrap_unexpected_error
-from trainingkit.recovery.dtensors import own_part
+from trainingkit.recovery.dtensors import local_shard
 from trainingkit.recovery.file_plan import owner_of, select_within
-from trainingkit.recovery.frozen import FrozenTensors
-from trainingkit.recovery.index import FROZEN
-from trainingkit.recovery.memory import rank_folder, write_in_memory
-from trainingkit.recovery.staging import LiveFiles, Staging
-from trainingkit.recovery.tensor_stream import TensorStream
-from trainingkit.recovery.writing import SHARED, Assignment, Job, Target, assign, rank_file, write_snapshot
+from trainingkit.recovery.in_memory import rank_folder, write_in_memory
+from trainingkit.recovery.manifest import FROZEN
+from trainingkit.recovery.staging import FrozenTensors, LiveFiles, Staging
+from trainingkit.recovery.store import TensorStream
+from trainingkit.recovery.writing import (
+    SHARED,
+    Assignment,
+    SnapshotContent,
+    SnapshotTarget,
+    assign,
+    rank_file,
+    write_snapshot,
+)
 
 
 class Snapshots:
@@ -73,7 +89,7 @@ class Snapshots:
                 next_step="Set snapshot.keep = 1.",
             )
         assert group is not None or world_size == 1, "a process group goes with several ranks"
-        self._target = Target(folder, keep, disks or Disks.single(rank, world_size), group)
+        self._target = SnapshotTarget(folder, keep, disks or Disks.single(rank, world_size), group)
         self._after_write = after_write
         self._frozen_digests: dict[str, str | None] = {}
         self._staging = Staging()
@@ -131,7 +147,7 @@ class Snapshots:
             work = assign(target, job, target.folder if memory is None else rank_folder(memory, target.rank))
             writes_frozen = bool(work.index.files(FROZEN, rank=target.rank) - work.linked)
             job, work = self._stage(job, work, 0 if wait else staging_bytes)
-            for device in {own_part(tensor).device for tensor in tensors.values()}:
+            for device in {local_shard(tensor).device for tensor in tensors.values()}:
                 Event(device).synchronize()  # the writer thread does not use this thread's stream
             thread = threading.Thread(target=self._write, args=(job, work, memory), name="snapshot-writer")
             thread.start()
@@ -158,7 +174,7 @@ class Snapshots:
             self.wait()
 
     @property
-    def target(self) -> Target:
+    def target(self) -> SnapshotTarget:
         """Where snapshots are written, and by which ranks."""
         return self._target
 
@@ -192,7 +208,7 @@ class Snapshots:
         frozen: Collection[str],
         best_steps: Sequence[int],
         dtypes: Mapping[str, torch.dtype],
-    ) -> Job:
+    ) -> SnapshotContent:
         """Describe this rank's state. An error is stored in the job, because the other ranks wait for an answer."""
         try:
             self._check(tensors)
@@ -203,9 +219,9 @@ class Snapshots:
             streams = {
                 n: TensorStream.from_tensor(t, dtypes.get(n)) for n, t in tensors.items() if n not in unchanged.tensors
             }
-            return Job(step, streams, texts, unchanged, best_steps)
+            return SnapshotContent(step, streams, texts, unchanged, best_steps)
         except Exception as problem:
-            return Job(step, problem=problem)
+            return SnapshotContent(step, problem=problem)
 
     def _find_unchanged_tensors(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
         """Return the tensors that have been equal in every save. A loop may update a frozen one, as for an EMA."""
@@ -217,7 +233,7 @@ class Snapshots:
         digests = {name: digest for name, digest in current.items() if known[name]}
         return FrozenTensors({name: tensors[name] for name in digests}, digests)
 
-    def _stage(self, job: Job, work: Assignment, limit_bytes: float) -> tuple[Job, Assignment]:
+    def _stage(self, job: SnapshotContent, work: Assignment, limit_bytes: float) -> tuple[SnapshotContent, Assignment]:
         """Copy as many of this rank's files as fit, and move the others to the front of the writer's list."""
         changing = [file for file in work.files if not file.name.startswith(FROZEN)]
         self.stageable_bytes = sum(file.bytes for file in changing)
@@ -234,7 +250,7 @@ class Snapshots:
             dataclasses.replace(work, files=sorted(work.files, key=lambda file: file.name not in live)),
         )
 
-    def _write(self, job: Job, work: Assignment, memory: Path | None) -> None:
+    def _write(self, job: SnapshotContent, work: Assignment, memory: Path | None) -> None:
         try:
             with self._deferring_errors(job.step, BaseException):
                 if memory is None:
@@ -277,3 +293,21 @@ class Snapshots:
                     expected="torch.strided",
                     next_step="Make it dense, or leave it out.",
                 )
+
+
+LEAST_S = 1e-3
+"""Lower bound for measured durations, which can be negative after a clock change."""
+
+
+def best_interval_s(cost_s: float, between_failures_s: float) -> float:
+    """Return the optimal seconds between snapshots, given the cost of one and the job's mean time between failures."""
+    cost_s, between_failures_s = max(cost_s, LEAST_S), max(between_failures_s, LEAST_S)
+    if cost_s >= 2.0 * between_failures_s:
+        return between_failures_s
+    share = cost_s / (2.0 * between_failures_s)
+    return math.sqrt(2.0 * cost_s * between_failures_s) * (1.0 + math.sqrt(share) / 3.0 + share / 9.0) - cost_s
+
+
+def between_failures_s(stated_s: float, trained_s: float, failures: int) -> float:
+    """Estimate the mean time between failures from the run's history, counting the configured value as one sample."""
+    return (stated_s + trained_s) / (1 + failures)

@@ -4,7 +4,8 @@ Nothing here is collective, because DCP's own coordination pickles its plans and
 `recovery.file_plan` decides which rank writes which tensors instead.
 
 DCP parses the files and plans the resharding. Its writer is not used, because it clones views and builds each file in
-memory while holding the GIL. Writes bypass the page cache (`core.directio`).
+memory while holding the GIL. A `TensorStream` presents a tensor as chunks of bytes instead, so that saving it needs no
+full copy on the host or the device. Writes bypass the page cache (`core.directio`).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -27,13 +28,64 @@ from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 from torch.distributed.checkpoint.planner import ReadItem
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
+from torch.distributed.tensor import DTensor
 
 from trainingkit.core.directio import DirectWriter
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.dtensors import own_part, shard_offsets
-from trainingkit.recovery.index import read_index
-from trainingkit.recovery.manifest import FileRecord
-from trainingkit.recovery.tensor_stream import TensorStream
+from trainingkit.recovery.dtensors import local_shard, shard_offsets
+from trainingkit.recovery.manifest import FileRecord, read_index
+
+CHUNK_BYTES = 4 << 20
+
+
+@dataclass(frozen=True)
+class TensorStream:
+    """A tensor, or this rank's shard of a DTensor, as a snapshot stores it.
+
+    Args:
+        offsets: Where the shard begins in the full tensor.
+        full_shape: Shape of the DTensor, or None for a plain tensor.
+        chunks: Returns the contents in row-major order, as flat uint8 tensors on `device`.
+    """
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    device: torch.device
+    offsets: tuple[int, ...]
+    full_shape: list[int] | None
+    chunks: Callable[[], Iterable[Tensor]]
+
+    @staticmethod
+    def from_tensor(tensor: Tensor, dtype: torch.dtype | None = None) -> TensorStream:
+        """Stream a live tensor, optionally cast to `dtype`. It must not change until the stream has been read."""
+        shard, stored = local_shard(tensor), dtype or tensor.dtype
+        full_shape = list(tensor.shape) if isinstance(tensor, DTensor) else None
+        return TensorStream(
+            tuple(shard.shape), stored, shard.device, shard_offsets(tensor), full_shape, lambda: _chunks(shard, stored)
+        )
+
+    @property
+    def nbytes(self) -> int:
+        """The total size of the chunks."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+def _chunks(tensor: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
+    """Split along the leading dimensions. Chunks are views unless they must be cast or made contiguous."""
+    count, limit = tensor.numel(), CHUNK_BYTES // dtype.itemsize
+    if count > limit:
+        rows = limit // (count // len(tensor))
+        for part in tensor.split(rows) if rows else tensor.unbind():
+            yield from _chunks(part, dtype)
+    elif count:
+        dense = tensor
+        is_plain = type(tensor) is Tensor and not (tensor.is_conj() or tensor.is_neg())
+        if not (is_plain and tensor.dtype == dtype and tensor.is_contiguous()):
+            dense = torch.empty(tensor.shape, dtype=dtype, device=tensor.device)
+            dense.copy_(tensor)
+        # A contiguous tensor with one element may have any stride, which `view(dtype)` rejects.
+        yield dense.as_strided((count,), (1,)).view(torch.uint8)
+
 
 FILE_BYTES = 16 << 20
 """Target size of one file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
@@ -130,13 +182,13 @@ class Reader:
             CheckpointError: If a file cannot be read or a shard is missing.
         """
         items = [item for name, tensor in tensors.items() for item in self.plan(name, tensor)]
-        self.execute(items, {name: own_part(tensor) for name, tensor in tensors.items()}, self._folder)
+        self.execute(items, {name: local_shard(tensor) for name, tensor in tensors.items()}, self._folder)
 
     def plan(self, name: str, tensor: Tensor) -> list[ReadItem]:
         """Return the reads that fill this rank's shard of `tensor`. Raise CheckpointError if they leave a gap."""
         if name not in self.specs or self.specs[name].shape != tuple(tensor.shape):
             raise _unreadable_error(self._folder, f"there is no {name} of shape {list(tensor.shape)}")
-        shard = ChunkStorageMetadata(torch.Size(shard_offsets(tensor)), own_part(tensor).shape)
+        shard = ChunkStorageMetadata(torch.Size(shard_offsets(tensor)), local_shard(tensor).shape)
         items = create_read_items_for_chunk_list(name, self._entries[name], [shard])
         unread = math.prod(shard.sizes) - sum(item.lengths.numel() for item in items)
         if unread > 0:

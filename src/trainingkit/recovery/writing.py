@@ -27,16 +27,13 @@ from trainingkit.cluster.transfer import combined_digest
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.core.logging import LOG
-from trainingkit.recovery import diskspace, layout, manifest, retention, store
+from trainingkit.recovery import diskspace, layout, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks, try_task
 from trainingkit.recovery.file_plan import PlannedFile, Shard, assign_writers, list_shards, owner_of, plan_files
-from trainingkit.recovery.find_snapshots import judge
-from trainingkit.recovery.frozen import FrozenTensors, find_intact, link_or_copy
-from trainingkit.recovery.index import FROZEN, INDEX, MODEL, STATE, Index
-from trainingkit.recovery.layout import PUBLISHED, Place
-from trainingkit.recovery.manifest import FileRecord, Manifest
-from trainingkit.recovery.staging import LiveFiles
-from trainingkit.recovery.tensor_stream import TensorStream
+from trainingkit.recovery.layout import PUBLISHED, SnapshotFolder, verify_snapshot
+from trainingkit.recovery.manifest import FROZEN, INDEX, MODEL, STATE, FileRecord, Index, Manifest
+from trainingkit.recovery.staging import FrozenTensors, LiveFiles, find_intact, link_or_copy
+from trainingkit.recovery.store import TensorStream
 
 SHARED = "shared.json"
 
@@ -44,7 +41,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Target:
+class SnapshotTarget:
     """Where snapshots are written, and by which ranks.
 
     Args:
@@ -69,7 +66,7 @@ class Target:
 
 
 @dataclass(frozen=True)
-class Job:
+class SnapshotContent:
     """One rank's contribution to one snapshot.
 
     Args:
@@ -125,14 +122,14 @@ def rank_file(rank: int) -> str:
     return f"rank-{rank}.json"
 
 
-def write_snapshot(target: Target, job: Job, work: Assignment) -> None:
+def write_snapshot(target: SnapshotTarget, job: SnapshotContent, work: Assignment) -> None:
     """Make the snapshot of `job.step` durable, then remove old ones. All ranks must call this.
 
     Raises:
         CheckpointError: On every rank if any rank fails or is lost. Earlier snapshots stay intact.
     """
     doing = f"saving the snapshot of step {job.step}"
-    partial = layout.aside(target.folder, job.step, "partial")
+    partial = layout.hidden_path(target.folder, job.step, "partial")
     stages = _Stages(target, work, doing)
     try:
         stages.on_leaders(lambda: begin_partial(target.folder, job.step, work.needed_bytes))
@@ -153,7 +150,7 @@ def write_snapshot(target: Target, job: Job, work: Assignment) -> None:
 class _Stages:
     """Runs the stages of one save on the disks that have not failed. `failures` maps their leaders to the errors."""
 
-    def __init__(self, target: Target, work: Assignment, doing: str) -> None:
+    def __init__(self, target: SnapshotTarget, work: Assignment, doing: str) -> None:
         self._target = target
         self._work = work
         self._doing = doing
@@ -190,7 +187,7 @@ def _on_host(error: CheckpointError, host: str) -> CheckpointError:
     )
 
 
-def assign(target: Target, job: Job, folder: Path) -> Assignment:
+def assign(target: SnapshotTarget, job: SnapshotContent, folder: Path) -> Assignment:
     """Agree on the snapshot's files and return this rank's share. All ranks must call this.
 
     Args:
@@ -226,7 +223,9 @@ def assign(target: Target, job: Job, folder: Path) -> Assignment:
     return Assignment(time_s, index, writers[target.rank] + own_files, texts, needed, earlier, stored)
 
 
-def _compare_jobs(target: Target, job: Job, common: Sequence[Shard], doing: str) -> tuple[float, list[int]]:
+def _compare_jobs(
+    target: SnapshotTarget, job: SnapshotContent, common: Sequence[Shard], doing: str
+) -> tuple[float, list[int]]:
     """Return rank 0's time and, for each rank, the lowest rank with the same shards. Only that one lists them."""
 
     def summary() -> tuple[int, float, str]:
@@ -263,7 +262,7 @@ def begin_partial(folder: Path, step: int, needed_bytes: int) -> None:
     layout.begin(folder, step)
 
 
-def write_files(job: Job, work: Assignment, partial: Path) -> dict[str, FileRecord]:
+def write_files(job: SnapshotContent, work: Assignment, partial: Path) -> dict[str, FileRecord]:
     """Write this rank's files into `partial`, linking frozen files from earlier snapshots where possible."""
     written: dict[str, FileRecord] = {}
     for file in work.files:
@@ -285,7 +284,7 @@ def write_files(job: Job, work: Assignment, partial: Path) -> dict[str, FileReco
 
 def seal(folder: Path, listed: Manifest) -> None:
     """Write the manifest into a partial folder. Raise CheckpointError if the folder's files do not match it."""
-    partial = layout.aside(folder, listed.step, "partial")
+    partial = layout.hidden_path(folder, listed.step, "partial")
     problem = manifest.mismatch(partial, listed, checksums_of=set())
     if problem is not None:
         raise CheckpointError(
@@ -300,14 +299,14 @@ def seal(folder: Path, listed: Manifest) -> None:
 
 def publish(folder: Path, step: int) -> None:
     """Give a sealed partial folder its final name."""
-    old = Place(step, PUBLISHED, layout.published_path(folder, step))
-    layout.publish(folder, step, old_is_good=old.path.exists() and judge(old).problem is None)
+    old = SnapshotFolder(step, PUBLISHED, layout.published_path(folder, step))
+    layout.publish(folder, step, old_is_good=old.path.exists() and verify_snapshot(old).problem is None)
 
 
-def _prune(target: Target, job: Job) -> None:
+def _prune(target: SnapshotTarget, job: SnapshotContent) -> None:
     target.distrusted.discard(layout.published_path(target.folder, job.step))
     try:
-        for removed in retention.prune(
+        for removed in layout.prune(
             target.folder, keep=target.keep, just_written=job.step, distrusted=target.distrusted, best=job.best_steps
         ):
             LOG.info("removed %s: %s", removed.path.name, removed.reason)

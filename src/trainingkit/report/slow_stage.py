@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Sequence
 
 from trainingkit.core.records import StartRecord
-from trainingkit.parallel.stage_cut import StagePartition, slowest_speed_per_stage
+from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
 from trainingkit.report.rundata import RankData
 from trainingkit.report.slow_machine import MIN_SPEED_RATIO, MIN_STEPS, RECENT_STEPS, SlowMachine
 

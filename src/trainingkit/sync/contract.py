@@ -19,7 +19,7 @@ from torch import nn
 
 from trainingkit.compat.distributed import multiply, norms
 from trainingkit.core.plainsum import plain_sum
-from trainingkit.models.walk import Walk
+from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.script.steps import ScriptModel
 
@@ -99,7 +99,7 @@ class Sync:
 
     def __init__(self, module: nn.Module, *, ranks: int) -> None:
         self._module = module
-        self._walk = Walk(module)
+        self._walk = ModuleCache(module)
         self._weight = 1.0
         self._scaler: Any = None
         self.ranks = ranks
@@ -159,7 +159,7 @@ class Sync:
             The unscaled norm before clipping, bitwise equal on all ranks.
         """
         if self._walk.model is not self.module:
-            self._walk = Walk(self.module)
+            self._walk = ModuleCache(self.module)
         self._walk.changed()
         gradients = [grad for parameter in self._walk.parameters if (grad := parameter.grad) is not None]
         try:

@@ -12,7 +12,7 @@ import operator
 import torch
 from torch import nn
 
-from trainingkit.models.inputs_outputs import EMBEDDINGS, embeddings, head, parameter_ids
+from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
 
 TINY_ELEMENTS = 4096
 SUPPORTED_DTYPES = (torch.float32, torch.bfloat16, torch.float16)

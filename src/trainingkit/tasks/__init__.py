@@ -4,7 +4,6 @@
 """
 
 from trainingkit.tasks.opening import open_corpus
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 
 __all__ = ["TASKS", "Task", "TaskInput", "open_corpus"]

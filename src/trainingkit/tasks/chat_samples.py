@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from trainingkit.data.chats import ChatFormat, Message
+from trainingkit.data.contract import IGNORED
 from trainingkit.data.conversations import (
     REASONING_KEYS,
     Conversation,
@@ -31,11 +32,10 @@ from trainingkit.data.conversations import (
     read_conversation,
     split_reasoning,
 )
-from trainingkit.data.padding import IGNORED
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.chat_template import MARK, OTHER_TEMPLATE, ChatTemplate, Span
 from trainingkit.tasks.encoding import CHARS_PER_TOKEN, tokenize_starts, valid_unicode
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
 THINKING = "enable_thinking"
 _CONTEXT = {"system": "the system prompt", "developer": "the system prompt", "user": "a user message"}

@@ -17,14 +17,14 @@ import numpy as np
 
 from trainingkit.data import chats
 from trainingkit.data.chats import Message
+from trainingkit.data.contract import IGNORED
 from trainingkit.data.conversations import is_answer
 from trainingkit.data.dataset_files import cell
-from trainingkit.data.padding import IGNORED
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.chat_template import Span, template_error, with_fixed_date
 from trainingkit.tasks.encoding import valid_unicode
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TaskInput
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
 START, END = "\ufdd0", "\ufdd1"  # Unicode reserves these noncharacters for internal use.
 

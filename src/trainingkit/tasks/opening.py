@@ -1,14 +1,20 @@
-"""Open a recipe's data for its model: choose between a task and the data source's plain preprocessing."""
+"""Open a recipe's data for its model.
+
+The data go through a task if the model has a tokenizer or image processor, and otherwise through the data source's
+plain preprocessing. Samples that the user prepared, in a Python data source or in the `input_ids_column` of a saved
+dataset, are only padded and masked.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
-from trainingkit.data.contract import Corpus
-from trainingkit.data.dataset_files import DatasetFiles
+from trainingkit.data.contract import Corpus, Padding, Sample, Source
+from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.registry import DataSection
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.data.sources.hf import HfData
@@ -17,11 +23,77 @@ from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.models import ModelSection
-from trainingkit.tasks.overview import line, name_list
-from trainingkit.tasks.own_tokens import open_user_samples
+from trainingkit.tasks.encoding import encode_tables
+from trainingkit.tasks.kinds.masked_lm import MaskedLM, mask_corpus
+from trainingkit.tasks.overview import Labels, name_list, overview_line, with_sample
 from trainingkit.tasks.pretrained import Pretrained
-from trainingkit.tasks.registry import TASKS, choose_task
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TASKS, TaskInput, choose_task
+from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, row_corpus, token_columns
+
+LABELS_BY_FAMILY: dict[str, Labels] = {"encoder": "same", "encoder-decoder": "separate"}
+
+
+@dataclass(frozen=True, eq=False)
+class PaddedSource:
+    """The user's source, together with the padding that the model needs."""
+
+    source: Source
+    padding: Padding
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def sample(self, index: int) -> Sample:
+        """Return the sample unchanged."""
+        return self.source.sample(index)
+
+
+def open_user_samples(
+    section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool
+) -> Corpus:
+    """Open the samples as they are, adding only the padding and masking that a transformers model needs."""
+    labels = LABELS_BY_FAMILY.get(model.family, "next") if model else "next"
+    pad_token_id = max(0, getattr(model.config, "pad_token_id", None) or 0) if model else 0
+    if isinstance(section, HfData) and section.has_loss_masks():
+        corpus = _labeled_rows(section, labels, pad_token_id, fixed_length)
+        if labels == "separate":
+            corpus = corpus.with_info(objective="seq2seq", model_class="AutoModelForSeq2SeqLM")
+    else:
+        corpus = section.open()
+        if model is not None and corpus.info.task == "language" and not hasattr(corpus.train, "padding"):
+            padding = Padding(pad_token_id, add_mask=True)
+            train, validation = PaddedSource(corpus.train, padding), PaddedSource(corpus.validation, padding)
+            corpus = dataclasses.replace(corpus, train=train, validation=validation)
+    if model is None or not pretrained or not model.has_tokenizer or corpus.info.task != "language":
+        return corpus
+    is_masked_lm = labels == "same" and (model.architecture or MaskedLM.model_class).endswith(MaskedLM.architectures)
+    if is_masked_lm and corpus.info.classes is None and model.tokenizer.mask_token_id is not None:
+        corpus = mask_corpus(corpus, model.tokenizer).with_info(objective="masked_lm", model_class=MaskedLM.model_class)
+    if isinstance(section, HfData):
+        return dataclasses.replace(with_sample(corpus, model.tokenizer, labels), preprocessor=model.tokenizer)
+    return corpus
+
+
+def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
+    """Keep one sample per row, because packing the rows would lose their labels and masks."""
+    assert section.input_ids_column is not None
+    files = find_dataset_files(section.local_path(), section.local_validation_path())
+    encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
+    splits = encode_tables(files, section.validation_share, encode, repr(encode))
+    corpus = row_corpus(
+        files,
+        splits,
+        TOKEN_LAYOUT,
+        encode.columns,
+        seq_len=section.seq_len,
+        pad_token_id=pad_token_id,
+        fixed_length=fixed_length,
+    )
+    highest = max(
+        each.cache.max_value(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
+    )
+    return corpus.with_info(vocab_size=section.vocab_size or highest + 1)
+
 
 TASK_SETTINGS = (
     "text_column",
@@ -147,11 +219,13 @@ def _prepare(data: TaskInput) -> Corpus:
             added_token_ids=tuple(model.added_token_ids),
         )
         if added := model.tokenizer.convert_ids_to_tokens(model.added_token_ids):
-            corpus = corpus.with_overview(line("added", f"{name_list(added)}; their embeddings are trained"))
+            corpus = corpus.with_overview(overview_line("added", f"{name_list(added)}; their embeddings are trained"))
     if settings.max_rows and (data.files.layout != "tables" or corpus.info.task != "language"):
         warnings.append("data.max_rows has no effect, because it applies only to tables of text.")
     elif settings.max_rows:
-        corpus = corpus.with_overview(line("limit", f"at most the first {settings.max_rows} rows (data.max_rows)"))
+        corpus = corpus.with_overview(
+            overview_line("limit", f"at most the first {settings.max_rows} rows (data.max_rows)")
+        )
     if data.settings.revision:
         corpus = corpus.with_info(name=str(Path(data.settings.path, data.settings.subset or "")))
     unused = [key for key in TASK_SETTINGS if getattr(data.settings, key) and key not in task.settings]
@@ -161,5 +235,5 @@ def _prepare(data: TaskInput) -> Corpus:
             f"The column {label!r} is ignored. To predict it, set data.kind = 'auto' and "
             "data.task = 'text_classification'."
         )
-    overview = (line("task", f"{name} ({model.architecture or task.model_class})"), *corpus.info.overview)
+    overview = (overview_line("task", f"{name} ({model.architecture or task.model_class})"), *corpus.info.overview)
     return corpus.with_info(objective=name, model_class=task.model_class, overview=overview).with_warnings(*warnings)

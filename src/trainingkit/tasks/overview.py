@@ -8,9 +8,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from trainingkit.data.contract import Corpus
+from trainingkit.data.contract import IGNORED, Corpus, Sample
 from trainingkit.data.dataset_files import DatasetFiles
-from trainingkit.data.padding import IGNORED, Sample
 from trainingkit.data.rows import table_format
 
 Labels = Literal["next", "same", "separate", "class"]
@@ -21,7 +20,7 @@ SAMPLE_CHARS = 700
 NAMES_SHOWN = 10
 
 
-def line(label: str, text: str) -> str:
+def overview_line(label: str, text: str) -> str:
     """Format one line, escaping line breaks and terminal control characters in the user's text."""
     return f"{label + ':':<10}" + "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
@@ -38,7 +37,7 @@ def format_line(files: DatasetFiles, layout: str, columns: Sequence[str]) -> str
     ignored = [column for column in files.columns if column not in used]
     kinds = dict.fromkeys(str(table_format(file.path)) for file in (files.train[0], *files.joined))
     text = f"{layout} in {' and '.join(kinds)}; columns used: {name_list(columns)}"
-    return line("format", text + (f"; ignored: {name_list(ignored)}" if ignored else ""))
+    return overview_line("format", text + (f"; ignored: {name_list(ignored)}" if ignored else ""))
 
 
 def with_sample(corpus: Corpus, tokenizer: Any, labels: Labels, count: int = 1) -> Corpus:
@@ -56,7 +55,7 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
     counted = targets != IGNORED
     if labels == "separate":
         text = f"{_decode(tokenizer, ids)} -> [[{_decode(tokenizer, targets[counted])}]]"
-        return line("sample", text), line("loss", f"on the {counted.sum()} target tokens in [[ ]]")
+        return overview_line("sample", text), overview_line("loss", f"on the {counted.sum()} target tokens in [[ ]]")
     counted[0] &= labels != "next"
     text, original = "", np.where(counted, targets, ids)
     for in_loss, group in groupby(range(len(ids)), key=lambda position: bool(counted[position])):
@@ -66,12 +65,16 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
         span = list(group)
         decoded = _decode(tokenizer, original[span], after=original[: span[0]][-1:].tolist())
         text += f"[[{decoded}]]" if in_loss else decoded
-    return line("sample", text), line("loss", f"on the tokens in [[ ]]: {counted.sum()} of {len(ids)} in this sample")
+    return overview_line("sample", text), overview_line(
+        "loss", f"on the tokens in [[ ]]: {counted.sum()} of {len(ids)} in this sample"
+    )
 
 
 def class_lines(inputs: str, label: str) -> tuple[str, ...]:
     """Show a classification sample."""
-    return line("sample", f"{inputs} -> [[{label[:SPAN_CHARS]}]]"), line("loss", "on the class in [[ ]]")
+    return overview_line("sample", f"{inputs} -> [[{label[:SPAN_CHARS]}]]"), overview_line(
+        "loss", "on the class in [[ ]]"
+    )
 
 
 def _decode(tokenizer: Any, ids: np.ndarray, after: Sequence[int] = ()) -> str:

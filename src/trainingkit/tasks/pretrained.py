@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
-from trainingkit.models.hffolder import read_config
+from trainingkit.models.model_folder import read_config
 
 Family = Literal["decoder", "encoder", "encoder-decoder", "vision"]
 TOKENIZER_FILES = ("tokenizer*.json", "vocab.*", "*.model", "*.spm")

@@ -13,19 +13,16 @@ import numpy as np
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_bytes
-from trainingkit.data.contract import Corpus
-from trainingkit.data.documents import Span, pieces
+from trainingkit.data.contract import Corpus, Padding, Sample
 from trainingkit.data.files import files_cache_key
-from trainingkit.data.padding import Padding, Sample
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow, cached_samples
 from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
-from trainingkit.data.stream import TokenStream
-from trainingkit.data.tables import text_columns
-from trainingkit.data.tokenizer import load_tokenizer
-from trainingkit.data.windows import Windows
+from trainingkit.data.text.documents import Span, read_pieces
+from trainingkit.data.text.streams import TokenStream, Windows
+from trainingkit.data.text.tables import text_columns
+from trainingkit.data.text.tokenizer import load_tokenizer
 from trainingkit.tasks.encoding import (
     EncodedSplits,
     Selection,
@@ -36,10 +33,11 @@ from trainingkit.tasks.encoding import (
     text_of,
     with_progress,
 )
-from trainingkit.tasks.overview import line
+from trainingkit.tasks.overview import overview_line
 from trainingkit.tasks.pretrained import digest_of
+from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.row_samples import table_info
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow, cached_samples
 
 BATCH_PIECES = 8
 
@@ -111,7 +109,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int],
     if not len(train) or not len(validation):
         raise _too_little_text_error(data)
     counts = f"{len(streams[0])} for training, {len(streams[1])} for validation, in windows of {length}"
-    corpus = Corpus(train, validation, info).with_overview(line("tokens", counts))
+    corpus = Corpus(train, validation, info).with_overview(overview_line("tokens", counts))
     return corpus.with_info(train_samples=len(train), validation_samples=len(validation), seq_len=length)
 
 
@@ -161,14 +159,14 @@ def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
         raise _too_little_text_error(data)
     splits = EncodedSplits(_encode_spans(data, train), _encode_spans(data, validation))
     files = {span.file.path: span.file.n_bytes for span in (*train, *validation)}
-    overview = (line("format", f"plain text; files read: {len(files)} ({format_bytes(sum(files.values()))})"),)
+    overview = (overview_line("format", f"plain text; files read: {len(files)} ({format_bytes(sum(files.values()))})"),)
     return splits, dataclasses.replace(info, sha256=splits.sha256, overview=overview)
 
 
 def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
     def encode() -> Iterator[EncodedRow]:
         sizes = {"done": 0, "total": sum(span.stop - span.start for span in spans)}
-        batches = batched(pieces(spans), BATCH_PIECES)
+        batches = batched(read_pieces(spans), BATCH_PIECES)
         for batch in with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
             sizes["done"] += sum(piece.n_bytes for piece in batch)
             results = _tokenize(data.model.tokenizer, [piece.text for piece in batch], [piece.last for piece in batch])
@@ -203,7 +201,7 @@ def _open_token_folder(data: TaskInput, source: TokensData) -> Corpus:
             next_step="Rebuild it with `trainingkit data build TEXT FOLDER --tokenizer MODEL`, or train on the text "
             "directly. To use these ids anyway, set data.preprocessing = 'plain'.",
         )
-    return corpus.with_overview(line("format", "token folder, built with the model's tokenizer"))
+    return corpus.with_overview(overview_line("format", "token folder, built with the model's tokenizer"))
 
 
 def _too_little_text_error(data: TaskInput) -> DataError:

@@ -3,7 +3,6 @@
 A new tracker is one file in `trackers/kinds/`. `tests/trackers/test_tracker_contract.py` tests every registered one.
 """
 
-from trainingkit.trackers.background import BackgroundTracker
-from trainingkit.trackers.base import TRACKERS, Point, TrackedRun, Tracker, TrackerSection
+from trainingkit.trackers.base import TRACKERS, BackgroundTracker, Point, TrackedRun, Tracker, TrackerSection
 
 __all__ = ["TRACKERS", "BackgroundTracker", "Point", "TrackedRun", "Tracker", "TrackerSection"]

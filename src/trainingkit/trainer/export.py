@@ -13,15 +13,13 @@ from torch import nn
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.files import user_path
-from trainingkit.data.batch import Batch
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
 from trainingkit.models.deferred import materialize, replace_data
 from trainingkit.models.export_shards import Layout, fits_one_shard, match_checkpoint, save_model, save_weights
-from trainingkit.models.hffolder import read_config
 from trainingkit.models.lora import remove_adapters
-from trainingkit.models.weights import has_weights
+from trainingkit.models.model_folder import has_weights, read_config
 from trainingkit.trainer.loop.evaluate import eval_limit
 from trainingkit.trainer.publish import write_model_card
 from trainingkit.trainer.setup.load_model import TrainedModel

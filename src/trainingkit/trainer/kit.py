@@ -28,7 +28,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
-from trainingkit.parallel.placing import ParallelModel
+from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
 from trainingkit.trainer.callbacks.notices import report_start, watch_compression

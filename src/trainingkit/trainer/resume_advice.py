@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from trainingkit.core import toml
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import Found
+from trainingkit.recovery import SnapshotStatus
 
 
 def made_by_script(run: RunFolder) -> bool:
@@ -38,7 +38,7 @@ def restart_advice(run: RunFolder, *, taken: bool) -> str:
     return f"Train again: trainingkit train {recipe}" + (" --set run.folder=NEW" if taken else "")
 
 
-def no_snapshot_error(run: RunFolder, damaged: Sequence[Found]) -> CheckpointError:
+def no_snapshot_error(run: RunFolder, damaged: Sequence[SnapshotStatus]) -> CheckpointError:
     """Build the error for a run that has no intact snapshot.
 
     Args:

@@ -16,8 +16,8 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
 from trainingkit.models.export import ADAPTER_CONFIG, ADAPTER_MODEL_CONFIG
 from trainingkit.models.export_files import CARD, GENERATION_CONFIG, TOKENIZER_FILES, load_tokenizer, read_json
-from trainingkit.models.hffolder import model_folder, read_config
 from trainingkit.models.kinds.hf import HfSection
+from trainingkit.models.model_folder import model_folder, read_config
 from trainingkit.trainer.export import run_preprocessor
 from trainingkit.trainer.publish import read_card_metadata
 from trainingkit.trainer.setup.load_model import TrainedModel

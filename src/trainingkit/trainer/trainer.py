@@ -21,13 +21,11 @@ from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
-from trainingkit.data.host_loader import HostLoader
-from trainingkit.data.loader import Loader
-from trainingkit.models.facts import describe_model
-from trainingkit.recovery.find_snapshots import judge
-from trainingkit.recovery.layout import list_snapshot_folders
+from trainingkit.data.loader import HostLoader, Loader
+from trainingkit.models.summary import describe_model
+from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
@@ -243,7 +241,9 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
     try:
         return build_initial_model(recipe, corpus.info)
     except (ModelError, ConfigError):
-        resumable = any(judge(place, contents=False).problem is None for place in list_snapshot_folders(run.snapshots))
+        resumable = any(
+            verify_snapshot(place, contents=False).problem is None for place in list_snapshot_folders(run.snapshots)
+        )
         if recipe.freezes_weights or not resumable:
             raise
         return recipe.build_model(corpus.info, weights=False, deferred=True)

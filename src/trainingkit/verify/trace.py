@@ -13,8 +13,8 @@ from safetensors.torch import load_file, save_file
 from torch.distributed.tensor import DTensor
 
 from trainingkit.core.files import write_atomic
-from trainingkit.models.stand_ins import parameter_of
-from trainingkit.parallel.packed_shards import gather_full
+from trainingkit.models.parameters import parameter_of
+from trainingkit.parallel.sharded_state import gather_full
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
 from trainingkit.trainer.kit import Kit
 

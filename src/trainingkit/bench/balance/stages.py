@@ -29,7 +29,7 @@ from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.section import Section, check
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.launch.jobfolder import JobFolder, job_folder
-from trainingkit.parallel.stage_cut import StagePartition
+from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.trainer.balance.stage_speeds import CHOICE
 
 SPEEDS = (2.0, 1.0)

@@ -18,8 +18,8 @@ import torch
 from trainingkit.cluster.probe.compute import fastest
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError
+from trainingkit.data.contract import IGNORED
 from trainingkit.data.order import SampleOrder
-from trainingkit.data.padding import IGNORED
 from trainingkit.device import is_gpu, synchronize
 from trainingkit.trainer.setup.open_data import open_data
 

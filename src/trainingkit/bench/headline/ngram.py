@@ -13,9 +13,8 @@ import numpy as np
 
 from trainingkit.bench.headline.measurements import NgramBaseline
 from trainingkit.bench.headline.spec import Job
-from trainingkit.data.batch import gather
+from trainingkit.data.batch import gather, select_indices
 from trainingkit.data.contract import Source
-from trainingkit.data.evaluation import select_indices
 from trainingkit.data.order import SampleOrder
 from trainingkit.trainer.setup.open_data import open_data
 

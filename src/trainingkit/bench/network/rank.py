@@ -26,9 +26,8 @@ from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES
-from trainingkit.data.batch import Batch, gather
+from trainingkit.data.batch import Batch, eval_batches, gather
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.data.order import SampleOrder
 from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS

@@ -12,7 +12,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.models import MODELS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.placing import place
+from trainingkit.parallel.parallel_model import parallelize
 
 MESHES = {
     "4 x shard": (Degrees(shard=4), 1),
@@ -65,7 +65,7 @@ def _train_reference(info: DataInfo, micro_batches: int) -> dict[str, torch.Tens
 def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expected: dict[str, torch.Tensor]) -> float:
     mesh = Mesh(degrees, "cpu")
     own = {name: value.tensor_split(degrees.data_ranks)[mesh.data_rank] for name, value in _batch(info).items()}
-    placed = place(
+    placed = parallelize(
         _model(info),
         mesh,
         loss=lambda output: output.loss,

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.config.recipe import Recipe
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.trainer import Trainer

@@ -14,7 +14,7 @@ from trainingkit.bench.paired import Plan, Turns
 from trainingkit.bench.paired import measure as take_turns
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model, find_loss
 from trainingkit.trainer.loop.rng import seed_all

@@ -18,7 +18,7 @@ from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Pace
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loss import call_model

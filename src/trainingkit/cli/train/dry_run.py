@@ -25,7 +25,7 @@ def _memory(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: 
         return [f"# memory:   at least {least} per worker, activations not counted"]
     import torch
 
-    from trainingkit.parallel.preview import preview_stages
+    from trainingkit.parallel.stage_planning import preview_stages
 
     degrees = recipe.degrees(world_size)
     with torch.device("meta"):

@@ -32,7 +32,7 @@ from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.supervisor import Attempt, judge_launch, launch_workers, report_restart, stopped_by_signal
 from trainingkit.launch.verdicts import MemoryKills
-from trainingkit.recovery.history import read_history
+from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
 

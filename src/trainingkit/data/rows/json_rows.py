@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from trainingkit.data.rows.decoding import read_blocks
 from trainingkit.data.rows.row import (
     COMMON_NAMES,
     MAX_ROW_CHARS,
@@ -20,6 +19,7 @@ from trainingkit.data.rows.row import (
     TableError,
     excerpt,
     malformed_row_error,
+    read_blocks,
     row_too_large,
 )
 

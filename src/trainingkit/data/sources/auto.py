@@ -13,8 +13,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
-from trainingkit.data.hub_dataset import HubDatasetSection
-from trainingkit.data.registry import SOURCES, DataSection
+from trainingkit.data.registry import SOURCES, DataSection, HubDatasetSection
 
 TOKENIZER_SETTINGS = (
     "target_column",

@@ -10,19 +10,24 @@ from pydantic import Field
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.data.arrowstream import ArrowStream, row_lengths
-from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import sampled_digest_notes
-from trainingkit.data.files import DataFile, files_cache_key, total_bytes
-from trainingkit.data.hub_dataset import HubDatasetSection
-from trainingkit.data.hubfolder import Part, arrow_files, column, open_saved, require_column
-from trainingkit.data.hubimages import HubImages, usable_images
-from trainingkit.data.images import Normaliser, image_module
-from trainingkit.data.padding import LOSS_MASKS
-from trainingkit.data.registry import SOURCES
-from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus, language_info
+from trainingkit.data.contract import LOSS_MASKS, Corpus
+from trainingkit.data.files import DataFile, files_cache_key, sampled_digest_notes, total_bytes
+from trainingkit.data.hf_dataset import (
+    ArrowStream,
+    DatasetSplit,
+    HubImages,
+    arrow_files,
+    open_saved,
+    require_column,
+    row_lengths,
+    typed_column,
+    usable_images,
+)
+from trainingkit.data.images.pixels import Normalizer, image_module
+from trainingkit.data.registry import SOURCES, HubDatasetSection
+from trainingkit.data.text.streams import FILE_SEPARATOR, byte_corpus_info, language_corpus, language_info
 
-Splits = tuple[Part, Part]
+Splits = tuple[DatasetSplit, DatasetSplit]
 
 
 @SOURCES.register("hf")
@@ -80,7 +85,7 @@ class HfData(HubDatasetSection):
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
         assert self.input_ids_column is not None
         train, _, _ = open_saved(self.local_path(), self.validation_share)
-        column(train, self.input_ids_column, "data.input_ids_column", _is_ids, "lists of integers")
+        typed_column(train, self.input_ids_column, "data.input_ids_column", _is_ids, "lists of integers")
         table = train.table.data
         lists = {name: table.column(name) for name in table.column_names if _is_ids(table.column(name).type)}
         if "labels" in lists and not _same_tokens(lists["labels"], lists[self.input_ids_column]):
@@ -102,7 +107,7 @@ class HfData(HubDatasetSection):
 
     def _open_text(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.text_column is not None
-        columns = [column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
+        columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
         streams = _streams(columns, splits, FILE_SEPARATOR)
         facts = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
         return language_corpus(streams[0], streams[1], self.seq_len, facts)
@@ -110,7 +115,7 @@ class HfData(HubDatasetSection):
     def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
         field = "data.input_ids_column"
-        columns = [column(part, self.input_ids_column, field, _is_ids, "lists of integers") for part in splits]
+        columns = [typed_column(part, self.input_ids_column, field, _is_ids, "lists of integers") for part in splits]
         vocab_size = self.vocab_size or max(_max_value(each) for each in columns) + 1
         more = (
             *notes,
@@ -126,14 +131,16 @@ class HfData(HubDatasetSection):
         image_module()
         for part in splits:
             require_column(part, self.image_column, "data.image_column")
-        labels = [column(part, self.label_column, "data.label_column", _is_integer, "integers") for part in splits]
+        labels = [
+            typed_column(part, self.label_column, "data.label_column", _is_integer, "integers") for part in splits
+        ]
         if not all(len(part.rows) for part in splits):
             raise _empty_split_error(splits)
         _check_labeled(labels, self.label_column)
         files = [file for group in self._data_files() for file in group]
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
         parts, common, warnings = usable_images(splits, self.image_column, labels, key, size, self.image_size)
-        norm = Normaliser(self.mean, self.std, common.shape[0])
+        norm = Normalizer(self.mean, self.std, common.shape[0])
         images = [HubImages(part, self.image_column, self.label_column, common, norm) for part in parts]
         classes = max(_max_value(each) for each in labels) + 1
         names = getattr(splits[0].table.features[self.label_column], "names", ())

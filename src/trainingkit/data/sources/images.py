@@ -11,9 +11,8 @@ from pydantic import Field
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import missing_path_error
-from trainingkit.data.idx import idx_folder
-from trainingkit.data.idxset import open_idx
-from trainingkit.data.imagefolder import open_folders
+from trainingkit.data.images.folders import open_folders
+from trainingkit.data.images.idx import idx_folder, open_idx
 from trainingkit.data.registry import SOURCES, FileSection
 
 EXPECTED = "train-images-idx3-ubyte[.gz] and its labels, or one folder of images per class"

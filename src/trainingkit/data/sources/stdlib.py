@@ -12,14 +12,12 @@ from pydantic import Field
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
-from trainingkit.data import split
+from trainingkit.data import splits
 from trainingkit.data.contract import Corpus
-from trainingkit.data.digest import digest_files
-from trainingkit.data.documents import Span, whole_files
-from trainingkit.data.files import DataFile
+from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.registry import SOURCES, DataSection
-from trainingkit.data.stream import ArrayStream
-from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus
+from trainingkit.data.text.documents import Span, whole_files
+from trainingkit.data.text.streams import FILE_SEPARATOR, ArrayStream, byte_corpus_info, language_corpus
 
 EXCLUDED_FOLDERS = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 EXCLUDED_PREFIXES = ("_sysconfigdata", "config-")
@@ -51,7 +49,7 @@ class StdlibData(DataSection):
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation files, and their metadata."""
         files = stdlib_files(Path(sysconfig.get_path("stdlib")))
-        is_validation = split.hold_out_by_name([file.name for file in files], self.validation_share)
+        is_validation = splits.hold_out_by_name([file.name for file in files], self.validation_share)
         pairs = list(zip(whole_files(files), is_validation, strict=True))
         name = f"Python {platform.python_version()} standard library source"
         info = byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))

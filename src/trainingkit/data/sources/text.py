@@ -9,23 +9,28 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.data import split
+from trainingkit.data import splits
 from trainingkit.data.contract import Corpus
-from trainingkit.data.corpus import text_files
-from trainingkit.data.digest import sampled_digest_notes
-from trainingkit.data.documents import Span, split_documents, whole_files
-from trainingkit.data.files import DataFile, find_files, without_files
+from trainingkit.data.files import DataFile, find_files, sampled_digest_notes, without_files
 from trainingkit.data.registry import SOURCES, FileSection
-from trainingkit.data.stream import MappedFiles, StreamSlice, TokenStream
-from trainingkit.data.table_text import without_excerpts
-from trainingkit.data.windows import FILE_SEPARATOR, byte_corpus_info, language_corpus
+from trainingkit.data.text.conversion import text_files
+from trainingkit.data.text.documents import Span, split_documents, whole_files
+from trainingkit.data.text.streams import (
+    FILE_SEPARATOR,
+    MappedFiles,
+    StreamSlice,
+    TokenStream,
+    byte_corpus_info,
+    language_corpus,
+)
+from trainingkit.data.text.tables import without_excerpts
 
 
 @SOURCES.register("text")
 class TextData(FileSection):
     """Memory-mapped files, concatenated with a NUL byte after each.
 
-    Compressed files, tables and other encodings are converted first; see `trainingkit.data.corpus`. With 20 or more
+    Compressed files, tables and other encodings are converted first; see `trainingkit.data.text.conversion`. With 20 or more
     files, whole files are held out for validation. With fewer, the end of the text is.
     """
 
@@ -89,8 +94,8 @@ class TextData(FileSection):
 
 
 def _splits(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
-    if len(files) >= split.FILES_FOR_SPLIT:
-        is_validation = split.hold_out_by_name([file.name for file in files], share)
+    if len(files) >= splits.FILES_FOR_SPLIT:
+        is_validation = splits.hold_out_by_name([file.name for file in files], share)
         pairs = list(zip(files, is_validation, strict=True))
         train = MappedFiles([file for file, held in pairs if not held], separator=FILE_SEPARATOR)
         return train, MappedFiles([file for file, held in pairs if held], separator=FILE_SEPARATOR)

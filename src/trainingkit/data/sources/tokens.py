@@ -12,12 +12,11 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.files import crc32_of
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile
-from trainingkit.data.manifest import MANIFEST_NAME, FileSum, Split, TokenManifest, read_manifest
 from trainingkit.data.registry import SOURCES, FileSection
-from trainingkit.data.stream import MappedFiles
-from trainingkit.data.table_text import without_excerpts
-from trainingkit.data.tokenizer import load_tokenizer
-from trainingkit.data.windows import language_corpus, language_info
+from trainingkit.data.text.streams import MappedFiles, language_corpus, language_info
+from trainingkit.data.text.tables import without_excerpts
+from trainingkit.data.text.token_folder import MANIFEST_NAME, FileSum, Split, TokenManifest, read_manifest
+from trainingkit.data.text.tokenizer import load_tokenizer
 
 CRC_UP_TO_BYTES = 256 * 10**6
 
@@ -81,7 +80,7 @@ class TokensData(FileSection):
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
         """Build a token folder from numbered lines, with a newly trained tokenizer."""
-        from trainingkit.data.tokenize import BuildOptions, build_tokens
+        from trainingkit.data.text.build import BuildOptions, build_tokens
 
         (folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1000, 1400)))
         options = BuildOptions(train_bpe=260, validation_share=0.2)

@@ -22,11 +22,17 @@ from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.freezing import mark_stored_dtypes
-from trainingkit.models.hffolder import bitsandbytes_format, mask_token, model_files, model_folder, read_config
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.masking import MaskInputs
+from trainingkit.models.model_folder import (
+    bitsandbytes_format,
+    has_weights,
+    mask_token,
+    model_files,
+    model_folder,
+    read_config,
+)
 from trainingkit.models.registry import MODELS, ModelSection
-from trainingkit.models.weights import has_weights
 
 if TYPE_CHECKING:
     from torch import nn

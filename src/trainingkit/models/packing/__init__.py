@@ -1,11 +1,175 @@
 """Run a transformers model on a padded batch without computing the padding (docs/decisions/0036-packing.md).
 
 The model still receives padded batches, and its head and loss see padded hidden states. In between, its stack of layers
-runs on one packed row, or on groups of samples of similar length (`stack.py`). `layout.py` computes the indices,
-`attention.py` keeps attention within each sample, and `check.py` selects the form that is exact for a model.
+runs on one packed row, or on groups of samples of similar length (`stack.py`). `layout.py` computes the indices, and
+`attention.py` keeps attention within each sample. `remove_padding` finds the cheapest form that gives a model's own
+results, by trying each on a few short samples.
 """
 
-from trainingkit.models.packing.check import PackingResult, remove_padding
-from trainingkit.models.packing.stack import Form, is_token_batch
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.core.logging import LOG
+from trainingkit.device import is_gpu
+from trainingkit.models.attention import PORTABLE_ATTENTION
+from trainingkit.models.masking import IGNORED
+from trainingkit.models.packing.attention import NotPackableError
+from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
 
 __all__ = ["Form", "PackingResult", "is_token_batch", "remove_padding"]
+
+TOLERANCE = 1e-4
+"""The allowed relative error of the loss and of each token's logits, in fp32."""
+LENGTHS, TARGET_LENGTHS, PREFIX = (7, 10, 5), (4, 2, 5), 2
+"""The samples of the check: their lengths, those of an encoder-decoder model's labels, and their common prefix."""
+CPU_STACK_COST, GPU_STACK_COST = 48, 2048
+"""The cost of another call of a stack, in tokens: reading all weights on a CPU, and launching all kernels on a GPU."""
+RECURRENT_LAYERS = ("Mamba", "Rwkv", "Recurrent", "DeltaNet", "LinearAttention", "LightningAttention", "LSTM")
+
+Context = Callable[[], contextlib.AbstractContextManager[Any]]
+
+
+@dataclass(frozen=True)
+class PackingResult:
+    """How a model computes its batches.
+
+    Attributes:
+        reason: Why the samples are not packed into one row, if they are not and `sort_only` was not set.
+        remover: The installed object, or None if the form is `PADDED`.
+    """
+
+    form: Form
+    reason: str = ""
+    remover: PaddingRemover | None = None
+
+
+def remove_padding(
+    model: Any, batch: Mapping[str, Tensor], *, sort_only: bool = False, in_fp32: Context = contextlib.nullcontext
+) -> PackingResult:
+    """Make a transformers model skip the padding of its batches, as far as that leaves its results unchanged.
+
+    Args:
+        batch: A batch on the model's device, from which the check takes its tokens.
+        sort_only: Do not try to pack samples into one row.
+        in_fp32: Returns a context in which the model computes in fp32.
+    """
+    if not is_token_batch(batch):
+        return PackingResult(Form.PADDED, "its batches hold more than token ids and labels")
+    reason = "" if sort_only else _packing_obstacle(model)
+    forms = [Form.SORTED] if sort_only or reason else [Form.SHARED, Form.PACKED, Form.SORTED]
+    remover, trial = PaddingRemover(model), _trial_batch(model, batch)
+    device = trial["input_ids"].device
+    remover.call_cost = 0  # so that even short samples are sorted into several groups
+    training = [module for module in model.modules() if module.training]
+    model.eval()
+    try:
+        with torch.no_grad(), torch.random.fork_rng([device] if device.type == "cuda" else []), in_fp32():
+            form, failure = _first_exact_form(
+                model, remover, trial, [f for f in forms if _is_candidate(f, model, trial)]
+            )
+    finally:
+        for module in training:
+            module.training = True
+    remover.set_form(form)
+    remover.call_cost = GPU_STACK_COST if is_gpu(device) else CPU_STACK_COST
+    if form is Form.PADDED:
+        remover.remove()
+        return PackingResult(form, failure)
+    if form is Form.SORTED:
+        return PackingResult(form, reason or failure, remover)
+    remover.varlen.verify(device)
+    return PackingResult(form, "", remover)
+
+
+def _packing_obstacle(model: Any) -> str:
+    """Return what rules out packing even if a few short samples show no difference, or an empty string."""
+    config = model.config.get_text_config()
+    stack = model.get_decoder() if config is not model.config else model
+    for module in stack.modules():
+        if isinstance(module, nn.Conv1d) or any(word in type(module).__name__ for word in RECURRENT_LAYERS):
+            return "it has recurrent or convolutional layers"
+    if getattr(config, "attn_temperature_tuning", False):
+        return "its attention temperature depends on the position in the row"
+    if config._attn_implementation not in PORTABLE_ATTENTION:
+        return f"it uses {config._attn_implementation}"
+    return ""
+
+
+def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
+    """Return False for `SHARED` unless this is a causal model whose loss needs only the tokens before a label."""
+    is_causal = model.can_generate() and not model.config.is_encoder_decoder and trial["labels"].dim() == 2
+    return form is not Form.SHARED or (is_causal and not getattr(model.config, "output_router_logits", False))
+
+
+def _first_exact_form(
+    model: Any, remover: PaddingRemover, trial: dict[str, Tensor], forms: list[Form]
+) -> tuple[Form, str]:
+    """Return the first form that reproduces the padded batch, and why the form before it did not."""
+    try:
+        expected = _loss_and_logits(model, trial)
+    except Exception as error:  # Training reports the error, unless only the trial's samples cause it.
+        LOG.warning("The model failed on the samples that check packing.", exc_info=True)
+        return Form.PADDED, f"the check raised {type(error).__name__}"
+    failure = ""
+    for form in forms:
+        remover.set_form(form)
+        try:
+            actual = _loss_and_logits(model, trial)
+        except NotPackableError as error:
+            failure = str(error)
+            continue
+        except Exception:  # A model that inspects the packed mask can raise anything.
+            LOG.info("The model cannot run %s batches.", form.value, exc_info=True)
+            failure = f"its code cannot run {form.value} samples"
+            continue
+        if remover.computed_tokens and all(map(_matches, actual, expected)):
+            return form, failure
+        failure = f"{form.value} samples give other results than separate ones"
+    return Form.PADDED, failure
+
+
+def _loss_and_logits(model: Any, trial: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    """Return the loss, and the logits of each sample or of each token that the loss can depend on."""
+    output, labels = model(**trial), trial["labels"]
+    logits = output.logits.detach()
+    if labels.dim() == 2:
+        is_labeled = labels != IGNORED
+        logits = logits[:, :-1][is_labeled[:, :-1] & is_labeled[:, 1:]]
+    return output.loss[None], logits
+
+
+def _matches(actual: Tensor, expected: Tensor) -> bool:
+    actual, expected = actual.float(), expected.float()
+    return bool(((actual - expected).norm(dim=-1) <= TOLERANCE * expected.norm(dim=-1).max()).all())
+
+
+def _trial_batch(model: Any, batch: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Build short samples of different lengths with a common prefix, from the tokens of a real sample."""
+    sample = batch["input_ids"][0].cpu()
+    if "attention_mask" in batch:
+        sample = sample[batch["attention_mask"][0].cpu() != 0]
+    pool = sample[1:-1].unique() if len(sample) > 2 else sample
+    generator, lengths = torch.Generator().manual_seed(0), torch.tensor(LENGTHS, device="cpu")[:, None]
+    positions = torch.arange(max(LENGTHS), device="cpu")
+    tokens = pool[torch.randint(len(pool), (len(LENGTHS), max(LENGTHS)), generator=generator, device="cpu")]
+    tokens[:, :PREFIX] = tokens[0, :PREFIX].clone()
+    tokens[positions == lengths - 1] = sample[-1]  # Some classifiers pool at the end-of-sequence token.
+    mask = positions < lengths
+    if batch["labels"].dim() == 1:
+        labels = torch.zeros(len(LENGTHS), dtype=torch.int64, device="cpu")
+    else:
+        ends = torch.tensor(TARGET_LENGTHS, device="cpu")[:, None] if model.config.is_encoder_decoder else lengths
+        classes = getattr(model.config, "num_labels", 1) if model.get_output_embeddings() is None else None
+        labels = (tokens.long() if classes is None else tokens.long() % classes).masked_fill(positions >= ends, IGNORED)
+    padding = getattr(model.config.get_text_config(), "pad_token_id", None) or 0
+    trial = {"input_ids": tokens.masked_fill(~mask, padding), "attention_mask": mask.long(), "labels": labels}
+    if "token_type_ids" in batch:
+        trial["token_type_ids"] = torch.zeros_like(trial["attention_mask"])
+    return {name: value.to(batch["input_ids"].device) for name, value in trial.items()}

@@ -4,21 +4,20 @@
 finds the complete steps after a snapshot. `trainer.checkpoint.journal` defines the contents of a record.
 """
 
-from trainingkit.recovery.journal.coverage import Base, Cover, check_reaches, cover, until
-from trainingkit.recovery.journal.delta import differing, patched
+from trainingkit.recovery.journal.coverage import Base, Coverage, check_reaches, cover, until
 from trainingkit.recovery.journal.rollback import Rollback, roll_back
 from trainingkit.recovery.journal.segments import Entry, Origin, Scan, Slot, scan, slots
-from trainingkit.recovery.journal.steps import Step, row_name
-from trainingkit.recovery.journal.survey import MARK, Lead, Survey, survey
+from trainingkit.recovery.journal.steps import Step, differing, patched, row_name
+from trainingkit.recovery.journal.survey import MARK, RecoveryPoint, Survey, survey
 from trainingkit.recovery.journal.writer import JournalWriter
 
 __all__ = [
     "MARK",
     "Base",
-    "Cover",
+    "Coverage",
     "Entry",
     "JournalWriter",
-    "Lead",
+    "RecoveryPoint",
     "Origin",
     "Rollback",
     "Scan",

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.journal.segments import Origin, Scan
-from trainingkit.recovery.journal.steps import Link, Step, chain, find_replay_obstacle, step_at
+from trainingkit.recovery.journal.steps import RankRecord, Step, find_replay_obstacle, rank_records, step_at
 from trainingkit.recovery.journal.writer import QUEUE_STEPS
 
 LAG_STEPS = QUEUE_STEPS + 1
@@ -42,7 +42,7 @@ class Base:
 
 
 @dataclass(frozen=True)
-class Cover:
+class Coverage:
     """The steps that can be replayed after a snapshot.
 
     Args:
@@ -65,10 +65,10 @@ class Cover:
         return self.steps[-1].step if self.steps else None
 
 
-def cover(base: Base, scans: Iterable[Scan]) -> Cover:
+def cover(base: Base, scans: Iterable[Scan]) -> Coverage:
     """Return the replayable steps after `base`, up to the newest attempt that continues it with a complete step."""
     attempts = _by_attempt(base, list(scans))
-    fallback = Cover((), None, None, ())
+    fallback = Coverage((), None, None, ())
     for attempt in sorted(attempts, reverse=True):
         route = _route(base, attempt, attempts)
         covered = _trim_to_valid_end(_cover_route(base, route, attempts)) if route else fallback
@@ -122,21 +122,23 @@ def _resume_header(attempt: int, scans: Sequence[Scan]) -> Origin | None:
     return min(origins, key=lambda origin: origin.base_step, default=None)
 
 
-def _cover_route(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Cover:
+def _cover_route(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
     """Collect the steps along a route. The result is empty if the route has a gap or its last attempt has no step."""
     steps: list[Step] = []
-    part = Cover((), None, None, ())
+    part = Coverage((), None, None, ())
     for leg in route:
         part = _cover_leg(base, leg, attempts.get(leg.attempt, ()))
         if leg.end is not None and leg.begin + len(part.steps) < leg.end:
-            return Cover((), None, part.why, ())
+            return Coverage((), None, part.why, ())
         steps += part.steps
     return replace(part, steps=tuple(steps)) if part.steps else part
 
 
-def _cover_leg(snapshot: Base, leg: _Leg, scans: Sequence[Scan]) -> Cover:
+def _cover_leg(snapshot: Base, leg: _Leg, scans: Sequence[Scan]) -> Coverage:
     base = replace(snapshot, step=leg.begin)
-    chains = {rank: chain(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)}
+    chains = {
+        rank: rank_records(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)
+    }
     last = _last_common_step(base, scans) if leg.end is None else leg.end
     problems = [f"rank {s.slot.rank}'s {s.slot.path.name} is damaged {s.problem}" for s in scans if s.problem]
     steps: list[Step] = []
@@ -152,7 +154,7 @@ def _cover_leg(snapshot: Base, leg: _Leg, scans: Sequence[Scan]) -> Cover:
     if why is None and leg.end is None:
         why = _describe_partial_steps(last, chains)
     ranks = tuple(chains)
-    return Cover(tuple(steps), leg.attempt if steps else None, why, _ranks_without_last_step(steps, ranks), ranks)
+    return Coverage(tuple(steps), leg.attempt if steps else None, why, _ranks_without_last_step(steps, ranks), ranks)
 
 
 def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
@@ -163,7 +165,7 @@ def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
     return find_replay_obstacle(step, snapshot.world_size)
 
 
-def _describe_partial_steps(last: int, chains: Mapping[int, Mapping[int, Link]]) -> str | None:
+def _describe_partial_steps(last: int, chains: Mapping[int, Mapping[int, RankRecord]]) -> str | None:
     """Describe the records that only some ranks have after step `last`, or return None."""
     more = max(max(links, default=last) for links in chains.values()) - last
     ending = ", ".join(str(rank) for rank, links in chains.items() if last + 1 not in links)
@@ -196,7 +198,7 @@ def _has_lost_records(rank: int, newest_start: int, readable: Sequence[Scan]) ->
     return not own or any(scan.problem is not None and not scan.cut for scan in own)
 
 
-def check_reaches(covered: Cover, base: Base, step: int) -> Cover:
+def check_reaches(covered: Coverage, base: Base, step: int) -> Coverage:
     """Return the part of `covered` that ends exactly at `step`.
 
     Raises:
@@ -217,14 +219,14 @@ def check_reaches(covered: Cover, base: Base, step: int) -> Cover:
     return kept
 
 
-def until(covered: Cover, step: int) -> Cover:
+def until(covered: Coverage, step: int) -> Coverage:
     """Truncate `covered` at the last step, no later than `step`, at which a replay can end."""
     if step >= (covered.end or step):
         return covered
     return _trim_to_valid_end(_with_steps(covered, tuple(each for each in covered.steps if each.step <= step), None))
 
 
-def _trim_to_valid_end(covered: Cover) -> Cover:
+def _trim_to_valid_end(covered: Coverage) -> Coverage:
     """Drop the trailing steps at which a replay cannot end."""
     count = len(covered.steps)
     while count and not covered.steps[count - 1].ends:
@@ -232,7 +234,7 @@ def _trim_to_valid_end(covered: Cover) -> Cover:
     return covered if count == len(covered.steps) else _with_steps(covered, covered.steps[:count], covered.why)
 
 
-def _with_steps(covered: Cover, kept: tuple[Step, ...], why: str | None) -> Cover:
+def _with_steps(covered: Coverage, kept: tuple[Step, ...], why: str | None) -> Coverage:
     return replace(
         covered,
         steps=kept,

@@ -2,12 +2,17 @@
 
 Copies are made first, so a full disk leaves the run unchanged. Then segments are truncated, snapshots are moved and
 in-memory snapshots are invalidated. After a crash in between, the run resumes as before or can be rolled back again.
+
+`history.json` records which run a folder belongs to, and how it has been rolled back. Hosts with separate disks compare
+this file when they meet. Without it, a host that missed a rollback would offer the discarded snapshots as the newest.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
+import json
 import os
 import shutil
 import time
@@ -16,15 +21,52 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.core.files import fsync_folder
+from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout
-from trainingkit.recovery.history import RollbackPoint, read_history, write_history
+from trainingkit.recovery.in_memory import folder_of_run, leave_memory
 from trainingkit.recovery.journal.coverage import Base, check_reaches
 from trainingkit.recovery.journal.segments import Scan
 from trainingkit.recovery.journal.steps import Step
-from trainingkit.recovery.journal.survey import Lead, Survey, survey
-from trainingkit.recovery.memory import folder_of_run, leave_memory
+from trainingkit.recovery.journal.survey import RecoveryPoint, Survey, survey
+
+
+@dataclasses.dataclass(frozen=True)
+class RollbackPoint:
+    """The target of a rollback: `step`, as `attempt` reached it from the snapshot of `snapshot_step`."""
+
+    step: int
+    snapshot_step: int
+    attempt: int
+
+
+@dataclasses.dataclass(frozen=True)
+class History:
+    """A run's random ID and its rollbacks, oldest first. Runs from earlier releases have an empty ID."""
+
+    run: str = ""
+    rollbacks: tuple[RollbackPoint, ...] = ()
+
+
+def read_history(run: RunFolder) -> History:
+    """Read the run's history, which is empty if there is no file. Raise CheckpointError if the file is damaged."""
+    try:
+        table = json.loads(run.history.read_bytes())
+        return History(table["run"], tuple(RollbackPoint(**point) for point in table["rollbacks"]))
+    except FileNotFoundError:
+        return History()
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
+        raise CheckpointError(
+            f"The run's history cannot be read: {error}",
+            found=str(run.history),
+            next_step="Copy the file from another host, or delete it on all hosts.",
+        ) from error
+
+
+def write_history(run: RunFolder, history: History) -> None:
+    """Replace the run's history atomically."""
+    write_atomic(run.history, json.dumps(dataclasses.asdict(history)) + "\n")
+
 
 ASIDE = "aside"
 MEMORY = "memory"
@@ -117,7 +159,7 @@ def _unused_path(folder: Path, name: str) -> Path:
     return next(folder / each for each in names if not (folder / each).exists())
 
 
-def _snapshot_reaching(found: Survey, step: int) -> Lead:
+def _snapshot_reaching(found: Survey, step: int) -> RecoveryPoint:
     """Return the newest intact snapshot from which `step` can be recovered."""
     good = [lead for lead in found.leads if lead.found.problem is None and lead.found.step <= step]
     for lead in good:

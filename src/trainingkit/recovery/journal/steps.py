@@ -1,4 +1,9 @@
-"""Reconstruct steps from the delta-encoded records of all ranks."""
+"""Delta-encode the state of each step, and reconstruct steps from the records of all ranks.
+
+Most state changes little between steps, so a record holds only the difference from the previous one. A difference has
+the form {"set": {...}, "in": {...}}. "set" holds the values to replace, and "in" holds the differences of nested
+mappings by key. A mapping from which a key was removed is written in full.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +11,44 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.recovery.journal.delta import patched
 from trainingkit.recovery.journal.segments import Entry, Scan
+
+State = Mapping[str, Any]
+
+
+def differing(before: State, now: State) -> dict[str, Any]:
+    """Return the difference for which `patched(before, difference)` equals `now`.
+
+    All keys must be strings. The top level is a fixed set of parts, so none of its keys may be removed.
+    """
+    assert before.keys() <= now.keys()
+    replaced: dict[str, Any] = {}
+    nested: dict[str, Any] = {}
+    for name, value in now.items():
+        old = before.get(name, _ABSENT)
+        if type(old) is type(value) and old == value:
+            continue
+        if _can_diff(old, value):
+            nested[name] = differing(old, value)
+        else:
+            replaced[name] = value
+    return {key: part for key, part in (("set", replaced), ("in", nested)) if part}
+
+
+def patched(before: State, difference: State) -> dict[str, Any]:
+    """Return the state with a difference applied, without modifying `before`."""
+    state = {**before, **difference.get("set", {})}
+    for name, inner in difference.get("in", {}).items():
+        state[name] = patched(state[name], inner)
+    return state
+
+
+_ABSENT = object()
+
+
+def _can_diff(old: Any, value: Any) -> bool:
+    both = isinstance(old, dict) and isinstance(value, dict)
+    return both and old.keys() <= value.keys() and all(type(name) is str for name in value)
 
 
 @dataclass(frozen=True)
@@ -48,7 +89,7 @@ def row_name(bucket: int, row: int) -> str:
 
 
 @dataclass(frozen=True)
-class Link:
+class RankRecord:
     """One rank's journal entry for a step, with the shared and the per-rank loop state after that step."""
 
     entry: Entry
@@ -56,9 +97,9 @@ class Link:
     own: dict[str, Any]
 
 
-def chain(base_step: int, scans: Sequence[Scan]) -> dict[int, Link]:
+def rank_records(base_step: int, scans: Sequence[Scan]) -> dict[int, RankRecord]:
     """Return one rank's records after `base_step`, each with the state accumulated from the deltas."""
-    links: dict[int, Link] = {}
+    links: dict[int, RankRecord] = {}
     for scan in sorted(scans, key=lambda scan: scan.slot.first_step):
         shared: dict[str, Any] = {}
         own: dict[str, Any] = {}
@@ -66,11 +107,11 @@ def chain(base_step: int, scans: Sequence[Scan]) -> dict[int, Link]:
             shared = patched(shared, entry.head["shared"])
             own = patched(own, entry.head["own"])
             if entry.step > base_step:
-                links[entry.step] = Link(entry, shared, own)
+                links[entry.step] = RankRecord(entry, shared, own)
     return links
 
 
-def step_at(number: int, attempt: int, chains: Mapping[int, Mapping[int, Link]]) -> Step | None:
+def step_at(number: int, attempt: int, chains: Mapping[int, Mapping[int, RankRecord]]) -> Step | None:
     """Combine all ranks' records of one step, or return None if there are none.
 
     Args:

@@ -1,4 +1,9 @@
-"""List a run's snapshots and journal segments, and the steps that can be recovered from them."""
+"""Find out which steps a run's snapshots and journal segments can recover.
+
+`survey` examines one run folder. `JournalScan` reads a journal whose segments are spread over the disks of a running
+job. Each disk's leader records the messages of all ranks, so a replay normally needs only the record headers of other
+disks. Segment files are copied only to a disk that has lost its own, or whose ranks have changed.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +11,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from torch.distributed import ProcessGroup
+
+from trainingkit.cluster.disks import Disks
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import jsonstate
-from trainingkit.recovery.find_snapshots import Found, find
-from trainingkit.recovery.journal.coverage import Base, Cover, cover, until
-from trainingkit.recovery.journal.segments import Scan, scan, slots
-from trainingkit.recovery.memory import steps_in_memory
+from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.in_memory import steps_in_memory
+from trainingkit.recovery.journal.coverage import Base, Coverage, cover, until
+from trainingkit.recovery.journal.segments import Entry, Scan, rank_folder, scan, slots
+from trainingkit.recovery.layout import SnapshotStatus, find
+from trainingkit.recovery.locate import copy_from_peers
 from trainingkit.recovery.writing import rank_file
 
 MARK = "journal"
@@ -20,7 +30,7 @@ MARK = "journal"
 
 
 @dataclass(frozen=True)
-class Lead:
+class RecoveryPoint:
     """A snapshot and the journal steps that can be replayed after it.
 
     Args:
@@ -28,9 +38,9 @@ class Lead:
             attempt to write a journal after the snapshot, and may differ from the snapshot's.
     """
 
-    found: Found
+    found: SnapshotStatus
     base: Base | None
-    covered: Cover
+    covered: Coverage
 
     @property
     def end(self) -> int:
@@ -51,12 +61,12 @@ class Survey:
         in_memory: The steps of the snapshots in this host's memory, including incomplete ones.
     """
 
-    leads: tuple[Lead, ...]
+    leads: tuple[RecoveryPoint, ...]
     scans: tuple[Scan, ...]
     in_memory: tuple[int, ...] = ()
 
     @property
-    def newest(self) -> Lead | None:
+    def newest(self) -> RecoveryPoint | None:
         """The snapshot from which the run would resume, or None if none is intact."""
         return next((lead for lead in self.leads if lead.found.problem is None), None)
 
@@ -80,12 +90,13 @@ def survey(run: RunFolder) -> Survey:
     return Survey(leads, scans, tuple(steps_in_memory(run.snapshots)))
 
 
-def _find_replay(found: Found, scans: Sequence[Scan]) -> Lead:
+def _find_replay(found: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
     base = base_in(found.path, found.step, found.world_size) if found.problem is None else None
     if base is None:
-        return Lead(found, None, Cover((), None, None, ()))
+        return RecoveryPoint(found, None, Coverage((), None, None, ()))
     return max(
-        (Lead(found, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)), key=_last_attempt
+        (RecoveryPoint(found, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)),
+        key=_last_attempt,
     )
 
 
@@ -95,7 +106,7 @@ def _bases_per_world_size(base: Base, scans: Sequence[Scan]) -> list[Base]:
     return [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]
 
 
-def _last_attempt(lead: Lead) -> int:
+def _last_attempt(lead: RecoveryPoint) -> int:
     return lead.covered.attempt or 0
 
 
@@ -107,3 +118,76 @@ def base_in(snapshot: Path, step: int, world_size: int | None) -> Base | None:
         return None
     mark = state.get(MARK)
     return Base(mark["run"], mark["attempt"], step, world_size or 1) if mark else None
+
+
+DOING = "scanning the journal"
+
+
+class JournalScan:
+    """The segments of `first_attempt` and later attempts on all disks. All ranks must construct it together.
+
+    Attributes:
+        scans: The longest copy of each segment, with the path that it has or would have on this rank's disk.
+    """
+
+    def __init__(self, journal: Path, disks: Disks, group: ProcessGroup | None, first_attempt: int) -> None:
+        self._journal = journal
+        self._disks = disks
+        self._group = group
+        local = disks.local_ranks
+
+        def scan_share() -> list[Scan]:
+            wanted = [slot for slot in slots(journal) if slot.attempt >= first_attempt]
+            return [scan(slot) for slot in wanted[local.index(disks.rank) :: len(local)]]
+
+        copies: dict[Path, dict[int, Scan]] = {}
+        for rank, share in enumerate(on_all_ranks(group, scan_share, doing=DOING)):
+            for found in map(self._with_local_path, share):
+                copies.setdefault(found.slot.path, {})[disks.leader_of[rank]] = found
+        longest = {path: max(each.values(), key=lambda found: len(found.entries)) for path, each in copies.items()}
+        self._holders = {
+            path: [leader for leader, found in each.items() if len(found.entries) == len(longest[path].entries)]
+            for path, each in copies.items()
+        }
+        self.scans = sorted(longest.values(), key=lambda found: (found.slot.rank, found.slot.path))
+
+    def fetch(self, covered: Coverage) -> Coverage:
+        """Copy the segments that this disk needs for a replay. All ranks must call this.
+
+        Returns:
+            `covered`, listing only the blobs that can be read from this disk.
+        """
+        disks = self._disks
+        if disks.shared or self._group is None:
+            return covered
+        present = {path for path, leaders in self._holders.items() if disks.leader in leaders}
+        needed = self._select_needed_segments(covered, present)
+        wanted = {self._name(path): self._holders[path][0] for path in sorted(needed - present) if disks.is_leader}
+        offered = {self._name(path): path for path in present}
+        copy_from_peers(self._group, wanted, offered, self._journal, label="Copying the journal")
+
+        def readable(entry: Entry) -> Entry:
+            return entry if entry.path in needed else replace(entry, blobs={})
+
+        steps = (replace(step, entries={r: readable(e) for r, e in step.entries.items()}) for step in covered.steps)
+        return replace(covered, steps=tuple(steps))
+
+    def _select_needed_segments(self, covered: Coverage, present: set[Path]) -> set[Path]:
+        """Return `present`, the segments of this disk's ranks, and enough others to supply all messages and buffers."""
+        needed = set(present)
+        for step in covered.steps:
+            needed |= {step.entries[rank].path for rank in self._disks.local_ranks if rank in step.entries}
+            blobs = {name for entry in step.entries.values() if entry.path in needed for name in entry.blobs}
+            for entry in step.entries.values():
+                if any(name not in blobs and not name.startswith("random/") for name in entry.blobs):
+                    needed.add(entry.path)
+                    blobs.update(entry.blobs)
+        return needed
+
+    def _name(self, path: Path) -> str:
+        return str(path.relative_to(self._journal))
+
+    def _with_local_path(self, found: Scan) -> Scan:
+        path = rank_folder(self._journal, int(found.slot.rank)) / found.slot.path.name
+        entries = tuple(replace(entry, path=path) for entry in found.entries)
+        return replace(found, slot=replace(found.slot, path=path), entries=entries)

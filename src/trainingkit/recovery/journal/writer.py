@@ -3,6 +3,10 @@
 Records are not buffered in the process once the thread has written them, so they survive its death. A host failure
 loses at most the fsync interval. A write error, such as a full disk, marks and ends the segment. Training continues,
 and the next snapshot starts a new segment.
+
+When it starts a segment, each rank removes those of its own that no remaining snapshot needs. A disk's leader removes
+those of all ranks: it prunes the snapshots, so only it knows for certain which remain, and ranks that have left the job
+cannot clean up.
 """
 
 from __future__ import annotations
@@ -16,15 +20,47 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from io import FileIO
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from trainingkit.core.files import fsync_folder
 from trainingkit.core.logging import LOG
-from trainingkit.recovery.journal import frames, segments
-from trainingkit.recovery.journal.frames import Bytes
-from trainingkit.recovery.journal.outdated import find_unneeded_segments, remove
-from trainingkit.recovery.journal.segments import Origin
+from trainingkit.recovery.journal import segments
+from trainingkit.recovery.journal.segments import Bytes, Origin, Slot, slots
+
+
+def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
+    """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
+
+    A segment is obsolete once the next segment of the same rank and attempt starts at a step that every snapshot has
+    reached. All segments of an attempt are obsolete once every snapshot is newer than the start of a later attempt.
+    Until then, they may hold steps that the later attempt did not replay.
+
+    Args:
+        oldest_step: The step of the oldest kept snapshot.
+        leader: The leader of this disk.
+    """
+    found = slots(journal)
+    followed = {
+        slot
+        for slot, after in pairwise(found)
+        if (slot.rank, slot.attempt) == (after.rank, after.attempt) and after.first_step - 1 <= oldest_step
+    }
+    newest = max((slot.attempt for slot in found if slot.first_step - 1 < oldest_step), default=0)
+    return [
+        slot for slot in found if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
+    ]
+
+
+def _remove_segments(gone: list[Slot]) -> None:
+    """Delete segments. A segment that cannot be deleted is logged and skipped."""
+    for slot in gone:
+        try:
+            slot.path.unlink(missing_ok=True)
+        except OSError as error:
+            LOG.warning("an old segment of the journal could not be removed: %s", error)
+
 
 QUEUE_STEPS = 64
 """Maximum number of queued records. It bounds how far a writer can lag (see `coverage.LAG_STEPS`)."""
@@ -108,7 +144,7 @@ class JournalWriter:
         Raises:
             CheckpointError: If the head is not JSON-serializable.
         """
-        parts = frames.pack(step, head, blobs)
+        parts = segments.pack_record(step, head, blobs)
         size = sum(len(part) for part in parts)
         self._put(_Record(step, parts, size))
         return size
@@ -197,14 +233,14 @@ class JournalWriter:
         path = segments.segment_path(self._journal, origin)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._handle = FileIO(path, "xb")
-        self.written_bytes += frames.write(self._handle, segments.encode_segment_start(origin))
+        self.written_bytes += segments.write_record(self._handle, segments.encode_segment_start(origin))
 
     def _sync_and_prune(self, begin: _SegmentRequest) -> None:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
         if self._handle is not None:
             self._sync()
             fsync_folder(segments.segment_path(self._journal, begin.origin).parent)
-            remove(
+            _remove_segments(
                 find_unneeded_segments(self._journal, begin.origin, oldest_step=begin.oldest_step, leader=self._leader)
             )
 
@@ -214,7 +250,7 @@ class JournalWriter:
         end = self._handle.tell()
         try:
             _check_free_space(self._handle, record.size)
-            self.written_bytes += frames.write(self._handle, record.parts)
+            self.written_bytes += segments.write_record(self._handle, record.parts)
         except OSError:
             _mark_loss(self._handle, end)
             raise
@@ -256,7 +292,7 @@ def _mark_loss(handle: FileIO, end: int) -> None:
     """Append a sparse hole, which needs no disk space. It tells a reader that records were lost without a crash."""
     with contextlib.suppress(OSError):
         handle.truncate(end)
-        handle.truncate(end + frames.FRAME_BYTES)
+        handle.truncate(end + segments.FRAME_BYTES)
 
 
 def _close_quietly(handle: FileIO) -> None:

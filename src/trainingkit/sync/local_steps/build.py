@@ -19,7 +19,7 @@ from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
 from trainingkit.exchange.timing import StageClock
-from trainingkit.models.stand_ins import is_tied
+from trainingkit.models.parameters import is_tied
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import AUTO, EverySpec, parse_every

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.core.errors import ConfigError
-from trainingkit.models.stand_ins import is_tied
+from trainingkit.models.parameters import is_tied
 from trainingkit.sync.every import Every
 from trainingkit.sync.footprint import recomputes_rounds
 from trainingkit.sync.local_steps.bucket import AllAgree, ModelBucket, RoundTransport, all_finite, decide_alone

@@ -10,16 +10,13 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow
-from trainingkit.data.tables import UnclearColumn
+from trainingkit.data.text.tables import UnclearColumn
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.tasks.encoding import CHARS_PER_TOKEN, encode_for_model, text_of, tokenize_starts, valid_unicode
-from trainingkit.tasks.examples import write_example
 from trainingkit.tasks.overview import with_sample
-from trainingkit.tasks.pretokenized import pretokenized_corpus
-from trainingkit.tasks.registry import TASKS, Task, choose_task
-from trainingkit.tasks.row_samples import task_corpus
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, choose_task, write_example
+from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.text_windows import find_text_columns, window_corpus
 
 

@@ -9,14 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.data.contract import Corpus
-from trainingkit.data.images import image_module
-from trainingkit.data.padding import Sample
-from trainingkit.tasks.examples import EXAMPLE_ROWS
-from trainingkit.tasks.overview import class_lines, line, name_list
+from trainingkit.data.contract import Corpus, Sample
+from trainingkit.data.images.pixels import image_module
+from trainingkit.tasks.overview import class_lines, name_list, overview_line
 from trainingkit.tasks.pretrained import digest_of
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import EXAMPLE_ROWS, TASKS, Task, TaskInput
 
 
 @TASKS.register("image_classification")
@@ -60,9 +57,9 @@ class ImageClassification(Task):
         )
         layout = f"images in the column {column!r}" if column else "image files"
         return corpus.with_overview(
-            line("format", f"{layout}, prepared by the model's {type(processor).__name__}"),
-            line("images", f"{len(train)} for training, {len(validation)} for validation"),
-            line("classes", name_list(names)),
+            overview_line("format", f"{layout}, prepared by the model's {type(processor).__name__}"),
+            overview_line("images", f"{len(train)} for training, {len(validation)} for validation"),
+            overview_line("classes", name_list(names)),
             *class_lines(f"image of {' x '.join(map(str, shape))}", names[int(first["labels"])]),
         )
 

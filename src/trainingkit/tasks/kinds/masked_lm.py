@@ -9,13 +9,10 @@ from typing import Any
 import numpy as np
 
 from trainingkit.core.errors import DataError
-from trainingkit.data.contract import Corpus, Source
-from trainingkit.data.padding import IGNORED, Padding, Sample
-from trainingkit.tasks.examples import write_example
+from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
 from trainingkit.tasks.overview import with_sample
-from trainingkit.tasks.pretokenized import pretokenized_corpus
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.row_samples import pretokenized_corpus
 from trainingkit.tasks.text_windows import window_corpus
 
 

@@ -8,14 +8,11 @@ from pathlib import Path
 from trainingkit.data import chats
 from trainingkit.data.contract import Corpus
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.encoding import encode_for_model, text_of, tokenize_truncated
-from trainingkit.tasks.examples import write_example
 from trainingkit.tasks.overview import with_sample
-from trainingkit.tasks.pretokenized import TokenRows, pretokenized_corpus
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.row_samples import task_corpus
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.row_samples import TokenRows, pretokenized_corpus, task_corpus
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
 SOURCE_COLUMNS = ("source_text", "input_text", "text", "document", "article", "dialogue", "input", "inputs", "src")
 TARGET_COLUMNS = ("target", "targets", "target_text", "tgt", "summary", "highlights", *chats.ANSWER_COLUMNS)

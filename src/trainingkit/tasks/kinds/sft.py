@@ -10,20 +10,16 @@ from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.data import chats, conversations
-from trainingkit.data.contract import Corpus
+from trainingkit.data.contract import LOSS_MASKS, Corpus
 from trainingkit.data.dataset_files import cell
-from trainingkit.data.padding import LOSS_MASKS
 from trainingkit.data.rows import Row
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.chat_template import install_template, set_template_defaults
 from trainingkit.tasks.encoding import Encode, compared_with, encode_for_model
-from trainingkit.tasks.examples import write_example
 from trainingkit.tasks.legacy_chats import LegacyEncoder, LegacyRenderer, legacy_formats
-from trainingkit.tasks.overview import line, with_sample
-from trainingkit.tasks.pretokenized import pretokenized_corpus
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.row_samples import task_corpus
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.overview import overview_line, with_sample
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 
 
 @TASKS.register("sft")
@@ -75,7 +71,7 @@ class SupervisedFineTuning(Task):
         )
         origins = splits.train.origins
         count = int((origins == origins[0]).sum())
-        return with_sample(corpus.with_overview(line("template", origin)), tokenizer, "next", count)
+        return with_sample(corpus.with_overview(overview_line("template", origin)), tokenizer, "next", count)
 
     def example(self, folder: Path) -> Path:
         """Write prompts with completions."""

@@ -11,14 +11,11 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
-from trainingkit.data.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.encoding import EncodedSplits, encode_for_model, text_of, tokenize_truncated
-from trainingkit.tasks.examples import write_example
-from trainingkit.tasks.overview import line, name_list, with_sample
-from trainingkit.tasks.pretokenized import LAYOUT, TokenRows
-from trainingkit.tasks.registry import TASKS, Task
-from trainingkit.tasks.row_samples import task_corpus
-from trainingkit.tasks.task_input import TaskInput
+from trainingkit.tasks.overview import name_list, overview_line, with_sample
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, task_corpus
+from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.text_windows import find_text_columns
 
 PAIR_COLUMNS = (
@@ -68,9 +65,9 @@ class TextClassification(Task):
         splits = encode_for_model(data, encode, "classes", inputs, label, declared)
         class_ids, names = _classes(data, splits, declared)
         columns = [*(column for each in inputs.values() for column in each), label]
-        corpus = task_corpus(data, splits, LAYOUT if token_rows else "labeled text", columns, class_ids)
+        corpus = task_corpus(data, splits, TOKEN_LAYOUT if token_rows else "labeled text", columns, class_ids)
         corpus = corpus.with_info(classes=len(names), label_names=tuple(names))
-        return with_sample(corpus.with_overview(line("classes", name_list(names))), tokenizer, "class")
+        return with_sample(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
 
     def example(self, folder: Path) -> Path:
         """Write sentences in three classes."""

@@ -14,7 +14,7 @@ from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_sp
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_bytes
-from trainingkit.parallel.stage_cut import StagePartition
+from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balance import LoadBalancer
 from trainingkit.trainer.balance.following import SplitChange

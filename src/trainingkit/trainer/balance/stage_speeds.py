@@ -18,8 +18,8 @@ from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel.blocks import count_parameters, model_blocks, outline_model
-from trainingkit.parallel.schedules import SCHEDULES
-from trainingkit.parallel.stage_cut import slowest_speed_per_stage
+from trainingkit.parallel.stage_partition import slowest_speed_per_stage
+from trainingkit.parallel.stage_planning import SCHEDULES
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.known_speeds import SpeedCache, name_workers
 from trainingkit.trainer.balance.machines import gather_rank_hardware, known_speeds

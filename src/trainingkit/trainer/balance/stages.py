@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.units import format_seconds
-from trainingkit.parallel.stage_cut import StagePartition, slowest_speed_per_stage
+from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
 from trainingkit.trainer.balance.balance import LoadBalancer
 from trainingkit.trainer.balance.dealing import Speed
 from trainingkit.trainer.balance.following import SplitChange

@@ -11,7 +11,7 @@ from trainingkit.cluster.machine import describe_machine, describe_versions
 from trainingkit.core.records import EvalRecord, EventRecord, LogRecord, Record, RecordWriter, StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import gpu_name, total_bytes
-from trainingkit.models.facts import describe_model
+from trainingkit.models.summary import describe_model
 from trainingkit.sync.contract import Sync
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
 from trainingkit.trainer.loop.state import TrainState

@@ -16,7 +16,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.timeline import Span, Timeline
 from trainingkit.device import peak_allocated_bytes
 from trainingkit.parallel.pipeline import Pipeline
-from trainingkit.recovery.dtensors import own_bytes
+from trainingkit.recovery.dtensors import local_bytes
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.loop.state import TrainState
 
@@ -87,7 +87,7 @@ class Timelines(Callback):
             else resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         )
         categories = {"parameters": parameters, "gradients": gradients, "optimizer states": states}
-        return {name: own_bytes(tensors) for name, tensors in categories.items()} | {"peak": peak}
+        return {name: local_bytes(tensors) for name, tensors in categories.items()} | {"peak": peak}
 
 
 def _tensors(state: Any) -> list[torch.Tensor]:

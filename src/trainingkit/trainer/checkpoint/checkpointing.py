@@ -20,7 +20,7 @@ from trainingkit.core import decisions, records
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_seconds, parse_seconds
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import ParallelModel
+from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.recovery import (
     Snapshots,
     attach_tensors,
@@ -30,16 +30,14 @@ from trainingkit.recovery import (
     training_tensors,
 )
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.best import IMPROVEMENTS, VALIDATION
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.interval import between_failures_s
-from trainingkit.recovery.lazy import materialize
+from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, rescue
 from trainingkit.recovery.locate import LocatedSnapshot, locate
-from trainingkit.recovery.memory import folder_of_run, former_folders, has_memory
-from trainingkit.recovery.memory_to_disk import rescue
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders
-from trainingkit.recovery.names import inner, model_tensors
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
+from trainingkit.recovery.reading import IMPROVEMENTS, VALIDATION, materialize
+from trainingkit.recovery.snapshots import between_failures_s
+from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
@@ -98,7 +96,7 @@ class Checkpointer:
         self._keep_best = section.keep_best
         self._improvements: list[tuple[int, float]] = []
         self._last_failure: str | None = None
-        self._replicas = ReplicaCheck(session, dict(inner(self._model).named_parameters()))
+        self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         self._mirror_records = partial(mirror_records, session.run, session.disks, session.snapshot_group)
         self._memory_every = section.memory_every
         self._frees_memory = session.place.local_rank == 0 or session.disks.is_leader
@@ -213,7 +211,7 @@ class Checkpointer:
 
     def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Select the parameters that the replicas train together from a snapshot's tensors."""
-        module = inner(self._model)
+        module = unwrap_model(self._model)
         ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
         names = [name for name, p in module.named_parameters() if p.requires_grad and name not in ignored]
         return {name: tensors[f"model/{name}"] for name in names if f"model/{name}" in tensors}
@@ -222,7 +220,7 @@ class Checkpointer:
         """Return the frozen parameters that snapshots must store, because the recipe cannot load them again."""
         return {
             f"model/{name}": tensor
-            for name, tensor in model_tensors(inner(self._model)).items()
+            for name, tensor in model_tensors(unwrap_model(self._model)).items()
             if isinstance(tensor, nn.Parameter) and not tensor.requires_grad and name not in self._pretrained
         }
 
@@ -281,7 +279,7 @@ class Checkpointer:
         )
         for note in on_all_ranks(session.snapshot_group, restore, doing="reading a snapshot")[session.rank]:
             self._notify("resume", note)
-        self._replicas = ReplicaCheck(session, dict(inner(self._model).named_parameters()))
+        self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         if self._rate is not None and state["rate"] is not None:
             self._rate.load_state_dict(state["rate"])
         self._sync.load_state_dict(_with_gradient_state_loaded(restored.sync))

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 
 from trainingkit.parallel.local_shards import LocalShards
-from trainingkit.parallel.placing import ParallelModel
-from trainingkit.parallel.state import ShardedState
+from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.sync.local_steps.state import is_local_steps

@@ -14,7 +14,7 @@ from torch import Tensor
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.core.errors import StepError
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.dtensors import own_part
+from trainingkit.recovery.dtensors import local_shard
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import sample_elements
 from trainingkit.trainer.setup.session import Session
@@ -62,7 +62,7 @@ class ReplicaCheck:
 
 
 def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    parts = {name: own_part(tensor) for name, tensor in weights.items()}
+    parts = {name: local_shard(tensor) for name, tensor in weights.items()}
     return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
 
 

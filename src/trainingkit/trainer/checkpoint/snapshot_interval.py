@@ -17,7 +17,7 @@ from typing import Protocol
 
 from trainingkit.core.records import EventRecord, Record, StartRecord
 from trainingkit.core.units import format_seconds, parse_seconds
-from trainingkit.recovery.interval import best_interval_s
+from trainingkit.recovery.snapshots import best_interval_s
 
 AUTO = "auto"
 STOPPED = ("preempted", "early_stop")

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.compat.distributed import copy_all
-from trainingkit.models.walk import Walk
+from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.control import detect_lost_peers
 
@@ -40,7 +40,7 @@ class ModelBuffers:
         self._broadcast = BufferBroadcast()
         parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
         self._persistent = set(model.state_dict()) - parameters
-        self._walk = Walk(model)
+        self._walk = ModuleCache(model)
         self._before: list[_Backup] = []
         self._live: list[torch.Tensor] = []
         self._copies: list[torch.Tensor] = []

@@ -21,10 +21,10 @@ from trainingkit.cluster.default_device import script_default_device
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.chunked_loss import LazyLogits
-from trainingkit.models.facts import describe_model
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
+from trainingkit.models.summary import describe_model
+from trainingkit.parallel.fsdp import repeat_last_batch
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.uneven_batches import repeat_last_batch
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.loop.batch import (

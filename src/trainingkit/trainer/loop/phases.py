@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from trainingkit.core.records import PHASES
 from trainingkit.device import Clock, HostClock
-from trainingkit.models.walk import Walk
+from trainingkit.models.parameters import ModuleCache
 
 EXCLUDED = "excluded"
 
@@ -164,7 +164,7 @@ class GradientClock:
         self._on_gradient = on_gradient
         self._ready: Any = None
         self._handles: dict[int, tuple[nn.Parameter, RemovableHandle]] = {}
-        self._walk = Walk(model)
+        self._walk = ModuleCache(model)
         self.hook_new_parameters()
 
     def hook_new_parameters(self) -> None:

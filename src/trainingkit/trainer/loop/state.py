@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from trainingkit.config.recipe import KitConfig
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.stateful import Stateful
-from trainingkit.parallel.placing import ParallelModel
+from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import OptimizerStepper

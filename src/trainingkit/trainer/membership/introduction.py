@@ -14,7 +14,7 @@ from trainingkit.codec import Codec
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.files import write_atomic
 from trainingkit.kernels.moments import warm as warm_moments
-from trainingkit.recovery.history import read_history
+from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
 from trainingkit.sync.auto.levels import PLAIN, START

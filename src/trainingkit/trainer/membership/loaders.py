@@ -7,8 +7,7 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
-from trainingkit.data.host_loader import HostLoader
-from trainingkit.data.loader import Loader
+from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.trainer.loop.loader_generators import iter_samplers
 from trainingkit.trainer.setup.session import Session
 

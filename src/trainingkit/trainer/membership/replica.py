@@ -20,7 +20,7 @@ from torch import Tensor
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate, restore_training, training_tensors
 from trainingkit.recovery.journal import Step
-from trainingkit.recovery.names import inner
+from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
 from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
 from trainingkit.sync.replay import GradientDecoder, apply_round
@@ -127,7 +127,7 @@ class Replica:
 
     def use_global_weights(self) -> None:
         """Under local steps, load the global weights into the model, so that it is equal on all members."""
-        parameters = dict(inner(self.state.model).named_parameters())
+        parameters = dict(unwrap_model(self.state.model).named_parameters())
         for name, flat in self._shared[AGREED]["parameters"].items() if self.takes_local_steps else ():
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
@@ -138,7 +138,7 @@ class Replica:
 
     def replay(self, entries: Iterable[Entry | Step]) -> None:
         """Apply entries of a backlog, or steps of the journal."""
-        model = inner(self.state.model)
+        model = unwrap_model(self.state.model)
         recorded = (each if isinstance(each, Step) or "rows" in each else _BacklogStep.of(each) for each in entries)
         for wire, group in itertools.groupby(recorded, key=_wire_of):
             decoder = None if wire is None else GradientDecoder(model, *wire, self._shared.get("moment", {}))
@@ -173,7 +173,7 @@ class Replica:
                 rest = {**rest, "optimizer": own.outline["training"]["optimizer"]}
                 tensors = {name: each for name, each in tensors.items() if not name.startswith(OPTIMIZER)}
                 tensors |= {name: each for name, each in own.tensors.items() if name.startswith(OPTIMIZER)}
-            omitted |= {name for name, _ in inner(self.state.model).named_parameters() if name in self.omitted}
+            omitted |= {name for name, _ in unwrap_model(self.state.model).named_parameters() if name in self.omitted}
             restore_training(self.state.model, self.state.optimizer, tensors, rest, omitted=omitted)
         self.has_optimizer = True
         self.use_global_weights()
@@ -195,7 +195,7 @@ class Replica:
         if ranks == 1:  # nothing will be sent, so the residuals go straight into the weights
             local |= {name: local[name] - residual for name, residual in update["own"].items()}
         if not as_local_steps:
-            for name, parameter in inner(self.state.model).named_parameters():
+            for name, parameter in unwrap_model(self.state.model).named_parameters():
                 if name in local:
                     parameter.detach().copy_(local[name].view(parameter.shape))
             return gradients if GRADIENTS in shared else {}

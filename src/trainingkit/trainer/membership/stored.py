@@ -8,11 +8,10 @@ from typing import Any
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import Found, newest_good, read_shared, restore_training
+from trainingkit.recovery import SnapshotStatus, newest_good, read_shared, restore_training
 from trainingkit.recovery.journal import cover, scan, slots
-from trainingkit.recovery.lazy import materialize, open_tensors
 from trainingkit.recovery.pretrained import PRETRAINED
-from trainingkit.recovery.reading import read_state
+from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.trainer.checkpoint.journal.replay import journal_base
 from trainingkit.trainer.loop.local_steps import Restored, read_back
 from trainingkit.trainer.membership.replica import Replica
@@ -48,7 +47,7 @@ def load_stored(empty: Replica, run: RunFolder) -> Replica:
     return replica
 
 
-def _read_any_rank(snapshot: Found) -> tuple[Restored, dict[str, Any]] | None:
+def _read_any_rank(snapshot: SnapshotStatus) -> tuple[Restored, dict[str, Any]] | None:
     """Read the state of the first rank whose own tensors are on this disk."""
     for rank in range(snapshot.world_size or 0):
         with contextlib.suppress(KeyError, CheckpointError):

@@ -18,8 +18,7 @@ from torch import Tensor, nn
 from trainingkit.compat.distributed import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.device import synchronize
 from trainingkit.models.forward_wrappers import Forward
-from trainingkit.parallel.module_state import ModuleState
-from trainingkit.parallel.recompute import CheckpointedBlock
+from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState
 
 TOLERANCE = 1e-4
 """Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""

@@ -26,8 +26,8 @@ from trainingkit.cluster.peak_memory import peak_bytes, reset_peak
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.errors import StepError
 from trainingkit.core.units import format_bytes, parse_bytes
+from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.parallel.recompute import disable_kv_cache
 from trainingkit.trainer.loop.stop_request import StopRequest
 from trainingkit.trainer.memory.block import Block
 from trainingkit.trainer.memory.held import MemoryAccounting

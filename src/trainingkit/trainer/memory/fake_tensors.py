@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.models.walk import modules_of
+from trainingkit.models.parameters import modules_of
 
 
 def fake_tensor_mode() -> contextlib.AbstractContextManager[Any]:

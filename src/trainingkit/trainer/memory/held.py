@@ -15,7 +15,7 @@ from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_mem
 from trainingkit.core.units import format_bytes
 from trainingkit.optim.small_states import can_be_small
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.recovery.dtensors import own_bytes
+from trainingkit.recovery.dtensors import local_bytes
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.memory.remedies import GRADIENTS, PARAMETERS, PROCESS, STATES, advice, find_remedies
 
@@ -58,7 +58,7 @@ class MemoryAccounting:
         """Return bytes per category, largest first. Unexplained memory counts as activations."""
         sizes = self._tensors() | {PROCESS: self._process}
         if self._config.frees_gradients_early and sizes[STATES] and not sizes[GRADIENTS]:
-            sizes[GRADIENTS] = own_bytes(each for each in self._parameters if each.requires_grad)
+            sizes[GRADIENTS] = local_bytes(each for each in self._parameters if each.requires_grad)
         sizes[ACTIVATIONS] = max(0, peak - sum(sizes.values()))
         return dict(sorted(sizes.items(), key=lambda part: -part[1]))
 
@@ -66,9 +66,9 @@ class MemoryAccounting:
         """Return the bytes of parameters, gradients and optimizer states."""
         states = [value for state in self._optimizer.state.values() for value in state.values()]
         return {
-            PARAMETERS: own_bytes(self._parameters),
-            GRADIENTS: own_bytes(each.grad for each in self._parameters if each.grad is not None),
-            STATES: own_bytes(value for value in states if isinstance(value, torch.Tensor)),
+            PARAMETERS: local_bytes(self._parameters),
+            GRADIENTS: local_bytes(each.grad for each in self._parameters if each.grad is not None),
+            STATES: local_bytes(value for value in states if isinstance(value, torch.Tensor)),
         }
 
     def staging_bytes(self) -> int:

@@ -30,8 +30,8 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps

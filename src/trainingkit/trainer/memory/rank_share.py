@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from torch import nn
 
 from trainingkit.config.recipe import Recipe
-from trainingkit.models.inputs_outputs import embeddings, head, parameter_ids
+from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.parallel.cutting import cut
+from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import Shape
 
@@ -50,7 +50,7 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
         return [RankShare(degrees, local([model]), frozenset(range(len(blocks))))]
     section, balance = recipe.parallel, recipe.balance
     speeds = None if isinstance(balance, str) or len(balance) != degrees.pipeline else balance
-    stages = cut(
+    stages = plan_stages(
         model,
         outline,
         section.schedule,

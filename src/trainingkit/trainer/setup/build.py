@@ -18,7 +18,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import StartRecord
 from trainingkit.device import device_clock
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.placing import ParallelModel
+from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates

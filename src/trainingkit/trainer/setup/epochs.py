@@ -16,8 +16,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
-from trainingkit.recovery.find_snapshots import judge
-from trainingkit.recovery.layout import list_snapshot_folders
+from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.setup.session import Session
 
 BATCH_SIZES = "batch_sizes.json"
@@ -35,7 +34,7 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     saved = [
         place.step
         for place in list_snapshot_folders(session.run.snapshots)
-        if judge(place, contents=False).problem is None
+        if verify_snapshot(place, contents=False).problem is None
     ]
     epoch_samples = info.train_samples * session.data_ranks / session.data_shard[1]
     local = [max(saved, default=0) if step is None else step, _read_history(path), epoch_samples]

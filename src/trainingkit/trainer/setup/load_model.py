@@ -16,16 +16,15 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.data.batch import Batch
-from trainingkit.data.evaluation import eval_batches
+from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.models.token_rows import added_tokens
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
-from trainingkit.recovery import Found, find, newest_good
-from trainingkit.recovery.best import best_snapshot
+from trainingkit.recovery import SnapshotStatus, find, newest_good
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
+from trainingkit.recovery.reading import best_snapshot
 from trainingkit.trainer.loop.evaluate import evaluate
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.resume_advice import no_snapshot_error
@@ -146,7 +145,7 @@ def _evaluate_trained(trained: TrainedModel, samples: int | None) -> dict[str, A
     return {"step": trained.step, "metrics": metrics, "samples": count}
 
 
-def _find_best(run: RunFolder, step: int | None) -> Found:
+def _find_best(run: RunFolder, step: int | None) -> SnapshotStatus:
     if step is not None:
         raise ConfigError("`--best` and `--step` cannot be combined.", field="--best", next_step="Use one of them.")
     best = best_snapshot(run.snapshots)
@@ -160,7 +159,7 @@ def _find_best(run: RunFolder, step: int | None) -> Found:
     return best[0]
 
 
-def _find_snapshot(run: RunFolder, step: int | None) -> Found:
+def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
     if step is None:
         good, damaged = newest_good(run.snapshots)
         for place in damaged:
@@ -176,7 +175,7 @@ def _find_snapshot(run: RunFolder, step: int | None) -> Found:
     return whole
 
 
-def _missing_snapshot_error(step: int, here: list[Found], whole: list[int]) -> TrainingKitError:
+def _missing_snapshot_error(step: int, here: list[SnapshotStatus], whole: list[int]) -> TrainingKitError:
     """Return a CheckpointError if the snapshot of `step` is damaged, or a ConfigError if it does not exist."""
     kind = CheckpointError if here else ConfigError
     return kind(

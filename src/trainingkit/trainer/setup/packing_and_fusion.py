@@ -19,8 +19,8 @@ from trainingkit.cluster.machine import describe_versions
 from trainingkit.config.compatibility import checkpointing_mode, features_of
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import Feature
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.device import disable_cudnn_attention, is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped

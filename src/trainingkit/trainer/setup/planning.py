@@ -17,8 +17,8 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import Feature
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import ModelError
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.planner import Answer
 from trainingkit.planner import plan as ask
 from trainingkit.planner.cluster import Cluster

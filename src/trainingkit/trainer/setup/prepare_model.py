@@ -29,17 +29,17 @@ from trainingkit.config.compatibility import check_compatibility, checkpointing_
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ModelError
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.device import is_gpu
 from trainingkit.models.attention import set_gpu_attention
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.deferred import materialize
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
+from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import count_parameters, has_tied_ends, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
-from trainingkit.parallel.placing import ParallelModel, shard_model
-from trainingkit.parallel.recompute import checkpoint_blocks
+from trainingkit.parallel.parallel_model import ParallelModel, shard_model
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute

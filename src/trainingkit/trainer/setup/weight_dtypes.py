@@ -14,7 +14,7 @@ from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.device import find_cuda, is_gpu
-from trainingkit.models.hffolder import read_config
+from trainingkit.models.model_folder import read_config
 from trainingkit.precision.compute import choose_compute
 from trainingkit.precision.frozen_base import bf16_base, cast_frozen_base, trains_on_bf16_base
 from trainingkit.precision.updates import cast_weights

@@ -22,8 +22,8 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import NO_TUNING, Feature
 from trainingkit.core import decisions
 from trainingkit.core.logging import LOG
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.data.evaluation import eval_batches
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.transport import first_rank_first

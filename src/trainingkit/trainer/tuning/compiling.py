@@ -12,8 +12,8 @@ from torch import nn
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import KitConfig
 from trainingkit.config.rules import NO_COMPILE, Feature
+from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.parallel.recompute import disable_kv_cache
 from trainingkit.precision.device_formats import available_formats
 from trainingkit.trainer.setup.session import Session
 from trainingkit.trainer.tuning.compiled_forward import CompiledForward

@@ -16,7 +16,7 @@ from torch import nn
 
 from trainingkit.compat.distributed import tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.models.deferred import materialize
-from trainingkit.parallel.recompute import disable_kv_cache
+from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.loop.loss import call_model
 from trainingkit.trainer.tuning.first_batch import FirstBatch

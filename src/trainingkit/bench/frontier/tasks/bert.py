@@ -28,8 +28,7 @@ from trainingkit.bench.frontier.tasks import TASKS, Metric, Task
 from trainingkit.bench.frontier.tasks.downloads import debian_folder, pypi_folder
 from trainingkit.core.errors import DataError
 from trainingkit.data.batch import Batch
-from trainingkit.data.digest import digest_files
-from trainingkit.data.files import DataFile
+from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.order import SampleOrder
 
 PARTS = ("data.adj", "data.adv", "data.noun", "data.verb")

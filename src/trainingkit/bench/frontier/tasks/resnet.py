@@ -19,9 +19,8 @@ from torch.nn import functional as F
 from trainingkit.bench.frontier.tasks import TASKS, Metric, Task
 from trainingkit.bench.frontier.tasks.downloads import debian_folder
 from trainingkit.data.batch import Batch
-from trainingkit.data.digest import digest_files
-from trainingkit.data.files import DataFile
-from trainingkit.data.idx import find_idx, read_idx
+from trainingkit.data.files import DataFile, digest_files
+from trainingkit.data.images.idx import find_idx, read_idx
 from trainingkit.data.order import SampleOrder
 
 PACKAGE, FOLDER = "dataset-fashion-mnist", "/usr/share/datasets/fashion-mnist"

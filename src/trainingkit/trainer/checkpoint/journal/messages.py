@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from torch import nn
 
 from trainingkit.recovery.journal import row_name
-from trainingkit.recovery.names import inner
+from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.protocols import BucketMessages, FragmentMessages, GradientMessages, RoundMessages
@@ -87,7 +87,7 @@ class GradientCollector:
         self, sync: GradientMessages, model: nn.Module, rows: Collection[int], clip_norm: float | None
     ) -> None:
         self._sync = sync
-        self._names = parameter_names(inner(model))
+        self._names = parameter_names(unwrap_model(model))
         self._rows = rows
         self._clip_norm = clip_norm
         self._pending: list[tuple[BucketMessages, dict[int, bytes]]] = []

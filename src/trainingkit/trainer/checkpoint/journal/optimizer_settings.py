@@ -28,7 +28,7 @@ import torch
 from torch.optim import Optimizer
 
 from trainingkit.device import HostCopy
-from trainingkit.recovery.optimstate import with_older_settings
+from trainingkit.recovery.training_state import with_older_settings
 
 IGNORED_KEYS = ("params", "param_names", "lr", "initial_lr")
 """The learning rate is recorded separately, and `initial_lr` belongs to the scheduler."""

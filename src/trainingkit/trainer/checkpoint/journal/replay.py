@@ -20,8 +20,8 @@ import torch
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.journal import MARK, Base, Cover, Entry, Scan, cover, until
-from trainingkit.recovery.journal.across_disks import JournalScan
+from trainingkit.recovery.journal import MARK, Base, Coverage, Entry, Scan, cover, until
+from trainingkit.recovery.journal.survey import JournalScan
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.residuals import extract_residuals, to_gradient_units
 from trainingkit.trainer.checkpoint.journal.messages import unsupported_feature
@@ -126,7 +126,7 @@ def replay(
     )
 
 
-def _replay_steps(session: Session, loop: ReplayTarget, covered: Cover) -> tuple[int, str | None]:
+def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tuple[int, str | None]:
     """Replay steps until a state checksum differs. Return their number, and the reason for stopping early.
 
     Raises:
@@ -178,7 +178,7 @@ def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str,
         notify("journal", f"{text} To keep them, resume with {ranks} workers first.")
 
 
-def _incompatibility(loop: ReplayTarget, covered: Cover) -> str | None:
+def _incompatibility(loop: ReplayTarget, covered: Coverage) -> str | None:
     """Return why the recorded steps do not fit the current configuration, or None if they do."""
     rounds = loop.sync.round_messages
     messages = rounds or loop.sync.gradient_messages
@@ -206,7 +206,7 @@ class _FinalState:
 
 
 def _restore_final_state(
-    session: Session, loop: ReplayTarget, covered: Cover, state: Mapping[str, Any], common: CommonState
+    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> _FinalState:
     """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this."""
     final: list[_FinalState] = []
@@ -221,7 +221,7 @@ def _restore_final_state(
 
 
 def _restore_local_state(
-    session: Session, loop: ReplayTarget, covered: Cover, state: Mapping[str, Any], common: CommonState
+    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> _FinalState:
     """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank."""
     last, messages = covered.steps[-1], loop.sync.round_messages or loop.sync.gradient_messages
@@ -241,7 +241,7 @@ def _restore_local_state(
     return _FinalState({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in drawn.items()})
 
 
-def _latest_blobs(covered: Cover, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
+def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
     """Return the latest blob of each name that starts with `prefix`, keyed by the rest of the name."""
     found: dict[str, Entry] = {}
     for step in covered.steps:
@@ -262,7 +262,7 @@ def _sum_of_residuals(session: Session, sync: Sync) -> float:
     return sum(on_all_ranks(session.snapshot_group, mine, doing="replaying the journal"))
 
 
-def _describe_lost_records(covered: Cover, step: int, common: CommonState) -> str:
+def _describe_lost_records(covered: Coverage, step: int, common: CommonState) -> str:
     if not covered.lost:
         return ""
     ranks = ", ".join(str(rank) for rank in covered.lost)
@@ -283,7 +283,7 @@ class CommonState:
     kept: frozenset[str] = frozenset()
 
 
-def find_common_state(session: Session, covered: Cover, state: Mapping[str, Any]) -> CommonState:
+def find_common_state(session: Session, covered: Coverage, state: Mapping[str, Any]) -> CommonState:
     """Compare the ranks' states in the snapshot and in their last records. All ranks must call this."""
     if not covered.lost:
         return CommonState()

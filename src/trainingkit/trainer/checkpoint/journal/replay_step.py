@@ -13,7 +13,7 @@ from torch import nn
 from trainingkit.core.errors import CheckpointError
 from trainingkit.precision.updates import OptimizerStepper
 from trainingkit.recovery.journal import Step, row_name
-from trainingkit.recovery.names import inner
+from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.parameters import parameter_names
@@ -100,7 +100,7 @@ def _changed_setting_error(step: int, name: str) -> CheckpointError:
 
 def _put_gradients(model: nn.Module, step: Step, found: dict[str, torch.Tensor]) -> None:
     absent = set(step.shared["absent"])
-    for parameter, name in parameter_names(inner(model)).items():
+    for parameter, name in parameter_names(unwrap_model(model)).items():
         if name in found and name not in absent:
             gradient = torch.empty_like(parameter)
             gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(found.pop(name))
@@ -132,7 +132,7 @@ def _clip(model: nn.Module, step: Step) -> None:
         )
     factors = step.numbers.get("factors")
     repeat_clipping(
-        inner(model),
+        unwrap_model(model),
         found.new_tensor(recorded),
         limit=step.shared["clip_norm"],
         factors=None if factors is None else {name: float.fromhex(factor) for name, factor in factors.items()},

@@ -1,0 +1,315 @@
+"""Open the splits of a Hugging Face dataset on disk, and read its columns as tokens or images.
+
+The rows of a column of strings or token ids are concatenated into one token stream. The images of a column are all
+validated up front, and decoded on access.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+
+from trainingkit.core.choices import nearest
+from trainingkit.core.errors import DataError
+from trainingkit.core.files import cache_folder
+from trainingkit.data import splits as split
+from trainingkit.data.files import DataFile, missing_path_error
+from trainingkit.data.images.pixels import (
+    CommonShape,
+    Normalizer,
+    common_shape,
+    pixels_of,
+    require_usable,
+    scan_headers,
+    unusable_image_notes,
+)
+from trainingkit.data.splits import find_splits
+
+BUILDERS = {".parquet": "parquet", ".jsonl": "json", ".json": "json", ".csv": "csv", ".arrow": "arrow"}
+"""The `datasets` builder for each file extension."""
+SAVED = "a folder that datasets' save_to_disk wrote"
+
+
+@dataclass(frozen=True, eq=False)
+class DatasetSplit:
+    """A subset of a `datasets.Dataset`, given by int64 row indices."""
+
+    table: Any
+    rows: np.ndarray
+
+
+def open_saved(
+    path: str, share: float, validation_path: str | None = None
+) -> tuple[DatasetSplit, DatasetSplit, tuple[str, ...]]:
+    """Return (train, validation, notes). Without validation data, a fixed random fraction is held out.
+
+    Raises:
+        DataError: If `datasets` is not installed, or the path is missing, is not a dataset or has no training split.
+    """
+    if validation_path is not None:
+        if not Path(validation_path).expanduser().exists():
+            raise missing_path_error(validation_path, "data.validation_path", SAVED)
+        train, validation = open_saved(path, share)[0].table, open_saved(validation_path, share)[1].table
+        return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), ()
+    loaded = _load(path)
+    if not isinstance(loaded, dict):
+        train, validation = split.split_rows(len(loaded), share)
+        return (
+            DatasetSplit(loaded, train),
+            DatasetSplit(loaded, validation),
+            ("Validation is a fixed random share of the rows.",),
+        )
+    train_name, validation_name = find_splits(loaded)
+    if train_name is None:
+        raise _open_error(f"splits {', '.join(loaded)} in {path}", "a split called 'train'")
+    train = loaded[train_name]
+    unread = sorted(set(loaded) - {train_name, validation_name})
+    notes = (f"Splits that were not read: {', '.join(unread)}.",) if unread else ()
+    if validation_name:
+        validation = loaded[validation_name]
+        return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), notes
+    train_rows, validation_rows = split.split_rows(len(train), share)
+    return (
+        DatasetSplit(train, train_rows),
+        DatasetSplit(train, validation_rows),
+        (*notes, "Validation is a fixed random share of the rows of train."),
+    )
+
+
+def arrow_files(path: str) -> list[DataFile]:
+    """Return the dataset's table files sorted by name, excluding cache files."""
+    root = Path(path).expanduser()
+    found = sorted(root.rglob("data-*.arrow")) or _table_files(root)
+    root = root if root.is_dir() else root.parent
+    return [DataFile(each.relative_to(root).as_posix(), each, each.stat().st_size) for each in found]
+
+
+def typed_column(part: DatasetSplit, name: str, field: str, fits: Callable[[Any], bool], expected: str) -> Any:
+    """Return the Arrow column `name`, after checking its type with `fits`.
+
+    Raises:
+        DataError: If the column is missing or has the wrong type.
+    """
+    require_column(part, name, field)
+    values = part.table.data.column(name)
+    if not fits(values.type):
+        raise DataError(
+            f"The column {name!r} has the wrong type.",
+            field=field,
+            found=str(values.type),
+            expected=expected,
+            next_step="Name another column.",
+        )
+    return values
+
+
+def require_column(part: DatasetSplit, name: str, field: str) -> None:
+    """Raise a DataError if the table has no column `name`."""
+    names = part.table.column_names
+    if name not in names:
+        close = nearest(name, names)
+        raise DataError(
+            f"There is no column {name!r}.",
+            field=field,
+            found=repr(name),
+            expected="one of " + ", ".join(names),
+            next_step=f"Did you mean {close!r}?" if close else "Name a column of the dataset.",
+        )
+
+
+def _load(path: str) -> Any:
+    folder = Path(path).expanduser()
+    if not folder.exists():
+        raise missing_path_error(path, "data.path", SAVED)
+    try:
+        from datasets import load_dataset, load_from_disk
+    except ImportError as error:
+        raise DataError(
+            "This kind of data needs the package datasets, which is not installed.",
+            field="data.kind",
+            found=str(error),
+            expected="the package datasets",
+            next_step="Run: pip install 'trainingkit[datasets]'",
+        ) from error
+    saved = any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
+    shards = [] if saved else _table_files(folder)
+    try:
+        if not shards:
+            return load_from_disk(str(folder))
+        splits: dict[str, list[str]] = {}
+        for shard in shards:
+            splits.setdefault(_split_of(shard, folder), []).append(str(shard))
+        loaded = load_dataset(BUILDERS[shards[0].suffix], data_files=splits, cache_dir=str(cache_folder("datasets")))
+        return loaded if len(splits) > 1 else next(iter(loaded.values()))  # pyright: ignore
+    except Exception as error:
+        raise _open_error(f"{path}: {type(error).__name__}: {error}", SAVED) from error
+
+
+def _table_files(root: Path) -> list[Path]:
+    """Return the file itself, or all files in a folder that have its dominant table format by size."""
+    every = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
+    by_kind = {kind: [each for each in every if each.suffix == kind] for kind in BUILDERS}
+    return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files))
+
+
+def _split_of(shard: Path, root: Path) -> str:
+    """Return a shard's split name: `train` for train-00000-of-00001.parquet or train/0.parquet."""
+    stem = re.sub(r"\W", "_", re.sub(r"-\d+-of-\d+.*", "", shard.stem))
+    parent_name = re.sub(r"\W", "_", shard.parent.name)
+    return parent_name if shard.parent != root and any(find_splits([parent_name])) else stem
+
+
+def _open_error(found: str, expected: str) -> DataError:
+    return DataError(
+        "This dataset cannot be opened.",
+        field="data.path",
+        found=found,
+        expected=expected,
+        next_step="Save it again with dataset.save_to_disk(path).",
+    )
+
+
+@dataclass(eq=False)
+class ArrowStream:
+    """A token stream over selected rows, read on demand from the memory-mapped table.
+
+    Args:
+        column: A pyarrow ChunkedArray of integer lists, or of strings whose UTF-8 bytes are the tokens.
+        rows: The int64 indices of the rows in this split.
+        separator: A token to append to each row, or None.
+    """
+
+    column: Any
+    rows: np.ndarray
+    separator: int | None = None
+    _ends: np.ndarray = field(init=False)
+
+    def __post_init__(self) -> None:
+        lengths = row_lengths(self.column)[self.rows]
+        self._ends = np.cumsum(lengths + (self.separator is not None))
+
+    def __len__(self) -> int:
+        return int(self._ends[-1]) if len(self._ends) else 0
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """See `trainingkit.data.text.streams.TokenStream`."""
+        parts: list[np.ndarray] = []
+        number = int(np.searchsorted(self._ends, start, side="right"))
+        while start < stop:
+            begin = int(self._ends[number - 1]) if number else 0
+            end = min(int(self._ends[number]), stop)
+            parts.append(self._row(number)[start - begin : end - begin])
+            start, number = end, number + 1
+        return np.concatenate(parts) if parts else np.zeros(0, np.int64)
+
+    def _row(self, number: int) -> np.ndarray:
+        tokens = row_tokens(self.column[int(self.rows[number])])
+        return tokens if self.separator is None else np.append(tokens, self.separator)
+
+
+def row_lengths(column: Any) -> np.ndarray:
+    """Return the number of bytes or ids in each row as int64, with 0 for null."""
+    import pyarrow.compute as pc
+
+    is_list = hasattr(column.type, "value_type")
+    lengths = pc.list_value_length(column) if is_list else pc.binary_length(column)  # pyright: ignore
+    return pc.fill_null(lengths, 0).to_numpy().astype(np.int64)
+
+
+def row_tokens(scalar: Any) -> np.ndarray:
+    """Return a string's bytes or a list's ids as int64. A null gives an empty array."""
+    if not scalar.is_valid:
+        return np.zeros(0, np.int64)
+    if hasattr(scalar, "as_buffer"):
+        return np.frombuffer(scalar.as_buffer(), dtype=np.uint8).astype(np.int64)
+    return scalar.values.to_numpy(zero_copy_only=False).astype(np.int64)
+
+
+@dataclass(frozen=True, eq=False)
+class HubImages:
+    """Labeled images from selected rows, converted to a common `shape`."""
+
+    part: DatasetSplit
+    image_column: str
+    label_column: str
+    shape: CommonShape
+    normaliser: Normalizer
+
+    def __len__(self) -> int:
+        return len(self.part.rows)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """See Normaliser.sample."""
+        row = self.part.table[int(self.part.rows[index])]
+        channels, height, width = self.shape.shape
+        pixels = pixels_of(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
+        return self.normaliser.sample(pixels, row[self.label_column])
+
+    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
+        """Return the upright uint8 pixels at their original size, and the label."""
+        row = self.part.table[int(self.part.rows[index])]
+        return pixels_of(row[self.image_column], channels), row[self.label_column]
+
+
+def usable_images(
+    parts: Sequence[DatasetSplit], name: str, labels: Sequence[Any], key: str, total_bytes: int, image_size: int | None
+) -> tuple[list[DatasetSplit], CommonShape, tuple[str, ...]]:
+    """Drop unusable images, and return the remaining rows, their common shape, and notes for the user.
+
+    Args:
+        name: The name of the image column.
+        labels: The Arrow column of class labels for each part.
+        key: A cache key that changes whenever the data does.
+        total_bytes: The approximate size of the data.
+        image_size: The height and width to resize to. None selects the most common size.
+
+    Raises:
+        DataError: If the column does not hold images, or a class has no usable image.
+    """
+    tables = [_undecoded_column(part, name) for part in parts]
+    openers = [
+        partial(_open_image, table, int(r), name) for table, part in zip(tables, parts, strict=True) for r in part.rows
+    ]
+    rows = [int(row) for part in parts for row in part.rows]
+    chosen = hashlib.sha256(np.array(rows, dtype=np.int64).tobytes()).hexdigest()
+    headers = scan_headers(openers, f"{key} {name} {chosen}", total_bytes)
+    classes = [each for part, column in zip(parts, labels, strict=True) for each in column.to_numpy()[part.rows]]
+    names = [f"row {row}" for row in rows]
+    require_usable([int(each) for each in classes], names, headers, "data.image_column")
+    good = np.array([not header.problem for header in headers])
+    splits = np.split(good, np.cumsum([len(part.rows) for part in parts])[:-1])
+    kept = [DatasetSplit(part.table, part.rows[split]) for part, split in zip(parts, splits, strict=True)]
+    shape = common_shape([header for header in headers if not header.problem], channels=None, image_size=image_size)
+    return kept, shape, (*unusable_image_notes(names, headers), *shape.notes)
+
+
+def _undecoded_column(part: DatasetSplit, name: str) -> Any:
+    """Return the image column with decoding disabled."""
+    from datasets import Image
+
+    feature = part.table.features[name]
+    if not isinstance(feature, Image):
+        raise DataError(
+            f"The column {name!r} holds no images.",
+            field="data.image_column",
+            found=type(feature).__name__ if not hasattr(feature, "dtype") else str(feature.dtype),
+            expected="a column with the feature datasets.Image()",
+            next_step="Cast it: dataset.cast_column(name, datasets.Image()), then save it again.",
+        )
+    return part.table.select_columns([name]).cast_column(name, Image(decode=False))
+
+
+def _open_image(table: Any, row: int, name: str) -> IO[bytes]:
+    """Open one image as a binary file, which is empty if the row has no image."""
+    cell = table[row][name] or {}
+    if cell.get("bytes") is None and cell.get("path"):
+        return open(cell["path"], "rb")
+    return io.BytesIO(cell.get("bytes") or b"")

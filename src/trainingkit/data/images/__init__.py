@@ -1,0 +1,1 @@
+"""Image datasets: pixel conversion, folders of classes, and IDX files."""

@@ -1,0 +1,320 @@
+"""Read a dataset with one folder of images per class. Images are decoded on access.
+
+Labels and splits follow from the folder names. The class is the first folder below the dataset's root, or below its
+train and validation folders. Outer folders that contain all the images, as in an extracted archive
+(`pets/pets/cat/1.jpg`), are ignored.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import DataError
+from trainingkit.data import splits as split
+from trainingkit.data.contract import Corpus
+from trainingkit.data.files import (
+    DataFile,
+    digest_files,
+    files_cache_key,
+    find_files,
+    sampled_digest_notes,
+    total_bytes,
+    without_files,
+)
+from trainingkit.data.images.pixels import (
+    ImageHeader,
+    Normalizer,
+    common_shape,
+    image_module,
+    pixels_of,
+    require_usable,
+    scan_headers,
+    unusable_image_notes,
+)
+from trainingkit.data.splits import find_splits
+
+
+@dataclass(frozen=True)
+class LabeledImage:
+    """An image file and its enclosing folders, starting with the class folder."""
+
+    file: DataFile
+    folders: tuple[str, ...]
+
+    @property
+    def label(self) -> str:
+        """The name of its class."""
+        return self.folders[0]
+
+
+def split_images(
+    files: Sequence[DataFile], share: float
+) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
+    """Return (train, validation, notes). Without split folders, a fraction is held out by file name hash.
+
+    Args:
+        files: The images, sorted by name. Each must be inside at least one folder.
+
+    Raises:
+        DataError: If it is not clear which level of folders names the classes.
+    """
+    images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
+    train, held = find_splits(dict.fromkeys(image.label for image in images))
+    if train and held:
+        return _split_by_folder(images, train, held)
+    _refuse_unclear_classes(images)
+    is_validation = split.hold_out_by_name([image.file.name for image in images], share)
+    pairs = list(zip(images, is_validation, strict=True))
+    return (
+        [image for image, own in pairs if not own],
+        [image for image, own in pairs if own],
+        _nested_folder_notes(images),
+    )
+
+
+def images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
+    """Label the images of one split. If the files have no folders named after splits, all of them belong to it."""
+    images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
+    train, held = find_splits(dict.fromkeys(image.label for image in images))
+    if train and held:
+        training, held_out, _ = _split_by_folder(images, train, held)
+        return held_out if validation else training
+    _refuse_unclear_classes(images)
+    return images
+
+
+def _split_by_folder(
+    images: Sequence[LabeledImage], train: str, held: str
+) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
+    """Return the images in the folders `train` and `held`, and notes on any others."""
+    below = [
+        [_strip_outer_folder(each) for each in images if each.label == part and len(each.folders) > 1]
+        for part in (train, held)
+    ]
+    own = _without_wrappers(below[0])
+    validation = _without_wrappers(below[1], known={image.label for image in own})
+    notes = () if held == "validation" else (f"Validation is the folder {held!r}.",)
+    if unread := len(images) - len(own) - len(validation):
+        others = sorted({image.label for image in images} - {train, held}) or ["they are not in a class folder"]
+        notes += (f"{unread} images in neither the train nor the validation folder were skipped: {_shorten(others)}.",)
+    return own, validation, notes
+
+
+def _strip_outer_folder(image: LabeledImage) -> LabeledImage:
+    return replace(image, folders=image.folders[1:])
+
+
+def _without_wrappers(images: list[LabeledImage], known: Collection[str] = ()) -> list[LabeledImage]:
+    """Strip outer folders that contain all the images, stopping at a `known` class name."""
+    while len(around := {image.label for image in images}) == 1 and all(len(image.folders) > 1 for image in images):
+        if around <= set(known):
+            break
+        images = [_strip_outer_folder(image) for image in images]
+    return images
+
+
+def _nested_folder_notes(images: Sequence[LabeledImage]) -> tuple[str, ...]:
+    below = sorted({"/".join(image.folders) for image in images if len(image.folders) > 1})
+    if not below:
+        return ()
+    return (
+        f"The first folder names the class; {len(below)} nested folders belong to the class above them: "
+        f"{_shorten(below)}.",
+    )
+
+
+def _refuse_unclear_classes(images: Sequence[LabeledImage]) -> None:
+    """Reject layouts such as {part1,part2}/{cat,dog}, in which either level could name the classes."""
+    below: dict[str, set[str]] = {}
+    for image in images:
+        if len(image.folders) == 1:
+            return
+        below.setdefault(image.label, set()).add(image.folders[1])
+    repeated = set.intersection(*below.values()) if len(below) > 1 else set()
+    if len(repeated) < 2:
+        return
+    raise DataError(
+        "It is not clear which folders name the classes.",
+        field="data.path",
+        found=f"{_shorten(sorted(repeated))} in each of {_shorten(sorted(below))}",
+        expected="CLASS/*, or train/CLASS/* and validation/CLASS/*",
+        next_step="Name the splits train and validation, or put the images of a class into one folder.",
+    )
+
+
+def _shorten(names: Sequence[str], shown: int = 4) -> str:
+    more = f" and {len(names) - shown} more" if len(names) > shown else ""
+    return ", ".join(names[:shown]) + more
+
+
+IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
+PHONE_SUFFIXES = {".heic", ".heif"}
+
+
+@dataclass(frozen=True)
+class ImageFiles:
+    """Labeled image files, converted to a common `shape` of (channels, height, width)."""
+
+    files: Sequence[tuple[DataFile, int]]
+    shape: tuple[int, int, int]
+    resize: bool
+    normaliser: Normalizer
+
+    def __len__(self) -> int:
+        return len(self.files)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """Decode one file; see Normaliser.sample.
+
+        Raises:
+            DataError: If the file is damaged or has changed since the dataset was opened.
+        """
+        file, label = self.files[index]
+        return self.normaliser.sample(_decode(file, self.shape, self.resize), label)
+
+    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
+        """Return the upright uint8 pixels at their original size, and the label."""
+        file, label = self.files[index]
+        return _read(file, channels, None), label
+
+
+def open_folders(
+    folder: Path,
+    mean: Sequence[float],
+    std: Sequence[float],
+    *,
+    channels: int | None,
+    image_size: int | None,
+    share: float,
+    held_out: Path | None = None,
+) -> Corpus:
+    """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
+
+    All images are checked first. Unusable ones are skipped and listed in a warning.
+
+    Raises:
+        DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
+            installed.
+    """
+    image_module()
+    files, notes = find_files(str(folder))
+    pictures = [file for file in files if _is_in_class_folder(file)]
+    taken = set(pictures)
+    others = _skipped_file_notes([file for file in files if file not in taken])
+    if held_out is None:
+        train, validation, more = split_images(pictures, share)
+    else:
+        found, _ = find_files(str(held_out), field="data.validation_path")
+        others += _skipped_file_notes([file for file in found if not _is_in_class_folder(file)])
+        train = images_of_split(without_files(pictures, found), validation=False)
+        validation, more = images_of_split(list(filter(_is_in_class_folder, found)), validation=True), ()
+    train, validation, headers, problems = _drop_unusable(train, validation)
+    classes = sorted({image.label for image in train})
+    _check_splits(folder, train, validation, classes)
+    common = common_shape(headers, channels=channels, image_size=image_size)
+    normaliser = Normalizer(mean, std, common.shape[0])
+    splits = [
+        ImageFiles(
+            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normaliser
+        )
+        for split in (train, validation)
+    ]
+    warnings = (*others, *more, *problems, *common.notes)
+    used = sorted((image.file for image in train + validation), key=lambda file: file.name)
+    info = DataInfo(
+        f"images in {folder.name}",
+        "images",
+        digest_files(used),
+        "not stated",
+        len(train),
+        len(validation),
+        classes=len(classes),
+        label_names=tuple(classes),
+        image_shape=common.shape,
+        notes=(*warnings, *notes, *sampled_digest_notes(used)),
+        warnings=warnings,
+    )
+    return Corpus(splits[0], splits[1], info)
+
+
+def _is_in_class_folder(file: DataFile) -> bool:
+    return file.path.suffix.lower() in IMAGE_SUFFIXES and "/" in file.name
+
+
+def _skipped_file_notes(others: Sequence[DataFile]) -> tuple[str, ...]:
+    """Return a note that counts the skipped files by extension."""
+    if not others:
+        return ()
+    endings = Counter(file.path.suffix.lower() or "without an extension" for file in others)
+    kinds = ", ".join(f"{count} {ending}" for ending, count in endings.most_common(5))
+    phone = " Save .heic photos as .jpg to train on them." if endings.keys() & PHONE_SUFFIXES else ""
+    return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{phone}",)
+
+
+def _drop_unusable(
+    train: list[LabeledImage], validation: list[LabeledImage]
+) -> tuple[list[LabeledImage], list[LabeledImage], list[ImageHeader], tuple[str, ...]]:
+    """Drop unusable images, and return both splits, the remaining images' headers, and notes on those dropped."""
+    every = train + validation
+    files = [image.file for image in every]
+    headers = scan_headers(
+        [partial(open, file.path, "rb") for file in files], files_cache_key(files), total_bytes(files)
+    )
+    names = [file.name for file in files]
+    require_usable([image.label for image in every], names, headers, "data.path")
+    kept = [
+        [image for image, header in pairs if not header.problem]
+        for pairs in (
+            zip(train, headers[: len(train)], strict=True),
+            zip(validation, headers[len(train) :], strict=True),
+        )
+    ]
+    return kept[0], kept[1], [header for header in headers if not header.problem], unusable_image_notes(names, headers)
+
+
+def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:
+    unknown = sorted({image.label for image in validation} - set(classes))
+    if train and validation and not unknown:
+        return
+    found = f"classes {unknown} only in validation" if unknown else f"{len(train)} and {len(validation)} images"
+    raise DataError(
+        "The training and validation split must have images of the same classes.",
+        field="data.path",
+        found=f"{found} in {folder}",
+        expected="folders named after classes, with images for training and for validation",
+        next_step="Use train/CLASS/* and validation/CLASS/*, or more images per class.",
+    )
+
+
+def _read(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.ndarray:
+    try:
+        with image_module().open(file.path) as picture:
+            return pixels_of(picture, channels, size=size)
+    except (OSError, SyntaxError, ValueError) as error:
+        raise _bad_image_error(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
+
+
+def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.ndarray:
+    channels, height, width = shape
+    pixels = _read(file, channels, (height, width) if resize else None)
+    if pixels.shape[:2] != (height, width):
+        found = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
+        raise _bad_image_error(file, found, f"{height} x {width} pixels, as when the data were opened")
+    return pixels
+
+
+def _bad_image_error(file: DataFile, found: str, expected: str) -> DataError:
+    return DataError(
+        "An image file cannot be used.",
+        field="data.path",
+        found=f"{file.path}: {found}",
+        expected=expected,
+        next_step="Repair it, or remove it from the folder.",
+    )

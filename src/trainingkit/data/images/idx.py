@@ -1,0 +1,196 @@
+"""Read IDX files, the format of MNIST, and open a folder of four of them as a corpus.
+
+Plain files are memory-mapped, and .gz files are decompressed into memory. The t10k images and labels are the validation
+split.
+
+A file has a big-endian header (0, 0, type, number of dimensions, then each size in 32 bits) followed by the values in C
+order. Image datasets use type 8, unsigned bytes (Y. LeCun, C. Cortes, C. Burges, "The MNIST database", format notes).
+"""
+
+from __future__ import annotations
+
+import gzip
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import DataError
+from trainingkit.data import splits
+from trainingkit.data.contract import Corpus
+from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
+from trainingkit.data.images.pixels import Normalizer
+
+UNSIGNED_BYTES = 8
+
+
+def read_idx(path: Path, dimensions: int) -> np.ndarray:
+    """Read an IDX file as a read-only uint8 array with the given number of dimensions.
+
+    Raises:
+        DataError: If the file is unreadable or not IDX, has another dtype or number of dimensions, or its size does not
+            match its header.
+    """
+    try:
+        raw = _content(path)
+    except (OSError, EOFError, ValueError, zlib.error) as error:
+        raise _invalid_idx_error(path, f"{type(error).__name__}: {error}", dimensions) from error
+    header = 4 + 4 * dimensions
+    if bytes(raw[:4]) != bytes([0, 0, UNSIGNED_BYTES, dimensions]) or len(raw) < header:
+        raise _invalid_idx_error(path, f"first bytes {bytes(raw[:4]).hex()}", dimensions)
+    shape = tuple(int(size) for size in np.frombuffer(bytes(raw[4:header]), dtype=">u4"))
+    expected = header + int(np.prod(shape, dtype=np.int64))
+    if len(raw) != expected:
+        raise _invalid_idx_error(path, f"{len(raw)} bytes, where its header {shape} means {expected}", dimensions)
+    return raw[header:].reshape(shape)
+
+
+def find_idx(folder: Path, stem: str) -> Path | None:
+    """Find the file `stem` in `folder`. Also accepts .gz, a dot before `idx`, and prefixes such as EMNIST's."""
+    part, kind = stem.split("-", 1)
+    parts = (part, "test") if part == "t10k" else (part,)
+    names = [f"{each}-{form}" for each in parts for form in (kind, kind.replace("-idx", ".idx"))]
+    for name in names:
+        for path in (folder / name, folder / f"{name}.gz"):
+            if path.is_file():
+                return path
+    found = [path for name in names for path in sorted(folder.glob(f"emnist-*-{name}*")) if path.is_file()]
+    return found[0] if len({path.name.removesuffix(".gz") for path in found}) == 1 else None
+
+
+def idx_folder(folder: Path) -> Path | None:
+    """Return the folder with the training images: `folder`, or a unique one up to two levels below it."""
+    for pattern in ("", "*/", "*/*/"):
+        places = [folder] if not pattern else sorted(each for each in folder.glob(pattern) if each.is_dir())
+        found = [place for place in places if find_idx(place, "train-images-idx3-ubyte")]
+        if found:
+            return found[0] if len(found) == 1 else None
+    return None
+
+
+def _content(path: Path) -> np.ndarray:
+    with open(path, "rb") as handle:
+        packed = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
+    if packed:
+        with gzip.open(path, "rb") as handle:
+            return np.frombuffer(handle.read(), dtype=np.uint8)
+    return np.memmap(path, dtype=np.uint8, mode="r")
+
+
+def _invalid_idx_error(path: Path, what: str, dimensions: int) -> DataError:
+    return DataError(
+        "The IDX file is invalid or truncated.",
+        field="data.path",
+        found=f"{path}: {what}",
+        expected=f"an IDX file of unsigned bytes with {dimensions} dimensions, plain or .gz",
+        next_step="Fetch the file again.",
+    )
+
+
+@dataclass(frozen=True, eq=False)
+class ImageArray:
+    """The `rows` of one split, selected from uint8 `images` [n, H, W] and their `labels` [n]."""
+
+    images: np.ndarray
+    labels: np.ndarray
+    rows: np.ndarray
+    normaliser: Normalizer
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """See Normaliser.sample."""
+        row = self.rows[index]
+        return self.normaliser.sample(self.images[row], int(self.labels[row]))
+
+    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
+        """Return the upright uint8 pixels at their original size, and the label."""
+        row = self.rows[index]
+        return np.repeat(self.images[row][..., None], channels, axis=2), int(self.labels[row])
+
+
+def open_idx(
+    folder: Path, mean: Sequence[float], std: Sequence[float], share: float, held_out: Path | None = None
+) -> Corpus:
+    """Train on `train-*`. Validate on the folder `held_out`, else on `t10k-*`, else on a fixed random `share`.
+
+    Raises:
+        DataError: If a file is missing or damaged, the numbers of images and labels differ, or a split is empty.
+    """
+    normaliser = Normalizer(mean, std, channels=1)
+    train, files = _load_split(folder, "train", normaliser)
+    notes: tuple[str, ...] = ()
+    if held_out is not None:
+        part = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
+        validation, more = _load_split(held_out, part, normaliser)
+        files += more
+    elif find_idx(folder, "t10k-images-idx3-ubyte"):
+        validation, more = _load_split(folder, "t10k", normaliser)
+        files += more
+    else:
+        own, held = splits.split_rows(len(train), share)
+        validation = ImageArray(train.images, train.labels, held, normaliser)
+        train = ImageArray(train.images, train.labels, own, normaliser)
+        notes = ("There is no t10k pair: validation is a fixed random share of train.",)
+    _check_splits(folder, train, validation)
+    classes = int(max(train.labels.max(), validation.labels.max())) + 1
+    height, width = train.images.shape[1:]
+    return Corpus(
+        train,
+        validation,
+        DataInfo(
+            f"IDX images in {folder.name}",
+            "images",
+            digest_files(files),
+            "not stated",
+            len(train),
+            len(validation),
+            classes=classes,
+            image_shape=(1, height, width),
+            notes=(*notes, *sampled_digest_notes(files)),
+        ),
+    )
+
+
+def _load_split(folder: Path, part: str, normaliser: Normalizer) -> tuple[ImageArray, list[DataFile]]:
+    paths = [_require_idx(folder, f"{part}-images-idx3-ubyte"), _require_idx(folder, f"{part}-labels-idx1-ubyte")]
+    images, labels = read_idx(paths[0], 3), read_idx(paths[1], 1)
+    if len(images) != len(labels):
+        raise DataError(
+            "Images and labels do not match.",
+            field="data.path",
+            found=f"{len(images)} images and {len(labels)} labels for {part} in {folder}",
+            expected="one label for each image",
+            next_step="Download both files again from the same source.",
+        )
+    files = [DataFile(path.name, path, path.stat().st_size) for path in paths]
+    return ImageArray(images, labels, np.arange(len(images)), normaliser), files
+
+
+def _require_idx(folder: Path, stem: str) -> Path:
+    path = find_idx(folder, stem)
+    if path is None:
+        raise DataError(
+            "An IDX file is missing.",
+            field="data.path",
+            found=f"{folder} without {stem}",
+            expected=f"{stem} or {stem}.gz",
+            next_step="Copy it into the same folder.",
+        )
+    return path
+
+
+def _check_splits(folder: Path, train: ImageArray, validation: ImageArray) -> None:
+    if not len(train) or not len(validation) or train.images.shape[1:] != validation.images.shape[1:]:
+        raise DataError(
+            "The training and validation split cannot be used together.",
+            field="data.path",
+            found=f"{len(train)} images of {train.images.shape[1:]} and {len(validation)} of "
+            f"{validation.images.shape[1:]} in {folder}",
+            expected="at least one image for each split, all of one size",
+            next_step="Check that all files belong to one dataset.",
+        )

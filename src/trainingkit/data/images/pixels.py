@@ -1,0 +1,252 @@
+"""Check the images of a dataset, choose a common shape, and convert them to the float arrays that models take.
+
+All headers are scanned before training, to find sizes, channel counts and damaged files. Small datasets are fully
+decoded. In larger ones, only images without their format's end marker are decoded, which finds truncated files. The
+result is cached, so only the first process scans.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple, dataclass
+from typing import IO, Any
+
+import numpy as np
+
+from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.files import cache_folder, write_atomic
+
+ORIENTATION_TAG = 0x0112
+SIDEWAYS = (5, 6, 7, 8)
+"""EXIF orientations that exchange height and width."""
+
+
+@dataclass(frozen=True)
+class Normalizer:
+    """Computes (pixel / 255 - mean) / std per channel.
+
+    Args:
+        mean, std: One value for all channels, or one per channel. `std` must be positive.
+
+    Raises:
+        ConfigError: If the number of values does not match `channels`, or `std` is not positive.
+    """
+
+    mean: Sequence[float]
+    std: Sequence[float]
+    channels: int
+
+    def __post_init__(self) -> None:
+        for name, values in (("mean", self.mean), ("std", self.std)):
+            if len(values) not in (1, self.channels) or (name == "std" and min(values) <= 0):
+                raise ConfigError(
+                    "The image normalization values are invalid.",
+                    field=f"data.{name}",
+                    found=list(values),
+                    expected=f"1 or {self.channels} numbers" + (" above 0" if name == "std" else ""),
+                    next_step=f"Give one number for all channels, for example {name} = [0.5].",
+                )
+
+    def sample(self, pixels: np.ndarray, label: int) -> dict[str, np.ndarray]:
+        """Normalize an image and pair it with its label.
+
+        Args:
+            pixels: [H, W] or [H, W, C] uint8.
+
+        Returns:
+            `pixel_values`: [C, H, W] float32; `labels`: [] int64.
+        """
+        planes = pixels[None] if pixels.ndim == 2 else pixels.transpose(2, 0, 1)
+        mean = np.array(self.mean, dtype=np.float32)[:, None, None]
+        std = np.array(self.std, dtype=np.float32)[:, None, None]
+        values = (planes.astype(np.float32) / np.float32(255) - mean) / std
+        return {"pixel_values": np.ascontiguousarray(values), "labels": np.array(label, dtype=np.int64)}
+
+
+def channels_of(picture: Any) -> int:
+    """Return 1 for a grayscale pillow image, and 3 otherwise."""
+    return 1 if picture.mode in ("1", "L", "LA") else 3
+
+
+def more_than_8_bits(picture: Any) -> bool:
+    """Return whether a pillow image is 16- or 32-bit grayscale, which conversion to 8 bits would clip."""
+    return picture.mode[0] in "IF"
+
+
+def upright_size(picture: Any) -> tuple[int, int]:
+    """Return (height, width) after applying the EXIF orientation, without decoding the image."""
+    width, height = picture.size
+    turned = "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in SIDEWAYS
+    return (width, height) if turned else (height, width)
+
+
+def pixels_of(picture: Any, channels: int, *, size: tuple[int, int] | None = None) -> np.ndarray:
+    """Apply the EXIF orientation and return uint8 pixels: [H, W] for one channel, [H, W, 3] for three.
+
+    Args:
+        size: The (height, width) to resize to.
+
+    Raises:
+        ValueError: If the image has more than 8 bits per channel, which pillow would clip.
+    """
+    from PIL import ImageOps
+
+    if more_than_8_bits(picture):
+        raise ValueError(
+            f"more than 8 bits per channel (mode {picture.mode!r}) would be clipped; scale it to 8 bits first"
+        )
+    converted = ImageOps.exif_transpose(picture).convert("L" if channels == 1 else "RGB")
+    return np.asarray(converted if size is None else converted.resize((size[1], size[0])))
+
+
+def image_module() -> Any:
+    """Import and return `PIL.Image`.
+
+    Raises:
+        DataError: If pillow is not installed.
+    """
+    try:
+        from PIL import Image
+    except ImportError as error:
+        raise DataError(
+            "Reading image files needs pillow, which is not installed.",
+            field="data.kind",
+            found=str(error),
+            expected="the package pillow",
+            next_step="Run: pip install 'trainingkit[images]'",
+        ) from error
+    return Image
+
+
+Opener = Callable[[], IO[bytes]]
+FULL_DECODE_MAX_BYTES = 32 * 10**6
+"""Datasets up to this size are fully decoded."""
+TAIL_BYTES = 4096
+END_MARKERS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
+CACHE_VERSION = 1
+
+
+@dataclass(frozen=True)
+class ImageHeader:
+    """An image's channel count (1 or 3) and upright size, or the reason why it is unusable."""
+
+    channels: int = 0
+    height: int = 0
+    width: int = 0
+    problem: str = ""
+
+
+def scan_headers(openers: Sequence[Opener], key: str, total_bytes: int) -> list[ImageHeader]:
+    """Inspect every image, in order.
+
+    Args:
+        openers: One function per image that opens its file for reading.
+        key: A cache key that changes whenever an image does.
+        total_bytes: The combined size of all images.
+    """
+    path = cache_folder("images") / f"{hashlib.sha256(f'{CACHE_VERSION} {key}'.encode()).hexdigest()[:32]}.json"
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        stored = [ImageHeader(*row) for row in json.loads(path.read_text(encoding="utf-8"))]
+        if len(stored) == len(openers):
+            return stored
+    image_module().init()
+    whole = total_bytes <= FULL_DECODE_MAX_BYTES
+    with ThreadPoolExecutor(min(16, 4 * (os.cpu_count() or 1))) as threads:
+        scanned = list(threads.map(lambda opener: read_header(opener, whole=whole), openers))
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(path, json.dumps([astuple(entry) for entry in scanned]))
+    return scanned
+
+
+def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
+    """Read an image's header. Decode it fully if `whole` is set or the file seems truncated."""
+    image = image_module()
+    try:
+        with opener() as handle, image.open(handle) as picture:
+            height, width = upright_size(picture)
+            if more_than_8_bits(picture):
+                return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
+            channels = channels_of(picture)
+            if whole or _lacks_end_marker(handle, picture):
+                picture.load()
+            return ImageHeader(channels, height, width)
+    except image.UnidentifiedImageError:
+        return ImageHeader(problem="not an image that pillow can read")
+    except (OSError, SyntaxError, ValueError, EOFError, image.DecompressionBombError) as error:
+        return ImageHeader(problem=f"damaged: {error}")
+
+
+def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
+    """Return whether the format's end marker is missing. Formats without one always give True."""
+    place = handle.tell()
+    size = handle.seek(0, os.SEEK_END)
+    handle.seek(max(size - TAIL_BYTES, 0))
+    tail = handle.read()
+    handle.seek(place)
+    return picture.format not in END_MARKERS or END_MARKERS[picture.format] not in tail
+
+
+LARGE_PIXELS = 1 << 20
+MAX_NAMES_SHOWN = 5
+
+
+@dataclass(frozen=True)
+class CommonShape:
+    """The (channels, height, width) of all samples, whether resizing is needed, and notes for the user."""
+
+    shape: tuple[int, int, int]
+    resize: bool
+    notes: tuple[str, ...]
+
+
+def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_size: int | None) -> CommonShape:
+    """Choose RGB if any image has color, and the most frequent size, unless the arguments override them."""
+    colours = channels or max(header.channels for header in headers)
+    if image_size is not None:
+        return CommonShape((colours, image_size, image_size), True, ())
+    sizes = Counter((header.height, header.width) for header in headers)
+    (height, width), _ = max(sizes.items(), key=lambda item: (item[1], -item[0][0] * item[0][1]))
+    notes: list[str] = []
+    if len(sizes) > 1:
+        count = len(headers) - sizes[height, width]
+        notes.append(
+            f"Images have {len(sizes)} sizes: {count} of {len(headers)} are resized to the most frequent one, "
+            f"{height} x {width}. Set data.image_size to choose the size."
+        )
+    if height * width > LARGE_PIXELS:
+        notes.append(f"Images are large ({height} x {width} pixels); data.image_size = 224 makes training much faster.")
+    return CommonShape((colours, height, width), len(sizes) > 1, tuple(notes))
+
+
+def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
+    """Return one note per kind of problem, naming the first affected images."""
+    by_problem: dict[str, list[str]] = {}
+    for name, header in zip(names, headers, strict=True):
+        if header.problem:
+            by_problem.setdefault(header.problem, []).append(name)
+    return tuple(
+        f"{len(found)} images were skipped, {problem}: {', '.join(found[:MAX_NAMES_SHOWN])}"
+        + ", ..." * (len(found) > MAX_NAMES_SHOWN)
+        for problem, found in by_problem.items()
+    )
+
+
+def require_usable(classes: Sequence[object], names: Sequence[str], headers: Sequence[ImageHeader], field: str) -> None:
+    """Raise a DataError if a class has no usable image."""
+    good = {label for label, header in zip(classes, headers, strict=True) if not header.problem}
+    for label, name, header in zip(classes, names, headers, strict=True):
+        if label not in good:
+            raise DataError(
+                f"No image of the class {label!r} can be used.",
+                field=field,
+                found=f"{name}: {header.problem}",
+                expected="images that pillow can read, with 8 bits per channel",
+                next_step="Scale them to 8 bits." if "8 bits" in header.problem else "Fetch the images again.",
+            )

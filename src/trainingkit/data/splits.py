@@ -1,0 +1,102 @@
+"""Divide a dataset into a training and a validation split.
+
+Existing splits are recognized by names such as training_set, dev or test_sft. Without them, a validation split is
+chosen deterministically, by the hash of a file's name or by row number.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from trainingkit.data.order import SampleOrder
+
+FILES_FOR_SPLIT = 20
+"""A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
+
+
+def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
+    """Return whether each name is held out, which it is if its hash falls in the lowest `share` of the range.
+
+    With two or more names, neither split is left empty: the name with the lowest or highest hash is moved.
+    """
+    hashes = [_hash_to_unit_interval(name) for name in names]
+    held_out = [place < share for place in hashes]
+    if len(names) > 1 and not any(held_out):
+        held_out[hashes.index(min(hashes))] = True
+    if len(names) > 1 and all(held_out):
+        held_out[hashes.index(max(hashes))] = False
+    return held_out
+
+
+def split_rows(n: int, share: float) -> tuple[np.ndarray, np.ndarray]:
+    """Return sorted (train, validation) row indices. A fixed random draw keeps sorted classes in both splits.
+
+    Both splits get at least one row if n >= 2.
+    """
+    wanted = min(max(round(n * share), 1), n - 1) if n > 1 else 0
+    drawn = SampleOrder(n, seed=0).indices(0, n) if n else np.zeros(0, np.int64)
+    return np.sort(drawn[wanted:]), np.sort(drawn[:wanted])
+
+
+def _hash_to_unit_interval(name: str) -> float:
+    """Hash a name to a number in [0, 1)."""
+    digest = hashlib.sha256(name.encode("utf-8", "surrogateescape")).digest()
+    return (int.from_bytes(digest[:8], "big") >> 11) / (1 << 53)
+
+
+TRAIN = ("train", "training")
+HELD_OUT = (
+    ("validation", "valid", "val"),
+    ("dev", "devel", "development"),
+    ("eval", "evaluation"),
+    ("test", "testing"),
+)
+"""Names of validation splits in order of preference. `test` is the last resort."""
+_ENDINGS = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
+
+
+def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
+    """Return the names of the training and validation splits, with None for a split that is absent.
+
+    If several names match a split, an exact name (`train` rather than `train_sft`) is preferred, and then the first.
+    Splits with the same suffix are paired: `train_sft` selects `test_sft` rather than `test_gen`.
+    """
+    every = list(names)
+    own = [
+        (not _is_exact_name(name, TRAIN), place)
+        for place, name in enumerate(every)
+        if _group_index(name, (TRAIN,)) == 0
+    ]
+    train = every[min(own)[1]] if own else None
+    held = [
+        (rank, _suffix_words(name) != _suffix_words(train or ""), not _is_exact_name(name, HELD_OUT[rank]), place)
+        for place, name in enumerate(every)
+        if name != train and (rank := _group_index(name, HELD_OUT)) is not None
+    ]
+    return train, every[min(held)[-1]] if held else None
+
+
+def _words(name: str) -> list[str]:
+    return re.findall(r"[a-z]+", name.lower())
+
+
+def _group_index(name: str, groups: tuple[tuple[str, ...], ...]) -> int | None:
+    """Return the index of the group that contains the first or last word of `name`."""
+    words = _words(name)
+    for word in (*words[:1], *words[-1:]):
+        for number, group in enumerate(groups):
+            if word in group or _ENDINGS.sub("", word) in group:
+                return number
+    return None
+
+
+def _is_exact_name(name: str, group: tuple[str, ...]) -> bool:
+    return name.lower() in group
+
+
+def _suffix_words(name: str) -> list[str]:
+    return _words(name)[1:]

@@ -1,0 +1,1 @@
+"""Text corpora: conversion of files and tables to text, tokenizers, token folders and token streams."""

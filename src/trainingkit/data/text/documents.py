@@ -1,0 +1,141 @@
+"""Split text files into documents, and stream them to the tokenizer in pieces of bounded size."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from trainingkit.core.errors import DataError
+from trainingkit.data import splits
+from trainingkit.data.files import DataFile, total_bytes
+
+BLOCK_BYTES = 1 << 18
+LONGEST_PIECE = 1 << 18
+_STRAY_BYTE = re.compile("[\udc80-\udcff]")
+
+
+@dataclass(frozen=True)
+class Span:
+    """The byte range `[start, stop)` of a file."""
+
+    file: DataFile
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True)
+class Piece:
+    """Part of a document.
+
+    Args:
+        text: The decoded text.
+        n_bytes: Its size in the file. This can be off by a character that straddles two blocks.
+        replaced: The number of invalid UTF-8 bytes that were replaced by U+FFFD.
+        last: Whether this piece ends a document.
+    """
+
+    text: str
+    n_bytes: int
+    replaced: int
+    last: bool
+
+
+def whole_files(files: Sequence[DataFile]) -> list[Span]:
+    """Return one span for each file."""
+    return [Span(file, 0, file.n_bytes) for file in files]
+
+
+def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
+    """Split into training and validation spans: by file with 20 or more files, else at a line near the end."""
+    if len(files) >= splits.FILES_FOR_SPLIT:
+        pairs = list(zip(files, splits.hold_out_by_name([file.name for file in files], share), strict=True))
+        whole = [(Span(file, 0, file.n_bytes), held) for file, held in pairs]
+        return [span for span, held in whole if not held], [span for span, held in whole if held]
+    border = total_bytes(files) - round(total_bytes(files) * share)
+    train: list[Span] = []
+    validation: list[Span] = []
+    begin = 0
+    for file in files:
+        cut = min(max(border - begin, 0), file.n_bytes)
+        cut = _next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
+        between = file.rows and 0 < cut < file.n_bytes and _ends_row(file, cut)  # this NUL belongs to neither split
+        train += [Span(file, 0, cut - between)] if cut else []
+        validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
+        begin += file.n_bytes
+    return train, validation
+
+
+def read_pieces(spans: Iterable[Span]) -> Iterator[Piece]:
+    """Yield all documents in pieces that end at a line break, or after 256 Ki characters without one.
+
+    Raises:
+        DataError: If a file cannot be read or has been truncated.
+    """
+    for span in spans:
+        for piece in _span_pieces(span):
+            yield from _split_rows(piece) if span.file.rows else (piece,)
+
+
+def _split_rows(piece: Piece) -> Iterator[Piece]:
+    """Split a piece at the NUL separators between table rows."""
+    *ended, rest = piece.text.split("\0")
+    n_bytes, replaced = piece.n_bytes, piece.replaced
+    for text in ended:
+        yield Piece(text, n_bytes, replaced, last=True)
+        n_bytes, replaced = 0, 0
+    yield Piece(rest, n_bytes, replaced, last=piece.last)
+
+
+def _span_pieces(span: Span) -> Iterator[Piece]:
+    carry, read, replaced = "", 0, 0
+    for decoded, n_bytes, strays in _decode_blocks(span):
+        carry, read, replaced = carry + decoded, read + n_bytes, replaced + strays
+        cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= LONGEST_PIECE else 0)
+        if cut:
+            yield Piece(carry[:cut], read, replaced, last=False)
+            carry, read, replaced = carry[cut:], 0, 0
+    yield Piece(carry, read, replaced, last=True)
+
+
+def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
+    """Yield each block's text, byte count and number of invalid bytes, which become U+FFFD."""
+    decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
+    left = span.stop - span.start
+    try:
+        with open(span.file.path, "rb") as handle:
+            handle.seek(span.start)
+            while left:
+                block = handle.read(min(BLOCK_BYTES, left))
+                if not block:
+                    raise OSError(0, f"it ends {left} bytes early")
+                left -= len(block)
+                text, strays = _STRAY_BYTE.subn("\ufffd", decoder.decode(block, final=not left))
+                yield text, len(block), strays
+    except OSError as error:
+        raise DataError(
+            f"A text file cannot be read: {error.strerror}.",
+            field="INPUT",
+            found=str(span.file.path),
+            expected=f"a readable file of {span.file.n_bytes} bytes",
+            next_step="Check the file, remove the half-built folder, and build again.",
+        ) from error
+
+
+def _ends_row(file: DataFile, offset: int) -> bool:
+    with open(file.path, "rb") as handle:
+        handle.seek(offset - 1)
+        return handle.read(1) == b"\0"
+
+
+def _next_line_start(file: DataFile, offset: int) -> int:
+    """Return the next line start from `offset`, or the next character boundary if no line ends nearby."""
+    with open(file.path, "rb") as handle:
+        handle.seek(offset)
+        block = handle.read(BLOCK_BYTES)
+    line_end = block.find(b"\0" if file.rows else b"\n") + 1
+    if 0 < line_end < file.n_bytes - offset:
+        return offset + line_end
+    at_end = len(block) if len(block) < 4 else 0
+    return offset + next((place for place, byte in enumerate(block[:4]) if byte & 0xC0 != 0x80), at_end)

@@ -1,0 +1,189 @@
+"""Random-access token streams, and the language-modeling samples of equal length that are cut from them.
+
+A stream reads from an array, from memory-mapped files, or from a slice of another stream.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Protocol
+
+import numpy as np
+
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import DataError
+from trainingkit.data.contract import Corpus
+from trainingkit.data.files import DataFile
+
+OPEN_MAPS = 64
+
+
+class TokenStream(Protocol):
+    """A thread-safe, random-access sequence of tokens."""
+
+    def __len__(self) -> int:
+        """Return the number of tokens."""
+        ...
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """Return the tokens in [start, stop) as a new int64 array. Requires 0 <= start <= stop <= len."""
+        ...
+
+
+@dataclass(frozen=True, eq=False)
+class ArrayStream:
+    """A stream over an in-memory 1-D array of any integer dtype."""
+
+    tokens: np.ndarray
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """See TokenStream."""
+        return self.tokens[start:stop].astype(np.int64)
+
+
+@dataclass(frozen=True, eq=False)
+class StreamSlice:
+    """The slice [start, stop) of another stream."""
+
+    stream: TokenStream
+    start: int
+    stop: int
+
+    def __len__(self) -> int:
+        return self.stop - self.start
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """See TokenStream."""
+        assert 0 <= start <= stop <= len(self)
+        return self.stream.read(self.start + start, self.start + stop)
+
+
+class MappedFiles:
+    """A stream over concatenated, memory-mapped files. At most 64 are mapped at a time.
+
+    Args:
+        files: The files, which must not be empty.
+        dtype: The little-endian dtype of the stored tokens.
+        separator: A token to append to each file, or None.
+    """
+
+    def __init__(self, files: Sequence[DataFile], dtype: str = "<u1", separator: int | None = None) -> None:
+        self._files = list(files)
+        self._dtype = np.dtype(dtype)
+        self._separator = separator
+        counts = np.array([file.n_bytes // self._dtype.itemsize for file in files], dtype=np.int64)
+        self._counts = counts
+        self._ends = np.cumsum(counts + (separator is not None))
+        self._map = lru_cache(maxsize=OPEN_MAPS)(self._open)
+
+    def __len__(self) -> int:
+        return int(self._ends[-1]) if len(self._ends) else 0
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """See TokenStream.
+
+        Raises:
+            DataError: If a file was removed or changed size after the dataset was opened.
+        """
+        out = np.empty(stop - start, dtype=np.int64)
+        if self._separator is not None:
+            out.fill(self._separator)
+        number = int(np.searchsorted(self._ends, start, side="right"))
+        while start < stop:
+            end = int(self._ends[number])
+            begin = end - int(self._counts[number]) - (self._separator is not None)
+            part = self._map(number)[start - begin : stop - begin]
+            offset = len(out) - (stop - start)
+            out[offset : offset + len(part)] = part
+            start, number = min(end, stop), number + 1
+        return out
+
+    def _open(self, number: int) -> np.ndarray:
+        file = self._files[number]
+        try:
+            found = file.path.stat().st_size
+            if found == file.n_bytes:
+                return np.memmap(file.path, dtype=self._dtype, mode="r", shape=(int(self._counts[number]),))
+            what = f"{file.path}, {found} bytes"
+        except OSError as error:
+            what = f"{file.path}: {error.strerror}"
+        raise DataError(
+            "A data file changed while it was in use.",
+            field="data.path",
+            found=what,
+            expected=f"{file.n_bytes} bytes, as when the data was opened",
+            next_step="Restore the file, then resume the run.",
+        )
+
+
+BYTE_VOCAB = 256
+FILE_SEPARATOR = 0
+"""The byte that follows each file when bytes are the tokens. NUL does not occur in text."""
+
+
+@dataclass(frozen=True, eq=False)
+class Windows:
+    """Non-overlapping windows of `seq_len` tokens. A shorter remainder is skipped."""
+
+    stream: TokenStream
+    seq_len: int
+
+    def __len__(self) -> int:
+        return len(self.stream) // self.seq_len
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """Return `input_ids` and equal `labels`, each [seq_len] int64. The model shifts the labels.
+
+        Raises:
+            IndexError: If there is no such window.
+        """
+        if not 0 <= index < len(self):
+            raise IndexError(f"window {index} of {len(self)}")
+        ids = self.stream.read(index * self.seq_len, (index + 1) * self.seq_len)
+        return {"input_ids": ids, "labels": ids.copy()}
+
+
+def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, facts: DataInfo) -> Corpus:
+    """Cut both splits into windows, and add the sample counts and skipped tokens to `facts`.
+
+    Raises:
+        DataError: If a split has fewer tokens than one window.
+    """
+    notes = list(facts.notes)
+    for name, stream in (("train", train), ("validation", validation)):
+        if len(stream) < seq_len:
+            raise _too_short_error(name, len(stream), seq_len)
+        if rest := len(stream) % seq_len:
+            notes.append(f"The last {rest} tokens of {name} do not fill a window and are skipped.")
+    splits = Windows(train, seq_len), Windows(validation, seq_len)
+    counts = {"train_samples": len(splits[0]), "validation_samples": len(splits[1])}
+    info = dataclasses.replace(facts, task="language", seq_len=seq_len, notes=tuple(notes), **counts)
+    return Corpus(*splits, info)
+
+
+def language_info(name: str, sha256: str, licence: str, **more: object) -> DataInfo:
+    """Return the metadata of a text corpus whose sample counts are not known yet."""
+    base = DataInfo(name, "language", sha256, licence, train_samples=0, validation_samples=0)
+    return dataclasses.replace(base, **more)  # pyright: ignore[reportArgumentType]
+
+
+def byte_corpus_info(name: str, sha256: str, licence: str, notes: tuple[str, ...]) -> DataInfo:
+    """Return the metadata of a corpus whose tokens are bytes."""
+    return language_info(name, sha256, licence, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
+
+
+def _too_short_error(split: str, n_tokens: int, seq_len: int) -> DataError:
+    other = "raise data.validation_share" if split == "validation" else "lower data.validation_share"
+    return DataError(
+        f"The {split} split is shorter than one window.",
+        field="data.seq_len",
+        found=f"{n_tokens} tokens for {split}",
+        expected=f"at least {seq_len} tokens (data.seq_len)",
+        next_step=f"Add text, lower data.seq_len, or {other}.",
+    )

@@ -1,0 +1,286 @@
+"""Read a table as text: choose its text column, turn each row into one document, and summarize what was read.
+
+Identifiers, labels and other metadata are never chosen as the text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from trainingkit.core.units import parse_number
+from trainingkit.data.chats import ChatFormat, conversation_format, detect_format, is_conversation
+from trainingkit.data.rows import Row, TableError, read_rows, table_format
+from trainingkit.data.rows.row import TEXT_NAMES, excerpt
+
+SAMPLE_ROWS = 100
+"""Number of leading rows from which the columns are chosen."""
+_SENTENCE_WORDS = 6
+_METADATA_NAME = re.compile(
+    r"(.*[ _.-])?(id|idx|uid|uuid|guid|index|key|hash|url|link|path|file|filename|source|dataset|split|label|class"
+    r"|category|type|tag|lang|language|licen[cs]e|model|author|role|date|time|timestamp|version)",
+    re.IGNORECASE,
+)
+_METADATA_VALUE = re.compile(
+    r"[\w.-]*[_-]\d+|[A-Za-z]+\d+|(?=.*\d)[\da-f-]{8,}|https?://\S+|\d[\d/.:TZ +-]+|(?i:true|false)", re.ASCII
+)
+
+
+class UnclearColumn(TableError):
+    """The text column is missing, or several columns could hold the text."""
+
+
+class NoTextColumn(UnclearColumn):
+    """The table holds only numbers and metadata."""
+
+
+def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "data.text_column") -> tuple[str, ...]:
+    """Return the column that holds the text, followed by the other names that some rows use for it.
+
+    Args:
+        sample: The first rows of the table.
+        column: The name that the user gave. None selects `text`, or else the only column that holds text.
+        field: The setting that names the column, for messages.
+
+    Raises:
+        UnclearColumn: If there is no such column, or several qualify.
+    """
+    names = list(dict.fromkeys(name for row in sample for name in row.values))
+    wanted = [name for name in names if name.strip().lower() == (column or "text").strip().lower()]
+    if column is not None and wanted:
+        return _with_synonyms(sample, column if column in wanted else wanted[0], wanted)
+    if wanted:
+        return _with_synonyms(sample, wanted[0], [name for name in names if name.lower() in TEXT_NAMES])
+    nested = _nested_text_size(cell for row in sample for cell in row.values.values() if not isinstance(cell, str))
+    candidates = [name for name, cells in _text_cells(sample).items() if not _is_metadata(name, cells, nested)]
+    next_step = f"Name the column with {field}."
+    if column is not None:
+        cause = f"there is no column {excerpt(column)}"
+    elif any(len(name.split()) >= _SENTENCE_WORDS and not name.endswith(("?", ":", ")")) for name in candidates):
+        cause, next_step = "the first row is data, not a header", "Add a header line that names the column `text`."
+    elif candidates:
+        chosen = _with_synonyms(sample, candidates[0], [name for name in candidates if name.lower() in TEXT_NAMES])
+        if len(chosen) == len(candidates):
+            return chosen
+        cause = f"several columns hold text ({_quote_names(candidates)})"
+    elif nested:
+        cause = "the text is nested in lists or objects that are not a known chat format"
+        next_step = "Write one row per document, with a `text` string or a `messages` list of roles and contents."
+    else:
+        cause = "the columns hold only numbers and metadata" if sample else "there are no rows"
+        next_step = f"Check that this is the right file. To use a column anyway, name it with {field}."
+    raise (UnclearColumn if candidates or (nested and column is None) else NoTextColumn)(
+        f"{sample[0].path.name if sample else 'The table'}: {cause}.",
+        field=field,
+        found=f"columns: {_quote_names(names) or 'none'}",
+        expected="one column of text, or a chat format",
+        next_step=next_step,
+    )
+
+
+def _with_synonyms(sample: Sequence[Row], chosen: str, others: Sequence[str]) -> tuple[str, ...]:
+    """Append the names that never share a row with `chosen`, as happens when files are concatenated."""
+    taken = {name for row in sample if chosen in row.values for name in row.values}
+    return (chosen, *(name for name in others if name not in taken))
+
+
+def _text_cells(sample: Sequence[Row]) -> dict[str, list[str]]:
+    """Collect the text in each column, except in numeric columns with an occasional "N/A"."""
+    cells: dict[str, list[str]] = {}
+    numbers: Counter[str] = Counter()
+    for row in sample:
+        for name, value in row.values.items():
+            if _is_text(value):
+                cells.setdefault(name, []).append(value)
+            elif value:
+                numbers[name] += 1
+    return {name: texts for name, texts in cells.items() if len(texts) >= numbers[name]}
+
+
+def _is_text(value: Any) -> bool:
+    if not isinstance(value, str) or not value.strip():
+        return False
+    try:
+        float(value)
+    except ValueError:
+        return parse_number(value[:100]) is None
+    return False
+
+
+def _is_metadata(name: str, cells: Sequence[str], nested_size: int) -> bool:
+    """Judge a column by its name, its values, and its size relative to the text nested in other columns."""
+    if name.lower() in TEXT_NAMES:
+        return False
+    # Scripts without spaces, such as Chinese, count two characters per word.
+    words = sum(len(cell[:500].split()) + sum(char >= "\u0e00" for char in cell[:100]) // 2 for cell in cells)
+    if words >= _SENTENCE_WORDS * len(cells) and (len(set(cells)) > 1 or not nested_size):
+        return False
+    if _METADATA_NAME.fullmatch(name[-100:]) or nested_size > sum(map(len, cells)):
+        return True
+    return all(_METADATA_VALUE.fullmatch(cell[:200].strip()) for cell in cells)
+
+
+def _nested_text_size(values: Iterable[Any]) -> int:
+    """Count the characters in nested strings, except in single words such as tags and tokens."""
+    size, pending = 0, list(values)
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict | list):
+            pending.extend(value.values() if isinstance(value, dict) else value)
+        elif isinstance(value, str) and (" " in value or not value.isascii()):
+            size += len(value)
+    return size
+
+
+def _quote_names(names: Sequence[str], shown: int = 12) -> str:
+    return ", ".join(excerpt(name, 40) for name in names[:shown]) + ", ..." * (len(names) > shown)
+
+
+_FIRST_TEXT = " First text: "
+
+
+@dataclass
+class TableSummary:
+    """What was read from one table.
+
+    Attributes:
+        layout: The file format and the columns used, such as "CSV, column 'text'".
+        rows: Number of rows read, including the dropped ones.
+        dropped: Number of rows that had no text.
+        first_dropped: Location of the first such row.
+        first_text: The quoted start of the first document.
+        chats: Whether any row was a conversation.
+        warnings: Irregularities that the reader tolerated.
+    """
+
+    layout: str = ""
+    rows: int = 0
+    dropped: int = 0
+    first_dropped: str = ""
+    first_text: str = ""
+    chats: bool = False
+    warnings: list[str] = field(default_factory=list)
+
+
+def table_texts(path: Path, column: str | None, summary: TableSummary, *, column_field: str) -> Iterator[str]:
+    """Yield the text of each row that has any, and fill in `summary`. Chats become "role: content" lines.
+
+    Args:
+        column: The column that the user named. None selects `text`, then a chat format, then the only text column.
+        column_field: The setting that names the column, for messages.
+
+    Raises:
+        TableError: If the file is malformed or has no clear text column.
+    """
+    sample = list(islice(read_rows(path), SAMPLE_ROWS))
+    if not sample:
+        raise NoTextColumn(
+            f"{path.name} has no rows.", found=str(path), expected="at least one row", next_step="Export it again."
+        )
+    chat = _detect_chat(sample) if column is None else None
+    if chat is None and column is None and len(sample) == 1 and table_format(path) == "JSON":
+        _check_single_object(sample[0])
+    columns = chat.columns if chat else text_columns(sample, column, field=column_field)
+    used: dict[str, None] = {}
+    for row in read_rows(path, columns=columns, warn=summary.warnings.append):
+        source = _text_source(row, () if chat else columns, detect=column is None)
+        text = _render_chat(row, source) if isinstance(source, ChatFormat) else row.values.get(source)
+        summary.rows += 1
+        if isinstance(text, str) and text:
+            used[_describe_source(source)] = None
+            summary.chats |= isinstance(source, ChatFormat)
+            summary.first_text = summary.first_text or excerpt(text)
+            yield text
+        else:
+            summary.dropped += 1
+            summary.first_dropped = summary.first_dropped or row.location
+    if not used:
+        raise NoTextColumn(
+            f"{path.name}: no row has text in column {excerpt(columns[0])}.",
+            field=column_field,
+            found=f"{sample[0].location}: {excerpt(str(sample[0].values.get(columns[0])))}",
+            expected="strings, or lists of messages",
+            next_step=f"Name another column with {column_field}.",
+        )
+    summary.layout = f"{table_format(path)}, {' and '.join(used)}"
+
+
+def describe_tables(summaries: Sequence[TableSummary], shown: int = 5) -> tuple[list[str], list[str]]:
+    """Return notes that say what was read, one per layout, and warnings about what was not."""
+    by_layout: dict[str, list[TableSummary]] = {}
+    for summary in summaries:
+        by_layout.setdefault(summary.layout, []).append(summary)
+    notes = [
+        f"{layout}: {sum(each.rows for each in group):,} rows read, {sum(each.dropped for each in group):,} dropped."
+        f"{_FIRST_TEXT}{group[0].first_text}"
+        for layout, group in by_layout.items()
+    ]
+    warnings = [warning for summary in summaries for warning in summary.warnings]
+    if len(warnings) > shown:
+        warnings[shown:] = [f"There are {len(warnings) - shown} more such warnings."]
+    if dropped := sum(summary.dropped for summary in summaries):
+        first = next(summary.first_dropped for summary in summaries if summary.dropped)
+        warnings.append(f"Dropped {dropped:,} row(s) without text; the first is {first}.")
+    if any(summary.chats for summary in summaries):
+        warnings.append(
+            'Chats are read as plain "role: content" lines, with the loss on all tokens. To use a chat template and '
+            "train on the answers only, run: trainingkit train finetune --model MODEL --data FILE"
+        )
+    return notes, warnings
+
+
+def without_excerpts(notes: Sequence[str]) -> tuple[str, ...]:
+    """Remove the quoted user data from notes that go into a run's records, which people share."""
+    return tuple(note.partition(_FIRST_TEXT)[0] for note in notes)
+
+
+def _detect_chat(sample: Sequence[Row]) -> ChatFormat | None:
+    if any(name.lower() == "text" and value for row in sample for name, value in row.values.items()):
+        return None
+    return next(filter(None, (detect_format(row.values) for row in sample)), None)
+
+
+def _check_single_object(row: Row) -> None:
+    """Reject a JSON file that describes a dataset, such as `dataset_info.json`, or that holds several splits."""
+    if any(name.lower() in TEXT_NAMES for name in row.values):
+        return
+    raise (UnclearColumn if isinstance(row.values.get("train"), list) else NoTextColumn)(
+        f"{row.path.name}: this is a single JSON object, not a list of rows.",
+        found=f"keys: {excerpt(', '.join(row.values))}",
+        expected="an array of objects, or one object per line",
+        next_step="Save each list of rows in a file of its own.",
+    )
+
+
+def _text_source(row: Row, columns: Sequence[str], *, detect: bool) -> str | ChatFormat:
+    """Return the column or chat format that holds a row's text. Layouts can change within a concatenated file."""
+    for name in columns:
+        if name in row.values:
+            value = row.values[name]
+            return conversation_format(name, value) if is_conversation(value) else name
+    synonyms = (name for name in row.values if name.lower() in TEXT_NAMES)
+    return (detect_format(row.values) or next(synonyms, "text")) if detect else columns[0]
+
+
+def _describe_source(source: str | ChatFormat) -> str:
+    if isinstance(source, str):
+        return f"column {excerpt(source)}"
+    return f"{source.name} format in {', '.join(map(excerpt, source.columns))}"
+
+
+def _render_chat(row: Row, chat: ChatFormat) -> str:
+    try:
+        messages = chat.messages(row.values)
+    except ValueError as error:
+        raise TableError(
+            f"{row.location}: {error}.",
+            found=excerpt(str(row.values.get(chat.body[0]))),
+            expected=f"a conversation in the {chat.name} format",
+            next_step="Correct or remove that row.",
+        ) from None
+    return "\n".join(f"{message['role']}: {message['content']}" for message in messages if message["content"])

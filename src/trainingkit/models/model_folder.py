@@ -1,0 +1,219 @@
+"""The folder of a transformers model: locate it, read its configuration, and verify its weight files."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from trainingkit.core import hub
+from trainingkit.core.errors import ConfigError, ModelError
+from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
+
+
+def model_files(path: Path, revision: str | None, files: tuple[str, ...]) -> Path:
+    """Resolve `model.path` with `hub.resolve`, and report failures as ModelError like other missing models."""
+    try:
+        return hub.resolve(path, revision=revision, files=files, field="model.path").path
+    except ConfigError as error:
+        raise ModelError(
+            error.problem, field=error.field, found=error.found, expected=error.expected, next_step=error.next_step
+        ) from error
+
+
+def model_folder(path: Path, revision: str | None = None) -> Path:
+    """Return the local folder for a model folder, a file inside one, or a Hub name. Weights are not downloaded.
+
+    Raises:
+        ModelError: If the folder has no config.json, or a Hub name cannot be resolved.
+    """
+    folder = model_files(path, revision, hub.METADATA_FILES)
+    if folder.is_file() and (folder.parent / "config.json").is_file():
+        folder = folder.parent
+    if (folder / "config.json").is_file():
+        return folder
+    is_adapter = (folder / "adapter_config.json").is_file()
+    raise ModelError(
+        "The model folder has no config.json." if folder.exists() else "There is no such model folder.",
+        field="model.path",
+        found=str(path),
+        expected="a folder with the config.json of a transformers model, or a Hub name (OWNER/NAME)",
+        next_step=f"This is an adapter. Pass its base model as --model, and add --set lora.adapter={path}."
+        if is_adapter
+        else "Check the path.",
+    )
+
+
+def read_config(folder: Path) -> Any:
+    """Load the folder's config.json as a transformers configuration.
+
+    Raises:
+        ModelError: If transformers cannot load it.
+    """
+    from transformers import AutoConfig
+
+    try:
+        return AutoConfig.from_pretrained(folder, local_files_only=True)
+    except (ValueError, OSError, KeyError) as error:
+        raise ModelError(
+            f"config.json cannot be used: {error}",
+            field="model.path",
+            found=str(folder),
+            expected="a configuration that this version of transformers knows",
+            next_step="Save the model again with transformers' save_pretrained.",
+        ) from error
+
+
+def bitsandbytes_format(folder: Path) -> str | None:
+    """Return "nf4", "fp4" or "int8" if bitsandbytes quantized the checkpoint. This does not import transformers."""
+    try:
+        settings = json.loads((folder / "config.json").read_bytes())["quantization_config"]
+        if settings.get("load_in_4bit"):
+            return settings.get("bnb_4bit_quant_type", "fp4")
+        return "int8" if settings.get("load_in_8bit") else None
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `read_config` reports a damaged file.
+        return None
+
+
+def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_tokens: bool) -> int:
+    """Return the tokenizer's mask token id, or else the first id that the data does not use.
+
+    Args:
+        vocab_size: The vocabulary size of the data.
+        bytes_are_tokens: Whether the data consists of raw bytes, so that the folder's tokenizer does not apply.
+
+    Raises:
+        ModelError: If no id is available.
+    """
+    from transformers import AutoTokenizer
+
+    if not bytes_are_tokens:
+        try:
+            found = AutoTokenizer.from_pretrained(folder, local_files_only=True).mask_token_id
+        except Exception:  # the tokenizer is missing, or unknown to this version of transformers
+            found = None
+        if found is not None and found < config.vocab_size:
+            return int(found)
+    if vocab_size is not None and vocab_size < config.vocab_size:
+        return vocab_size
+    raise ModelError(
+        "Masked language modeling needs a mask token, and this model has none.",
+        field="model.path",
+        found=f"{folder} without a tokenizer that has a mask token; the data use all {config.vocab_size} tokens",
+        expected="the model's tokenizer beside config.json, or a vocab_size above that of the data",
+        next_step="Copy the tokenizer's files into the folder, or raise vocab_size in config.json.",
+    )
+
+
+WEIGHTS_FILE = "model.safetensors"
+WEIGHTS_INDEX = "model.safetensors.index.json"
+PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+OTHER_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
+PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
+MAX_HEADER_BYTES = 100 * 10**6
+"""The largest header, in bytes, that the safetensors format allows."""
+FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weights"
+
+
+def has_weights(folder: Path) -> bool:
+    """Return True if the folder has complete weights, or False if it has no weight files at all.
+
+    Raises:
+        ModelError: If weights are partly missing, truncated, git-lfs pointers, pickled, or have unsupported names.
+    """
+    if (folder / WEIGHTS_INDEX).is_file():
+        _check_index(folder)
+    elif (folder / WEIGHTS_FILE).is_file():
+        check_weight_file(folder / WEIGHTS_FILE)
+    else:
+        _check_no_unsupported_weights(folder)
+        return False
+    return True
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Return the files that transformers would load from a folder that has weights."""
+    return [folder / name for name in ([WEIGHTS_FILE] if (folder / WEIGHTS_FILE).is_file() else _indexed_names(folder))]
+
+
+def _indexed_names(folder: Path) -> list[str]:
+    return sorted(set(json.loads((folder / WEIGHTS_INDEX).read_text(encoding="utf-8-sig"))["weight_map"].values()))
+
+
+def _check_index(folder: Path) -> None:
+    try:
+        names = _indexed_names(folder)
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        pointer = is_pointer_file(folder / WEIGHTS_INDEX)
+        raise _incomplete_error(
+            folder / WEIGHTS_INDEX, "a git-lfs pointer" if pointer else "not a list of weights"
+        ) from error
+    missing = [name for name in names if not (folder / name).is_file()]
+    if missing:
+        raise _incomplete_error(
+            folder, f"{len(missing)} of {len(names)} files of weights are missing: {_abbreviate(missing)}"
+        )
+    for name in names:
+        check_weight_file(folder / name)
+
+
+def check_weight_file(path: Path) -> None:
+    """Check that a safetensors file has exactly the size that its header declares."""
+    if is_pointer_file(path):
+        raise _incomplete_error(path, "a git-lfs pointer, not the weights themselves")
+    size = path.stat().st_size
+    try:
+        with open(path, "rb") as handle:
+            length = int.from_bytes(handle.read(8), "little")
+            header = json.loads(handle.read(length)) if 0 < length <= min(size - 8, MAX_HEADER_BYTES) else None
+        if header is not None:
+            ends = [entry["data_offsets"][1] for name, entry in header.items() if name != "__metadata__"]
+            if size == 8 + length + max(ends, default=0):
+                return
+    except (OSError, ValueError, KeyError, TypeError, IndexError, AttributeError):
+        pass
+    raise _incomplete_error(path, f"{size} bytes, cut off or damaged")
+
+
+def _check_no_unsupported_weights(folder: Path) -> None:
+    """Raise ModelError if the folder has weights only in a form that cannot be loaded."""
+    names = sorted(path.name for path in folder.iterdir() if path.is_file())
+    pickled = next((name for name in PICKLED if name in names), None)
+    if pickled is not None:
+        raise ModelError(
+            "The model's weights are pickled, and pickle files are not loaded.",
+            field="model.path",
+            found=str(folder / pickled),
+            expected=WEIGHTS_FILE,
+            next_step="Load and save it with transformers once, or set model.from_scratch = true for random weights.",
+        )
+    if ADAPTER_WEIGHTS in names:
+        raise ModelError(
+            "This folder holds an adapter, not the whole model.",
+            field="model.path",
+            found=str(folder / ADAPTER_WEIGHTS),
+            expected=WEIGHTS_FILE,
+            next_step=f"Merge it with peft (merge_and_unload, then save_pretrained), {FROM_SCRATCH_HINT}.",
+        )
+    others = [name for name in names if {suffix.lower() for suffix in Path(name).suffixes} & OTHER_SUFFIXES]
+    others += [name for name in names if Path(name).suffix.lower() in PARTIAL_DOWNLOAD_SUFFIXES and name not in others]
+    if others:
+        raise _incomplete_error(folder, f"{_abbreviate(others)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")
+
+
+def _incomplete_error(path: Path, what: str) -> ModelError:
+    fetch = NEXT_STEP if "git-lfs" in what else "Fetch the missing files again"
+    return ModelError(
+        "The model's weights are not complete.",
+        field="model.path",
+        found=f"{path}: {what}",
+        expected=f"{WEIGHTS_FILE}, or {WEIGHTS_INDEX} with all files that it names",
+        next_step=f"{fetch}, {FROM_SCRATCH_HINT}.",
+    )
+
+
+def _abbreviate(names: Iterable[str], shown: int = 3) -> str:
+    every = list(names)
+    return ", ".join(every[:shown]) + (f" and {len(every) - shown} more" if len(every) > shown else "")

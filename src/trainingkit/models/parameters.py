@@ -1,0 +1,121 @@
+"""Find a model's parameters and their roles.
+
+- Fast traversal for use in every step. `nn.Module`'s iterators are slower, because they build names.
+- The embeddings and the output head, which codecs and optimizers treat differently from hidden layers.
+- The parameter behind a proxy tensor that an optimizer updates, such as a local shard or an fp32 copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from operator import is_
+from typing import Any, TypeVar
+
+from torch import Tensor, nn
+
+
+def modules_of(model: nn.Module) -> list[nn.Module]:
+    """Return the unique modules, in the order of `model.modules()`."""
+    seen: set[int] = set()
+    found: list[nn.Module] = []
+    stack: list[nn.Module | None] = [model]
+    while stack:
+        module = stack.pop()
+        if module is None or id(module) in seen:
+            continue
+        seen.add(id(module))
+        found.append(module)
+        if module._modules:
+            stack.extend(reversed(module._modules.values()))
+    return found
+
+
+def parameters_of(model: nn.Module) -> list[nn.Parameter]:
+    """Return the unique parameters, in the order of `model.parameters()`."""
+    found: dict[int, nn.Parameter] = {}
+    for module in modules_of(model):
+        for parameter in module._parameters.values():
+            if parameter is not None:
+                found.setdefault(id(parameter), parameter)
+    return list(found.values())
+
+
+class ModuleCache:
+    """Caches a model's modules and parameters, and refreshes them only when the model's structure changes.
+
+    Attributes:
+        modules, parameters: The latest results of `modules_of` and `parameters_of`.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self.modules: list[nn.Module] = []
+        self.parameters: list[nn.Parameter] = []
+        self._views: list[Iterable[Any]] = []
+        self._members: list[Any] = []
+
+    def changed(self) -> bool:
+        """Refresh the cache, and return whether a module, parameter or buffer was added, replaced or removed."""
+        members = [*chain.from_iterable(self._views)]
+        if members and len(members) == len(self._members) and all(map(is_, members, self._members)):
+            return False
+        self.modules, self.parameters = modules_of(self.model), parameters_of(self.model)
+        tables = [table for each in self.modules for table in (each._modules, each._parameters, each._buffers)]
+        live = all(isinstance(table, dict) for table in tables)  # TorchScript returns copies, not live views.
+        self._views = [table.values() for table in tables] if live else []
+        self._members = [*chain.from_iterable(self._views)]
+        return True
+
+
+EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
+
+
+class EmbeddingOrHeadShards(nn.Module):
+    """Marks a container that holds only the local parameter shards of an embedding or output head."""
+
+
+def embeddings(model: nn.Module) -> Sequence[nn.Module]:
+    """Return all embedding modules."""
+    return [module for module in model.modules() if isinstance(module, (*EMBEDDINGS, EmbeddingOrHeadShards))]
+
+
+def head(model: nn.Module) -> Sequence[nn.Module]:
+    """Return the output head: `get_output_embeddings()` if available, or else the last linear layer, if any."""
+    get: Any = getattr(model, "get_output_embeddings", None)
+    named = get() if callable(get) else None
+    if isinstance(named, nn.Module):
+        return [named]
+    return [module for module in model.modules() if isinstance(module, nn.Linear)][-1:]
+
+
+def parameter_ids(modules: Sequence[nn.Module]) -> set[int]:
+    """Return the `id` of every parameter in `modules`."""
+    return {id(parameter) for module in modules for parameter in module.parameters()}
+
+
+TensorT = TypeVar("TensorT", bound=Tensor)
+TIED = "tied_across_stages"
+PROXY_OF = "stands_for"
+"""The attribute of a proxy tensor that refers to the model parameter."""
+
+
+def mark_proxy(tensor: TensorT, parameter: Tensor) -> TensorT:
+    """Mark `tensor` as a proxy for `parameter` and return it. A proxy of a proxy refers to the original parameter."""
+    setattr(tensor, PROXY_OF, parameter_of(parameter))
+    return tensor
+
+
+def parameter_of(tensor: Tensor) -> Tensor:
+    """Return the model parameter behind a proxy tensor, or the tensor itself if it is not a proxy."""
+    return getattr(tensor, PROXY_OF, tensor)
+
+
+def mark_tied(tensor: Tensor) -> None:
+    """Record that another pipeline stage holds the same parameter, so that both must be updated identically."""
+    setattr(tensor, TIED, True)
+
+
+def is_tied(tensor: Tensor) -> bool:
+    """Return whether `mark_tied` was called on the tensor."""
+    return TIED in tensor.__dict__

@@ -1,0 +1,168 @@
+"""Activation checkpointing (T. Chen et al., "Training Deep Nets with Sublinear Memory Cost", 2016).
+
+    full         A block saves only its input. Backward reruns its forward pass, which adds about a third to a step.
+    selective    A block also saves the outputs of matmuls and attention, which are the most expensive to recompute.
+
+`ModuleState` keeps the second forward pass from repeating its side effects on the module. The recipe keys
+`parallel.recompute` and `memory.budget`, and memory prediction, all use this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
+
+from trainingkit.compat.distributed import never_compiled
+from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
+
+_Contents = list[tuple[Any, Any]]
+"""Pairs of a list or dictionary and a shallow copy of it."""
+
+_TORCH_ATTRIBUTES = ("_parameters", "_modules")
+
+
+class ModuleState:
+    """Records the buffers and Python attributes of a module and its submodules.
+
+    Inside `with state:` the modules look as they did when the state was recorded, and any change to them is discarded
+    on exit. This covers buffers that are updated in place or replaced, attributes that are assigned, and the items of
+    attributes that are plain lists or dictionaries. The context can be entered repeatedly.
+
+    Non-persistent buffers are usually large constants such as masks, so their values are not held between uses.
+    """
+
+    def __init__(self, root: nn.Module) -> None:
+        self._modules = list(root.modules())
+        self._recorded = self._contents()
+        self._outside: _Contents = []
+        self._buffers = [
+            (module, name, buffer if name in module._non_persistent_buffers_set else buffer.detach().clone())
+            for module in self._modules
+            for name, buffer in module._buffers.items()
+            if buffer is not None and not buffer.requires_grad
+        ]
+
+    def __enter__(self) -> None:
+        self._outside = self._contents()
+        self._outside += [(container, container.copy()) for container, _ in self._recorded]
+        _restore(self._recorded)
+        for module, name, buffer in self._buffers:
+            module._buffers[name] = buffer.clone()
+
+    def __exit__(self, *_error: object) -> None:
+        _restore(self._outside)
+        self._outside = []
+
+    def _contents(self) -> _Contents:
+        containers: list[Any] = []
+        for module in self._modules:
+            attributes = module.__dict__
+            containers.append(attributes)
+            containers += [
+                value
+                for name, value in attributes.items()
+                if name == "_buffers" or (type(value) in (list, dict) and name not in _TORCH_ATTRIBUTES)
+            ]
+        return [(container, container.copy()) for container in containers]
+
+
+def _restore(contents: _Contents) -> None:
+    for container, items in contents:
+        if isinstance(container, list):
+            container[:] = items
+            continue
+        container.update(items)  # never emptied: other threads may be reading a module's attributes
+        for key in container.keys() - items.keys():
+            del container[key]
+
+
+SAVED_OPERATIONS = (
+    torch.ops.aten.mm.default,
+    torch.ops.aten.addmm.default,
+    torch.ops.aten.bmm.default,
+    torch.ops.aten.convolution.default,
+    torch.ops.aten._scaled_dot_product_flash_attention.default,
+    torch.ops.aten._scaled_dot_product_cudnn_attention.default,
+    torch.ops.aten._scaled_dot_product_efficient_attention.default,
+    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
+)
+
+
+class CheckpointedBlock:
+    """Recomputes a module's activations during backward, until `remove` is called.
+
+    The second forward pass sees the module as the first one did and leaves no trace on it, so BatchNorm statistics,
+    counters and collected auxiliary losses are updated once.
+    """
+
+    def __init__(self, module: nn.Module, *, selective: bool = False) -> None:
+        self._module = module
+        self._selective = selective
+        wrap_forward(module, Slot.CHECKPOINTING, self)
+
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        """Run `forward` without saving its activations."""
+        if not torch.is_grad_enabled():
+            return forward(*args, **kwargs)
+        return self._checkpoint(forward, args, kwargs)
+
+    @never_compiled  # Dynamo cannot trace the contexts
+    def _checkpoint(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return checkpoint(forward, *args, use_reentrant=False, context_fn=self._contexts, **kwargs)
+
+    def remove(self) -> None:
+        """Stop checkpointing the module."""
+        unwrap_forward(self._module, Slot.CHECKPOINTING)
+
+    def _contexts(self) -> tuple[Any, Any]:
+        """Return the contexts of the first forward pass and of the recomputation."""
+        state = ModuleState(self._module)
+        if not self._selective:
+            return contextlib.nullcontext(), state
+        saving, reusing = create_selective_checkpoint_contexts(_policy)
+        return saving, _enter_both(state, reusing)
+
+
+def checkpoint_blocks(model: nn.Module, blocks: Iterable[nn.Module], mode: str) -> None:
+    """Apply activation checkpointing to these blocks of `model`, in place.
+
+    Args:
+        mode: "none", "selective" or "full".
+    """
+    if mode == "none":
+        return
+    disable_kv_cache(model)
+    for block in blocks:
+        CheckpointedBlock(block, selective=mode == "selective")
+
+
+def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
+    """Turn off the key-value cache of transformers models, to which a recomputed layer would append twice.
+
+    Returns:
+        A function that turns the cache back on.
+    """
+    configs: list[Any] = [getattr(module, "config", None) for module in model.modules()]
+    caching = [config for config in configs if getattr(config, "use_cache", False)]
+
+    def set_cache(*, enabled: bool = True) -> None:
+        for config in caching:
+            config.use_cache = enabled
+
+    set_cache(enabled=False)
+    return set_cache
+
+
+@contextlib.contextmanager
+def _enter_both(outer: Any, inner: Any) -> Any:
+    with outer, inner:
+        yield
+
+
+def _policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
+    return CheckpointPolicy.MUST_SAVE if operation in SAVED_OPERATIONS else CheckpointPolicy.PREFER_RECOMPUTE

@@ -1,0 +1,201 @@
+"""Apply FSDP to a split model, and describe the part of it that this rank holds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.codec import Codec
+from trainingkit.device import to_device
+from trainingkit.models.deferred import materialize
+from trainingkit.models.parameters import mark_tied
+from trainingkit.parallel.boundary import all_reduce_compressed
+from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
+from trainingkit.parallel.local_shards import LocalShards
+from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.splitting import SplitModel, split_model
+from trainingkit.parallel.stage_partition import StagePartition
+
+NORM_CHUNK = 1 << 22
+"""Elements of a gradient that are converted to fp64 at a time."""
+
+
+@dataclass(frozen=True)
+class ParallelModel:
+    """A model that is distributed over a mesh.
+
+    Args:
+        module: The module to call with a batch. A pipeline returns the loss instead of the model's output.
+        parts: This rank's parameter shards, for the optimizer.
+        mesh: The device mesh.
+        copies: For each parameter, how many ranks of one replica hold the same shard.
+        ties: For each parameter that several stages share, the process group of those stages.
+        facts: A description of the full model, for the report.
+        stages: The assignment of blocks to stages, or None without a pipeline.
+        replicated: The members of `parts` that FSDP ignores, although the mesh has a shard axis.
+    """
+
+    module: nn.Module
+    parts: LocalShards
+    mesh: Mesh
+    copies: Mapping[str, int]
+    ties: Mapping[str, dist.ProcessGroup]
+    facts: dict[str, Any]
+    stages: StagePartition | None = None
+    replicated: tuple[nn.Parameter, ...] = ()
+
+    @property
+    def device(self) -> torch.device:
+        """The device that holds this rank's shards."""
+        return next(self.parts.parameters()).device
+
+    def all_agree(self, yes: bool) -> bool:
+        """Return whether `yes` is true on all ranks of this replica. All of them must call this."""
+        return not self.mesh.sum_number(0.0 if yes else 1.0, "pipeline", "shard", "tensor")
+
+    def reshard(self) -> None:
+        """Drop FSDP's gathered parameters, which are stale after the shards were modified."""
+        for module in self.module.modules():
+            if isinstance(module, FSDPModule):
+                module.reshard()
+
+    def average_replicated_gradients(self) -> None:
+        """Average the gradients that FSDP has not reduced over the shard axis."""
+        if self.replicated:
+            average_gradients(self.replicated, self.mesh.group("shard"))
+
+    def all_reduce_tied_gradients(self, codec: Codec | None = None) -> None:
+        """Sum the gradients of trainable parameters that several stages share, such as a tied embedding.
+
+        Args:
+            codec: The format in which they are sent, or None to send them uncompressed.
+        """
+        parameters = dict(self.parts.named_parameters())
+        for name, group in self.ties.items():
+            part = parameters[name]
+            if not part.requires_grad:
+                continue
+            if part.grad is None:
+                part.grad = torch.zeros_like(part)
+            if codec is None:
+                dist.all_reduce(part.grad, group=group)
+            else:
+                all_reduce_compressed(codec, part.grad, group)
+
+    def equalize_tied_gradients(self, *, compressed: bool) -> None:
+        """Average a tied parameter's gradients over its stages if compression has made them differ.
+
+        Each stage exchanges its own copy with the other replicas, possibly at a different compression level. The stages
+        compare checksums first, so equal gradients are not sent again.
+        """
+        for name, group in self.ties.items():
+            gradient = self.parts.get_parameter(name).grad
+            if gradient is None:
+                continue
+            bits = gradient.view(torch.int16 if gradient.element_size() == 2 else torch.int32)
+            checksum = bits.sum(dtype=torch.int32).long()
+            values = torch.stack([checksum, -checksum, torch.full_like(checksum, compressed)])
+            dist.all_reduce(values, op=dist.ReduceOp.MAX, group=group)
+            if values[2] and values[0] != -values[1]:
+                dist.all_reduce(gradient, group=group)
+                gradient.div_(dist.get_world_size(group))
+
+    def norm(self) -> torch.Tensor:
+        """Return the gradient norm of the full model, which is equal on all ranks of a replica."""
+        squares = torch.zeros((), dtype=torch.float64, device=self.device)
+        for name, part in self.parts.named_parameters():
+            if part.grad is not None:
+                squares += _sum_of_squares(part.grad) / self.copies[name]
+        return self.mesh.sum_over(squares, "pipeline", "shard", "tensor").sqrt()
+
+    def norms(self) -> tuple[dict[str, float], float]:
+        """Return the gradient norm of each full parameter in this rank's stages, and the model's total norm."""
+        named = dict(self.parts.named_parameters())
+        stages = {name: dist.get_world_size(self.ties[name]) if name in self.ties else 1 for name in named}
+        squares = torch.zeros(len(named), dtype=torch.float64, device=self.device)
+        for index, (name, part) in enumerate(named.items()):
+            if part.grad is not None:
+                squares[index] = _sum_of_squares(part.grad) * (stages[name] / self.copies[name])
+        squares = self.mesh.sum_over(squares, "shard", "tensor")
+        shared = to_device(torch.tensor([stages[name] for name in named], dtype=torch.float64), self.device)
+        total = self.mesh.sum_over((squares / shared).sum(), "pipeline")
+        *norms, total_norm = torch.cat([squares.sqrt(), total.sqrt()[None]]).tolist()
+        return dict(zip(named, norms, strict=True)), total_norm
+
+
+def shard_model(
+    split: SplitModel, device: torch.device | None = None, precision: ShardPrecision | None = None
+) -> ParallelModel:
+    """Apply FSDP block by block if the mesh has a shard axis, and collect the local shards. Every rank must call this.
+
+    Args:
+        device: The device for this rank's part. None leaves it where it is.
+    """
+    mesh = split.mesh
+    ignored: set[nn.Parameter] = set()
+    for chunk in split.chunks:
+        if mesh.degrees.shard > 1:
+            ignored |= apply_fsdp(chunk, split.experts, mesh, precision or ShardPrecision())
+        materialize(chunk.root, device)
+        chunk.root.to(device)
+    models = [chunk.model for chunk in split.chunks]
+    parameters = {split.names[name]: parameter for model in models for name, parameter in model.named_parameters()}
+    persistent = {name for model in models for name in model.state_dict()}
+    owners = {
+        path: module
+        for model in models
+        for path, module in model.named_modules()
+        if any(name in persistent for name, _ in module.named_buffers(prefix=path, recurse=False))
+    }
+    ties, holders = _find_tied_parameters(parameters, mesh)
+    copies = {name: holders[name] * _count_shard_holders(parameter, mesh) for name, parameter in parameters.items()}
+    parts = LocalShards(parameters, {}, split.ends, buffer_owners=owners, replicated=ignored)
+    for name in ties:
+        mark_tied(parts.get_parameter(name))
+    replicated = tuple(part for part, parameter in parts.pairs() if parameter in ignored)
+    return ParallelModel(split.module, parts, mesh, copies, ties, split.facts, split.stages, replicated)
+
+
+def parallelize(model: nn.Module, mesh: Mesh, **options: Any) -> ParallelModel:
+    """Split and shard a model without a recipe. `options` are those of `split_model`."""
+    return shard_model(split_model(model, mesh, **options))
+
+
+def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:
+    if gradient.numel() > NORM_CHUNK:
+        return torch.stack([_sum_of_squares(chunk) for chunk in gradient.reshape(-1).split(NORM_CHUNK)]).sum()
+    return gradient.to(torch.float64, copy=True).square_().sum()
+
+
+def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, dist.ProcessGroup], dict[str, int]]:
+    """Return the process group of each shared parameter, and the number of stages that hold each parameter."""
+    names = list(parameters)
+    if mesh.degrees.pipeline == 1:
+        return {}, dict.fromkeys(names, 1)
+    names_by_stage = [set(stage_names) for stage_names in all_gather_json(names, mesh.group("pipeline"))]
+    places = {
+        name: tuple(place for place, stage_names in enumerate(names_by_stage) if name in stage_names) for name in names
+    }
+    groups: dict[tuple[int, ...], Any] = {
+        shared: mesh.new_stage_group(shared) for shared in sorted(set(places.values())) if len(shared) > 1
+    }
+    ties = {name: group for name, shared in places.items() if (group := groups.get(shared)) is not None}
+    return ties, {name: len(shared) for name, shared in places.items()}
+
+
+def _count_shard_holders(parameter: torch.Tensor, mesh: Mesh) -> int:
+    """Count the ranks within one stage of one replica that hold the same shard."""
+    ranks = mesh.degrees.shard * mesh.degrees.tensor
+    if not isinstance(parameter, DTensor):
+        return ranks
+    sizes = zip(parameter.placements, parameter.device_mesh.shape, strict=True)
+    return ranks // math.prod(size for placement, size in sizes if not placement.is_replicate())

@@ -1,0 +1,333 @@
+"""In-memory snapshots: each rank keeps its own files and those of the previous rank in its host's RAM.
+
+The files are the same as in a snapshot on disk. If a host dies, the next rank's host still has its files. Only ranks
+that share a run folder exchange files: hosts with separate disks each keep their own replica, so nothing is sent.
+After a restart, `rescue` assembles an in-memory snapshot on disk if it is newer than those there. It is then verified,
+restored and pruned like any other snapshot.
+
+    BASE/<run>/rank-R/step-00000120/   this rank's files, the previous rank's, and the full manifest
+    BASE/<run>/rank-R/.partial/        being written
+
+<run> is a random ID, stored in a file next to the run's snapshots. That file's first line identifies the folder by its
+inode and file system ID. A renamed run folder therefore keeps its in-memory snapshots, but a copy does not, nor does a
+folder that was moved to another file system. The file system ID comes from statvfs, because device numbers differ
+between hosts that mount the same network file system.
+
+A rollback assigns a new <run> (see `leave_memory`), so that no host can restore the discarded steps from its memory.
+The remaining lines of the file list the earlier IDs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import uuid
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from trainingkit.core.files import fsync_folder, write_atomic
+from trainingkit.recovery import diskspace, layout, manifest
+from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
+from trainingkit.recovery.layout import newest_good
+from trainingkit.recovery.manifest import FROZEN, BadManifest, FileRecord, Manifest
+from trainingkit.recovery.staging import find_intact, link_or_copy
+from trainingkit.recovery.writing import (
+    Assignment,
+    SnapshotContent,
+    SnapshotTarget,
+    explained_write_errors,
+    publish,
+    seal,
+    write_files,
+)
+
+BASE = diskspace.IN_MEMORY
+ID_FILE = ".memory-id"
+PARTIAL = ".partial"
+MESSAGE_BYTES = 4 << 20
+
+Files = dict[str, FileRecord]
+
+
+def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
+    """Return the folder of the run's in-memory snapshots. A recreated or copied run folder gets a new one.
+
+    Raises:
+        OSError: If the run's ID file cannot be read or written.
+    """
+    if not _read_ids(snapshots):
+        _write_ids(snapshots, [uuid.uuid4().hex])
+    return _folders(snapshots, base)[0]
+
+
+def has_memory(snapshots: Path) -> bool:
+    """Return whether this run folder has ever used in-memory snapshots."""
+    return bool(_read_ids(snapshots))
+
+
+def former_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
+    """Return the obsolete in-memory folders from before the run's rollbacks."""
+    return _folders(snapshots, base)[1:]
+
+
+def leave_memory(snapshots: Path) -> None:
+    """Invalidate the run's in-memory snapshots on all hosts that share this folder."""
+    names = _read_ids(snapshots)
+    if names:
+        _write_ids(snapshots, [uuid.uuid4().hex, *names])
+
+
+def _folders(snapshots: Path, base: Path) -> list[Path]:
+    return [base / f"{diskspace.MEMORY_PREFIX}{name}" for name in _read_ids(snapshots)]
+
+
+def _read_ids(snapshots: Path) -> list[str]:
+    """Return the run's memory IDs, newest first. An ID file that was copied from another folder is ignored."""
+    path = snapshots / ID_FILE
+    words = path.read_text(encoding="ascii").split() if path.exists() else []
+    return words[1:] if words[:1] == [_identity(snapshots)] else []
+
+
+def _write_ids(snapshots: Path, names: Sequence[str]) -> None:
+    write_atomic(snapshots / ID_FILE, "\n".join([_identity(snapshots), *names]))
+
+
+def _identity(snapshots: Path) -> str:
+    """Identify a folder in a way that survives renaming and mounting elsewhere, but not copying."""
+    return f"{os.statvfs(snapshots).f_fsid:x}:{snapshots.stat().st_ino}"
+
+
+def left_in_memory(snapshots: Path, *, base: Path = BASE) -> bool:
+    """Return whether this host's memory holds any part of a snapshot of the run."""
+    return bool(steps_in_memory(snapshots, base=base))
+
+
+def steps_in_memory(snapshots: Path, *, base: Path = BASE) -> list[int]:
+    """Return the steps of which this host's memory holds any part of a snapshot, in ascending order."""
+    found = {layout.step_of(path) for folder in _folders(snapshots, base)[:1] for path in folder.glob("rank-*/step-*")}
+    return sorted(step for step in found if step is not None)
+
+
+def rank_folder(memory: Path, rank: int) -> Path:
+    """Return the folder of one rank's in-memory snapshots."""
+    return memory / f"rank-{rank}"
+
+
+def write_in_memory(target: SnapshotTarget, memory: Path, job: SnapshotContent, work: Assignment) -> None:
+    """Replace the previous in-memory snapshot with that of `job.step`. All ranks must call this.
+
+    Raises:
+        CheckpointError: On every surviving rank if any rank fails or is lost. The previous snapshot is kept.
+    """
+    doing = f"keeping the snapshot of step {job.step} in memory"
+    own = rank_folder(memory, target.rank)
+    partial, earlier = own / PARTIAL, work.earlier
+
+    def write() -> Files:
+        with explained_write_errors(partial, work.needed_bytes):
+            return write_files(job, work, partial)
+
+    on_all_ranks(target.group, lambda: _begin_in_memory(partial, work.needed_bytes), doing=doing)
+    parts = on_all_ranks(target.group, write, doing=doing)
+    wanted = on_all_ranks(target.group, lambda: _link_or_request(target, partial, parts, earlier), doing=doing)
+    on_all_ranks(target.group, lambda: _exchange_files(target, partial, wanted, work.needed_bytes), doing=doing)
+    files = {name: record for rank in target.disks.local_ranks for name, record in parts[rank].items()}
+    whole = Manifest(job.step, target.world_size, work.time_s, files)
+    on_all_ranks(target.group, lambda: _publish_in_memory(own, whole), doing=doing)
+    for old in own.glob("step-*"):
+        if old.name != f"step-{job.step:08d}":
+            shutil.rmtree(old, ignore_errors=True)
+
+
+def _begin_in_memory(partial: Path, needed: int) -> None:
+    with explained_write_errors(partial, needed):
+        if partial.exists():
+            shutil.rmtree(partial)
+        partial.mkdir(parents=True)
+        diskspace.require(partial, needed)
+
+
+def _neighbor(target: SnapshotTarget, shift: int) -> int:
+    ring = target.disks.local_ranks
+    return ring[(ring.index(target.rank) + shift) % len(ring)]
+
+
+def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[Files], earlier: Sequence[Path]) -> Files:
+    """Link the previous rank's frozen files from an earlier snapshot, and return the files that it must send."""
+    before = _neighbor(target, -1)
+    wanted: Files = {}
+    for name, record in parts[before].items() if before != target.rank else ():
+        stored = find_intact(name, earlier) if name.startswith(FROZEN) else None
+        if stored is not None and stored[1] == record:
+            link_or_copy(stored[0], partial / name)
+        else:
+            wanted[manifest.plain_name(name)] = record
+    return wanted
+
+
+def _exchange_files(target: SnapshotTarget, partial: Path, wanted: Sequence[Files], needed: int) -> None:
+    """Send the next rank the files that it wants and store those of the previous rank, one message at a time."""
+    failure: OSError | None = None
+    outgoing, incoming = _messages(wanted[_neighbor(target, 1)]), _messages(wanted[target.rank])
+    for (source, offset, count), (name, _, size) in itertools.zip_longest(outgoing, incoming, fillvalue=("", 0, 0)):
+        sent = np.fromfile(partial / source, np.uint8, count, offset=offset) if count else None
+        received = _send_and_receive(target, sent, size)
+        try:
+            if size and failure is None:
+                with open(partial / name, "ab") as handle:
+                    handle.write(received.data)
+        except OSError as error:  # the neighboring ranks still wait for the remaining messages
+            failure = error
+    if failure is not None:
+        raise diskspace.write_error(failure, partial, needed) from failure
+
+
+def _messages(files: Files) -> Iterator[tuple[str, int, int]]:
+    """Yield the file name, offset and size of each message."""
+    for name, record in files.items():
+        for offset in range(0, record.bytes, MESSAGE_BYTES):
+            yield manifest.plain_name(name), offset, min(MESSAGE_BYTES, record.bytes - offset)
+
+
+def _send_and_receive(target: SnapshotTarget, sent: np.ndarray | None, size: int) -> np.ndarray:
+    received, group = np.empty(size, np.uint8), target.group
+    try:
+        waits = [dist.irecv(torch.from_numpy(received), group=group, group_src=_neighbor(target, -1))] if size else []
+        if sent is not None:
+            waits.append(dist.isend(torch.from_numpy(sent), group=group, group_dst=_neighbor(target, 1)))
+        for wait in filter(None, waits):
+            wait.wait()
+    except RuntimeError as error:
+        raise peer_lost("keeping a snapshot in memory", error) from error
+    return received
+
+
+def _publish_in_memory(own: Path, whole: Manifest) -> None:
+    with explained_write_errors(own, whole.total_bytes):
+        partial = own / PARTIAL
+        write_atomic(partial / manifest.MANIFEST, manifest.render(whole))
+        final = layout.published_path(own, whole.step)
+        if final.exists():
+            shutil.rmtree(final)
+        partial.rename(final)
+
+
+DOING = "looking for a snapshot in memory"
+
+
+@dataclass(frozen=True)
+class _HostPart:
+    """One host's part of an in-memory snapshot: the manifest's text and the paths of the intact files."""
+
+    step: int
+    text: str
+    files: dict[str, Path]
+
+
+def rescue(
+    target: SnapshotTarget, memory: Path, *, sweeps: bool, former: Sequence[Path] = ()
+) -> tuple[int, int] | None:
+    """Write the newest complete in-memory snapshot to disk if it is newer, then free the memory.
+
+    Args:
+        memory: The result of `memory.folder_of_run`.
+        sweeps: Whether this rank frees its host's memory.
+        former: In-memory folders from before rollbacks, which are only deleted.
+
+    Returns:
+        Its step and the step of the newest snapshot that was on disk (0 if none), or None if nothing was written.
+
+    Raises:
+        CheckpointError: If it cannot be written. The memory is then left unchanged.
+    """
+    disks = target.disks
+    parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=DOING)
+    parts = [
+        held if leader == disks.leader else [] for held, leader in zip(parts_by_rank, disks.leader_of, strict=True)
+    ]
+    on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=DOING)[disks.leader]
+    newest = _newest_complete(parts)
+    chosen = newest if newest is not None and newest.step > on_disk else None
+    # Each disk decides for itself, but all ranks take part in every collective.
+    on_all_ranks(target.group, lambda: chosen and _begin_on_disk(target, chosen), doing=DOING)
+    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=DOING)
+    on_all_ranks(target.group, lambda: chosen and _publish_on_disk(target, chosen), doing=DOING)
+    _free_memory(target, (memory, *former), sweeps)
+    return (chosen.step, on_disk) if chosen else None
+
+
+def _list_local_parts(memory: Path) -> list[_HostPart]:
+    return [held for path in sorted(memory.glob("rank-*/step-*")) if (held := _verify_part(path)) is not None]
+
+
+def _verify_part(path: Path) -> _HostPart | None:
+    try:
+        listed = manifest.read(path)
+    except BadManifest:
+        return None
+    files = {name: path / name for name, record in listed.files.items() if manifest.is_intact(path / name, record)}
+    return _HostPart(listed.step, manifest.render(listed), files)
+
+
+def _newest_step(target: SnapshotTarget) -> int:
+    if not target.disks.is_leader:
+        return 0
+    good, _ = newest_good(target.folder)
+    return good.step if good else 0
+
+
+def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
+    """Return the manifest of the newest snapshot whose files are all present on some host."""
+    names: dict[tuple[int, str], set[str]] = {}
+    for holdings in parts:
+        for held in holdings:
+            names.setdefault((held.step, held.text), set()).update(held.files)
+    for (_, text), present in sorted(names.items(), reverse=True):
+        listed = manifest.parse(text.encode())
+        if present >= set(listed.files):
+            return listed
+    return None
+
+
+def _begin_on_disk(target: SnapshotTarget, chosen: Manifest) -> None:
+    if target.disks.is_leader:
+        with explained_write_errors(target.folder, chosen.total_bytes):
+            target.folder.mkdir(parents=True, exist_ok=True)
+            layout.discard(target.folder, chosen.step)
+            layout.begin(target.folder, chosen.step)
+
+
+def _copy_own(target: SnapshotTarget, chosen: Manifest, parts: Sequence[Sequence[_HostPart]]) -> None:
+    """Copy the files for which this is the lowest rank that has them."""
+    text = manifest.render(chosen)
+    partial = layout.hidden_path(target.folder, chosen.step, "partial")
+    with explained_write_errors(target.folder, chosen.total_bytes):
+        for name in chosen.files:
+            holders = [rank for rank, held in enumerate(parts) if any(h.text == text and name in h.files for h in held)]
+            if holders[0] == target.rank:
+                source = next(h.files[name] for h in parts[target.rank] if h.text == text and name in h.files)
+                shutil.copyfile(source, partial / name)
+                with open(partial / name, "rb+") as handle:
+                    os.fsync(handle.fileno())
+        fsync_folder(partial)
+
+
+def _publish_on_disk(target: SnapshotTarget, chosen: Manifest) -> None:
+    if target.disks.is_leader:
+        with explained_write_errors(target.folder, chosen.total_bytes):
+            seal(target.folder, chosen)
+            publish(target.folder, chosen.step)
+
+
+def _free_memory(target: SnapshotTarget, folders: Sequence[Path], sweeps: bool) -> None:
+    def empty() -> None:
+        for folder in folders if sweeps else ():
+            shutil.rmtree(folder, ignore_errors=True)
+
+    on_all_ranks(target.group, empty, doing=DOING)
