@@ -11,9 +11,8 @@ import pkgutil
 from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
-from trainingkit.core.choices import match_choice
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.nearest import nearest
 
 T = TypeVar("T")
 Entry = TypeVar("Entry")

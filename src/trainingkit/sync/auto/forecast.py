@@ -206,7 +206,7 @@ def local_steps_to_try(known: LevelTimes, target: int, forecasts: Sequence[Forec
 
 
 def pick_level(step_s: Sequence[float | None], local_steps: Sequence[bool], *, slack: float, worth: float) -> int:
-    """Choose like `pick_least_lossy`, but use local steps only if all other levels are slower by more than the fraction `worth`.
+    """Choose like `pick_least_lossy`, but use local steps only if all others are slower by more than `worth`.
 
     Args:
         local_steps: Whether each level takes local steps.

@@ -5,7 +5,7 @@
     moment    name -> [elements] fp32: the second moment (`sync.second_moment`), equal on all ranks
 
 A parameter with a second moment stores its residuals normalized, which avoids rounding. All others use gradient units.
-`own` enters the mean with the factor 1/N and `answer` with the factor 1. `redistribute_residuals` preserves that weighted sum.
+`own` enters the mean with the factor 1/N and `answer` with the factor 1. Redistribution preserves that weighted sum.
 """
 
 from __future__ import annotations
