@@ -15,14 +15,13 @@ import torch
 from trainingkit.bench.frontier.coders import SIGN, Exact, FewLevels
 from trainingkit.bench.frontier.forms import largest
 from trainingkit.bench.frontier.run import run
-from trainingkit.bench.frontier.schemes import Scheme, catalogue, scheme_of
+from trainingkit.bench.frontier.schemes import CATALOG, Scheme, scheme_of
 from trainingkit.bench.frontier.sweep import (
     NOT_SETTINGS,
     VERSION,
     CachedRun,
     Point,
     RunSpec,
-    _Progress,
     _run_in_pool,
     cache_path,
     chosen_pairs,
@@ -99,7 +98,7 @@ def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
 
 
 def test_keys_of_real_schemes_are_the_same_each_time_and_differ_from_each_other(tmp_path):
-    schemes = list(catalogue().values())
+    schemes = list(CATALOG.values())
     paths = [
         [cache_path(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4) for scheme in schemes] for _ in range(2)
     ]
@@ -179,7 +178,7 @@ def test_the_interval_is_students():
 
 def test_schemes_run_on_the_tasks_they_are_meant_for_or_where_they_are_asked():
     pairs = chosen_pairs(["decoder", "bert"], None)
-    assert set(pairs) == {(t, s.name) for s in catalogue().values() for t in s.tasks if t != "resnet"}
+    assert set(pairs) == {(t, s.name) for s in CATALOG.values() for t in s.tasks if t != "resnet"}
     assert chosen_pairs(["bert"], ["int4"]) == [("bert", "int4")]
 
 
@@ -223,7 +222,7 @@ def test_what_is_kept_is_not_done_again_and_only_those_near_the_frontier_go_on(t
 
 
 def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
-    muon = [name for name, scheme in catalogue().items() if scheme.optimizer == "muon" and name != "dense-muon"]
+    muon = [name for name, scheme in CATALOG.items() if scheme.optimizer == "muon" and name != "dense-muon"]
     if not muon:
         pytest.skip("no scheme uses Muon")
     keep(tmp_path, "decoder", "dense-muon", 0, 1.7, 32.0)
@@ -260,7 +259,7 @@ def test_a_sweep_that_fails_ends_its_own_processes_and_no_other(tmp_path):
     other.start()
     try:
         with pytest.raises(ConfigError, match="no scheme called 'none'"):
-            _run_in_pool([RunSpec("decoder", "none", 0, 4, tmp_path)], 1, _Progress("part", 1, lambda glance: None))
+            list(_run_in_pool([RunSpec("decoder", "none", 0, 4, tmp_path)], 1))
         assert other.is_alive()
         assert multiprocessing.active_children() == [other]
     finally:

@@ -63,6 +63,11 @@ __all__ = [
     "index_bits",
 ]
 
+DIVISOR_FLOOR = 0.05
+"""The smallest divisor of `Normalised`, as a fraction of the tensor's mean divisor."""
+MIN_COMPRESSION = 2
+"""The minimum compression ratio at which a matrix is factorized, as in PyTorch's hook."""
+
 
 @dataclass(frozen=True)
 class Exchanged:
@@ -118,6 +123,9 @@ def mean_of(values: list[Tensor]) -> Tensor:
 class TwoSided:
     """Quantizes both the workers' messages and the owner's reply.
 
+    As in the sharded exchange, a shard's owner averages the decoded messages and re-encodes the mean for all. It also
+    uses error feedback, adding the quantization error of its reply to the next mean (Tang et al., "1-bit Adam", 2021).
+
     Args:
         form: The number format in both directions.
         decay: The factor applied to the owner's residual.
@@ -155,12 +163,12 @@ class TwoSided:
         return reply
 
 
-DIVISOR_FLOOR = 0.05
-"""The smallest divisor, as a fraction of the tensor's mean divisor."""
-
-
 class Normalised(TwoSided):
     """A two-sided coder that quantizes y / sqrt(v), where v is the second moment of previous averages.
+
+    Every worker computes the moment from the averaged gradients, so it costs no bits. Without normalization, the
+    rounding error of a block's large coordinates swamps its small ones and distorts Adam's second moment. Residuals are
+    stored unnormalized.
 
     Args:
         form: The number format in both directions.
@@ -199,12 +207,12 @@ class Normalised(TwoSided):
         return root.clamp_min(floor) if floor > 0 else torch.ones(n)
 
 
-MIN_COMPRESSION = 2
-"""The minimum compression ratio at which a matrix is factorized, as in PyTorch's hook."""
-
-
 class PowerSGD:
-    """Sends both low-rank factors at every step.
+    """Sends a matrix as P Q^T, with P of shape [rows, rank] and Q of shape [columns, rank].
+
+    Each step runs one power iteration from the previous Q and averages both factors (Vogels et al., NeurIPS 2019). A
+    worker keeps its difference from the product as its residual. Tensors are flattened to [first dimension, rest].
+    Matrices that are too small to benefit are sent in bf16.
 
     Args:
         rank: The number of columns of each factor.
@@ -259,7 +267,10 @@ class PowerSGD:
 
 
 class AcpSGD(PowerSGD):
-    """Sends the two factors in alternate steps, which halves the bytes and the communication rounds."""
+    """Sends the two factors in alternate steps, which halves the bytes and the communication rounds.
+
+    The other factor is reused after orthonormalizing it (ACP-SGD, Zhang et al., 2023).
+    """
 
     share = 0.5
 
@@ -285,7 +296,10 @@ def _orthonormal(columns: Tensor) -> Tensor:
 
 
 class Outer:
-    """Wraps a coder and turns its mean u into `rate * (u + momentum * m)`, after updating `m = momentum * m + u`."""
+    """Applies an outer optimizer, SGD with Nesterov momentum, to a coder's mean (DiLoCo, Douillard et al., 2023).
+
+    The mean u becomes `rate * (u + momentum * m)`, after updating `m = momentum * m + u`.
+    """
 
     def __init__(self, coder: Coder, rate: float, momentum: float = 0.0) -> None:
         self.coder = coder

@@ -25,6 +25,14 @@ from trainingkit.sync.auto.levels import Level
 FP32_BITS = 32
 SCALE_BITS = 16
 """The size of a block's bf16 scale."""
+SCALE_UP = 1 + 2**-8
+"""Enlarges a scale by half a bf16 step, so that rounding never makes it smaller than the exact scale."""
+HALF_RANGE = 3.0
+"""The number of standard deviations that `Centroids` covers on each side of the mean."""
+WORD_BITS = 64
+"""Enumerative coding is considered only if the number of combinations fits in this many bits."""
+
+Statistic = Callable[[Tensor], Tensor]
 
 
 @dataclass(frozen=True)
@@ -131,6 +139,8 @@ class Bf16:
 class Fp8:
     """Quantizes to 8-bit floats, with a bf16 scale that maps each block's maximum to the largest representable value.
 
+    The formats are those of Micikevicius et al., "FP8 Formats for Deep Learning", 2022.
+
     Attributes:
         kind: A PyTorch float8 dtype.
         block: The number of values per scale.
@@ -153,13 +163,12 @@ class Fp8:
         return (rows * inverse(scale)).clamp(-top, top).to(self.kind).float() * scale
 
 
-SCALE_UP = 1 + 2**-8
-"""Enlarges a scale by half a bf16 step, so that rounding never makes it smaller than the exact scale."""
-
-
 @dataclass(frozen=True)
 class Integers:
     """Quantizes linearly, mapping each block's largest magnitude to the outermost level.
+
+    The levels are the integers -L .. L times a block scale, where L = 2**(width-1) - 1, so int2 is ternary. Rounding is
+    to nearest, or stochastic and then unbiased (QSGD, Alistarh et al., NeurIPS 2017).
 
     Attributes:
         width: Bits per value, from 2 to 8.
@@ -191,9 +200,6 @@ class Integers:
         return level.clamp_(-levels, levels).mul_(scale)
 
 
-Statistic = Callable[[Tensor], Tensor]
-
-
 def largest(rows: Tensor) -> Tensor:
     """Return the largest magnitude of each row, with shape [..., 1]."""
     return rows.abs().amax(-1, keepdim=True)
@@ -211,7 +217,16 @@ def root_mean_square(rows: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class Levels:
-    """The definition of a quantizer's magnitudes.
+    """The magnitudes of a sign, ternary or four-level quantizer, which uses one to two bits per value.
+
+    Magnitudes are compared with thresholds, in units of a block statistic, to pick a level. A value decodes to its sign
+    times its level times the block's scale. With `fit`, the scale minimizes the squared error (sum |y| l / sum l^2), so
+    the decoded block is orthogonal to the residual and no larger in norm than the input.
+
+        SIGN          1 bit     Seide et al. 2014; Karimireddy et al., EF-signSGD, ICML 2019
+        TERNARY_MAX   2 bits    TernGrad's levels (Wen et al., NeurIPS 2017), rounded to nearest
+        TERNARY       1.6 bits  thresholds of Ternary Weight Networks (Li et al. 2016), five trits per byte
+        FOUR          2 bits    the Lloyd-Max quantizer for a Gaussian (Max 1960)
 
     Attributes:
         per_byte: The number of values packed into a byte. Blocks are padded to whole bytes.
@@ -266,13 +281,13 @@ def _least_squares(size: Tensor, unit: Tensor) -> Tensor:
     return (size * unit).sum(-1, keepdim=True) / power.clamp_min(torch.finfo(torch.float32).tiny)
 
 
-HALF_RANGE = 3.0
-"""The number of standard deviations covered on each side of the mean."""
-
-
 @dataclass(frozen=True)
 class Centroids:
-    """Quantizes values to the means of 2**width equal-width bins."""
+    """Quantizes values to the means of 2**width equal-width bins, which are sent in fp32.
+
+    This is the quantizer of Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025. As in
+    Templar's code, the bins span six standard deviations of the message.
+    """
 
     width: int = 2
 
@@ -294,6 +309,10 @@ class Centroids:
 @dataclass(frozen=True)
 class Rotated:
     """Applies another form in rotated coordinates. A remainder shorter than a block is not rotated.
+
+    Random signs and a Hadamard transform spread outliers over a block (Suresh et al., "Distributed Mean Estimation with
+    Limited Communication", ICML 2017). The signs come from a shared seed and are not sent. Transforming s^2 values
+    takes two s-by-s matmuls, or 4s FLOPs per value.
 
     Args:
         form: The number format of the rotated values.
@@ -337,13 +356,9 @@ def _hadamard_matrix(side: int) -> Tensor:
     return matrix / math.sqrt(side)
 
 
-WORD_BITS = 64
-"""Enumerative coding is considered only if the number of combinations fits in this many bits."""
-
-
 @functools.cache
 def index_bits(keep: int, chunk: int) -> int:
-    """Return the smallest size among plain indices, a bitmap, Elias-Fano and enumerative coding."""
+    """Return the bits that select `keep` of `chunk` values: by indices, a bitmap, Elias-Fano or enumerative coding."""
     sizes = [plain_bits(keep, chunk), chunk, elias_fano_bits(keep, chunk)]
     choices = math.comb(chunk, keep)
     if choices <= 2**WORD_BITS:
@@ -384,7 +399,7 @@ def top_k_mask(size: Tensor, keep: int) -> Tensor:
 
 @dataclass(frozen=True)
 class TopK:
-    """Sends the values of largest magnitude in each chunk.
+    """Sends the values of largest magnitude in each chunk. The others decode to zero.
 
     Attributes:
         density: The fraction of values that is sent.
@@ -455,7 +470,7 @@ class RandomK:
 
 @dataclass(frozen=True)
 class PackageForm:
-    """Adapts a real codec to the `Form` interface.
+    """Adapts a real TrainingKit codec to the `Form` interface.
 
     Args:
         spec: The codec string, for example "all|int4(block=64)".
@@ -486,7 +501,11 @@ def _codec(spec: str) -> Codec:
 
 
 class AdaptiveForm:
-    """Chooses a codec per tensor, within the total bytes that the codec `base` would need."""
+    """Chooses a codec per tensor, within the total bytes that the codec `base` would need.
+
+    It simulates `sync`'s adaptive formats, and treats each tensor as one bucket. Errors are measured in the units of
+    the input, normalized or not, on the owner's reply, which all workers decode. Each run needs its own instance.
+    """
 
     def __init__(self, base: str) -> None:
         self._rung = Level(base, normalise=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from trainingkit.bench.frontier.schemes import catalogue
+from trainingkit.bench.frontier.schemes import CATALOG
 from trainingkit.bench.frontier.simulate import WORKERS
 from trainingkit.bench.frontier.summary import summarise
 from trainingkit.bench.frontier.sweep import chosen_pairs, default_cache, sweep
@@ -53,4 +53,4 @@ def run(
     more = {"steps": steps, "only_near": only_near, "show": show}
     runs = sweep(pairs, seeds=seeds, jobs=jobs, workers=WORKERS, cache=place, **more)
     settings = {"seeds": seeds, "only_near_frontier": only_near}
-    return summarise(runs, catalogue(), workers=WORKERS, command=command, settings=settings)
+    return summarise(runs, CATALOG, workers=WORKERS, command=command, settings=settings)

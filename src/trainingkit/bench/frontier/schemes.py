@@ -14,7 +14,6 @@ compression.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -50,6 +49,15 @@ from trainingkit.core.errors import ConfigError
 Side = Literal["gradient", "update"]
 OptimizerName = Literal["adamw", "muon"]
 ResidualName = Literal["fp32", "bf16", "int8"]
+
+DECODER = ("decoder",)
+DECODER_RESNET = ("decoder", "resnet")
+TERNARY_256, FOUR_256, SIGN_256 = (FewLevels(levels, 256) for levels in (TERNARY, FOUR, SIGN))
+INT4 = Integers(4)
+INT2 = "all|int2(block=256)"
+ADAPTIVE_4, ADAPTIVE_3 = "all|int4(block=64)", "all|int3(block=64)"
+DGC_DENSITIES = ((0.05, 0.25), (0.1, 0.0625))
+"""DGC's warm-up as (fraction of the run, density) pairs. The final density is 1.56 %."""
 
 
 @dataclass(frozen=True)
@@ -91,28 +99,6 @@ class Scheme:
     revision: int = 0
 
 
-REFERENCES: dict[OptimizerName, Scheme] = {
-    "adamw": Scheme("dense", "dense fp32", "gradient", Exact, tasks=()),
-    "muon": Scheme("dense-muon", "dense fp32, Muon", "gradient", Exact, optimizer="muon", tasks=()),
-}
-
-
-def reference_of(scheme: Scheme) -> Scheme:
-    """Return the uncompressed baseline with the same optimizer."""
-    return REFERENCES[scheme.optimizer]
-
-
-DECODER = ("decoder",)
-TWO = ("decoder", "resnet")
-
-TERNARY_256, FOUR_256, SIGN_256 = (FewLevels(levels, 256) for levels in (TERNARY, FOUR, SIGN))
-INT4 = Integers(4)
-INT2 = "all|int2(block=256)"
-ADAPTIVE_4, ADAPTIVE_3 = "all|int4(block=64)", "all|int3(block=64)"
-DGC_DENSITIES = ((0.05, 0.25), (0.1, 0.0625))
-"""DGC's warm-up as (fraction of the run, density) pairs. The final density is 1.56 %."""
-
-
 def outer(coder: partial[Coder], rate: float, momentum: float) -> Coder:
     """Create a coder followed by an outer optimizer."""
     return Outer(coder(), rate, momentum)
@@ -123,7 +109,7 @@ def gradient(name: str, label: str, form: Form, **more: Any) -> Scheme:
     return Scheme(name, label, "gradient", partial(TwoSided, form), **more)
 
 
-def make_normalized_scheme(name: str, label: str, form: Form, **more: Any) -> Scheme:
+def normalized(name: str, label: str, form: Form, **more: Any) -> Scheme:
     """Return a scheme that normalizes gradients by their second moment, then quantizes them with `form`."""
     return Scheme(name, f"{label}, normalised", "gradient", partial(Normalised, form), **more)
 
@@ -144,17 +130,23 @@ def package(name: str, label: str, spec: str, **more: Any) -> Scheme:
     return gradient(name, label, PackageForm(spec), in_package=True, spec=spec, **more)
 
 
+REFERENCES: dict[OptimizerName, Scheme] = {
+    "adamw": Scheme("dense", "dense fp32", "gradient", Exact, tasks=()),
+    "muon": Scheme("dense-muon", "dense fp32, Muon", "gradient", Exact, optimizer="muon", tasks=()),
+}
+"""The uncompressed baselines. They list no tasks, because a sweep adds them as needed."""
+
 GRADIENT = (
     package("bf16", "bf16", "all|bf16", tasks=DECODER),
     package("int8", "int8", "all|int8(block=64)", tasks=DECODER),
     package("int4", "int4", "all|int4(block=64)"),
-    package("int2", "int2", INT2, tasks=TWO, revision=1),
-    package("topk5-int4", "top 5 % int4", "topk(density=0.05, chunk=4096)|int4(block=64)", tasks=TWO),
+    package("int2", "int2", INT2, tasks=DECODER_RESNET, revision=1),
+    package("topk5-int4", "top 5 % int4", "topk(density=0.05, chunk=4096)|int4(block=64)", tasks=DECODER_RESNET),
     gradient("fp8", "fp8 e4m3", Fp8(), tasks=DECODER),
     gradient("int4-chance", "int4, stochastic", Integers(4, 64, stochastic=True), tasks=DECODER),
     gradient("int4-bf16res", "int4, residual in bf16", INT4, residual="bf16", tasks=DECODER, revision=1),
     gradient("int3", "int3", Integers(3), tasks=DECODER),
-    gradient("ternary-max", "ternary of the maximum", FewLevels(TERNARY_MAX), tasks=TWO),
+    gradient("ternary-max", "ternary of the maximum", FewLevels(TERNARY_MAX), tasks=DECODER_RESNET),
     gradient("ternary", "ternary", TERNARY_256, tasks=DECODER),
     gradient("hadamard-four", "four levels, rotated", Rotated(FOUR_256), tasks=DECODER),
     gradient("sign", "sign", SIGN_256, tasks=DECODER),
@@ -169,30 +161,38 @@ GRADIENT = (
 )
 
 NORMALIZED = (
-    make_normalized_scheme("level-int4", "int4", INT4, tasks=DECODER),
-    make_normalized_scheme("level-int3", "int3", Integers(3), tasks=DECODER),
-    make_normalized_scheme("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
-    make_normalized_scheme("level-four", "four levels", FOUR_256),
-    make_normalized_scheme("level-four-64", "four levels in 64", FewLevels(FOUR, 64), tasks=DECODER),
-    make_normalized_scheme("level-ternary", "ternary", TERNARY_256),
-    make_normalized_scheme("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
-    make_normalized_scheme("level-sign", "sign", SIGN_256, tasks=DECODER),
-    make_normalized_scheme("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
+    normalized("level-int4", "int4", INT4, tasks=DECODER),
+    normalized("level-int3", "int3", Integers(3), tasks=DECODER),
+    normalized("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
+    normalized("level-four", "four levels", FOUR_256),
+    normalized("level-four-64", "four levels in 64", FewLevels(FOUR, 64), tasks=DECODER),
+    normalized("level-ternary", "ternary", TERNARY_256),
+    normalized("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
+    normalized("level-sign", "sign", SIGN_256, tasks=DECODER),
+    normalized("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
 )
 
 ADAPTIVE = (
     Scheme(
-        "adaptive-int4", "adaptive, in int4's bytes", "gradient", partial(adaptive, TwoSided, ADAPTIVE_4), tasks=TWO
+        "adaptive-int4",
+        "adaptive, in int4's bytes",
+        "gradient",
+        partial(adaptive, TwoSided, ADAPTIVE_4),
+        tasks=DECODER_RESNET,
     ),
     Scheme(
-        "adaptive-int3", "adaptive, in int3's bytes", "gradient", partial(adaptive, TwoSided, ADAPTIVE_3), tasks=TWO
+        "adaptive-int3",
+        "adaptive, in int3's bytes",
+        "gradient",
+        partial(adaptive, TwoSided, ADAPTIVE_3),
+        tasks=DECODER_RESNET,
     ),
     Scheme(
         "level-adaptive-int3",
         "adaptive, in int3's bytes, normalised",
         "gradient",
         partial(adaptive, Normalised, ADAPTIVE_3),
-        tasks=TWO,
+        tasks=DECODER_RESNET,
     ),
 )
 """Schemes that test whether per-tensor bit allocation beats uniform int4 and int3."""
@@ -202,8 +202,8 @@ UPDATE = (
     update("u1-ternary", "ternary", TERNARY_256, 1, tasks=DECODER),
     update("u2-four", "four levels", FOUR_256, 2),
     update("u4-int4", "int4", INT4, 4),
-    update("u8-int8", "int8", Integers(8), 8, tasks=TWO),
-    update("u1-topk5-int4", "top 5 % int4", TopK(0.05, INT4), 1, tasks=TWO),
+    update("u8-int8", "int8", Integers(8), 8, tasks=DECODER_RESNET),
+    update("u1-topk5-int4", "top 5 % int4", TopK(0.05, INT4), 1, tasks=DECODER_RESNET),
     update(
         "u1-topk2-four", "64 of 4096, two bits", TopK(1 / 64, Centroids()), 1, decay=0.99, tasks=DECODER, revision=1
     ),
@@ -289,26 +289,24 @@ PRESETS = (
 
 SCHEMES: tuple[Scheme, ...] = (*GRADIENT, *NORMALIZED, *ADAPTIVE, *UPDATE, *CORRECTED, *PRESETS)
 """Every candidate, in the order of the tables. Names are unique."""
-
-
-@functools.cache
-def catalogue() -> dict[str, Scheme]:
-    """Return all schemes by name, references first."""
-
-    references = {scheme.name: scheme for scheme in REFERENCES.values()}
-    return references | {scheme.name: scheme for scheme in SCHEMES if scheme.name not in references}
+CATALOG = {scheme.name: scheme for scheme in (*REFERENCES.values(), *SCHEMES)}
+"""All schemes by name, baselines first."""
 
 
 def scheme_of(name: str) -> Scheme:
     """Return the named scheme, or raise a ConfigError that suggests the closest name."""
-    schemes = catalogue()
-    if name not in schemes:
-        close = nearest(name, schemes)
+    if name not in CATALOG:
+        close = nearest(name, CATALOG)
         raise ConfigError(
             f"There is no scheme called {name!r}.",
             field="--schemes",
             found=repr(name),
-            expected="one of " + ", ".join(schemes),
+            expected="one of " + ", ".join(CATALOG),
             next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
         )
-    return schemes[name]
+    return CATALOG[name]
+
+
+def reference_of(scheme: Scheme) -> Scheme:
+    """Return the uncompressed baseline with the same optimizer."""
+    return REFERENCES[scheme.optimizer]

@@ -19,38 +19,20 @@ from torch.optim import AdamW, Muon, Optimizer
 
 from trainingkit.bench.frontier.coders import Coder, Exact, Exchanged, TwoSided, mean_of
 from trainingkit.bench.frontier.forms import as_bf16
-from trainingkit.bench.frontier.schemes import OptimizerName, ResidualName, Scheme, Side
+from trainingkit.bench.frontier.schemes import ResidualName, Scheme
 from trainingkit.bench.frontier.tasks import Job, Task
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
 
+WORKERS = 4
+BF16_BITS = 16
 INT8_BLOCK = 64
 INT8_MAX = 127
-
-
-def round_to_storage(residual: Tensor, kind: ResidualName) -> Tensor:
-    """Return an fp32 residual after a round trip through the storage format. For "fp32", it is not copied."""
-    return _FORMATS[kind](residual)
-
-
-def as_int8(values: Tensor) -> Tensor:
-    """Round fp32 values to block-scaled int8 and return them as fp32."""
-    flat = values.flatten()
-    blocks = F.pad(flat, (0, -len(flat) % INT8_BLOCK)).view(-1, INT8_BLOCK)
-    scale = blocks.abs().amax(dim=1, keepdim=True) / INT8_MAX
-    whole = torch.round(blocks / scale.clamp_min(torch.finfo(torch.float32).tiny))
-    return (whole * scale).flatten()[: len(flat)].view(values.shape)
-
-
-def _as_is(values: Tensor) -> Tensor:
-    return values
-
-
-_FORMATS = {"fp32": _as_is, "bf16": as_bf16, "int8": as_int8}
-
-BF16_BITS = 16
+BETA1 = 0.9
+MUON_MOMENTUM = 0.95
 
 Named = dict[str, Tensor]
+OptimizersAndViews = tuple[list[Optimizer], list[tuple[nn.Parameter, nn.Parameter]]]
 
 
 class ExemptCoder:
@@ -74,7 +56,12 @@ class ExemptCoder:
 
 
 class SimulatedExchange:
-    """Holds the communication state of all simulated workers.
+    """Simulates the exchange between all workers, with error feedback, and counts the bits.
+
+    As in real training, exempt tensors are sent in bf16 with a residual. The scheme's coder, decay and residual format
+    apply only to the others. With the `Exact` coder, everything is sent in fp32. Each worker stores one residual per
+    parameter, plus a momentum if the scheme uses momentum correction (Lin et al., "Deep Gradient Compression", ICLR
+    2018): a worker then adds u = m u + g to its residual, and clears u at the positions that were sent.
 
     Args:
         shapes: The shape of each trainable parameter.
@@ -154,12 +141,27 @@ class SimulatedExchange:
             momentum[decoded != 0] = 0.0
 
 
+def round_to_storage(residual: Tensor, kind: ResidualName) -> Tensor:
+    """Return an fp32 residual after a round trip through the storage format. For "fp32", it is not copied.
+
+    The rounding error is discarded, so that the benchmark measures its effect.
+    """
+    if kind == "fp32":
+        return residual
+    return as_bf16(residual) if kind == "bf16" else as_int8(residual)
+
+
+def as_int8(values: Tensor) -> Tensor:
+    """Round fp32 values to the nearest int8, with each block's largest magnitude at 127, and return them as fp32."""
+    flat = values.flatten()
+    blocks = F.pad(flat, (0, -len(flat) % INT8_BLOCK)).view(-1, INT8_BLOCK)
+    scale = blocks.abs().amax(dim=1, keepdim=True) / INT8_MAX
+    whole = torch.round(blocks / scale.clamp_min(torch.finfo(torch.float32).tiny))
+    return (whole * scale).flatten()[: len(flat)].view(values.shape)
+
+
 def _zeros(shapes: Mapping[str, torch.Size]) -> Named:
     return {name: torch.zeros(shape) for name, shape in shapes.items()}
-
-
-BETA1 = 0.9
-MUON_MOMENTUM = 0.95
 
 
 class ScheduledOptimizers:
@@ -200,11 +202,9 @@ def make_scheduled_optimizers(model: nn.Module, carried: set[str], task: Task, s
     momentum only for the others.
     """
     schedule = SCHEDULES.get("cosine")(warmup_steps=task.warmup_steps, final=0.0)
-    optimizers, matrix_views = _BUILDERS[scheme.optimizer](model, carried, task, scheme.momentum_correction == 0)
+    build = _muon if scheme.optimizer == "muon" else _adamw
+    optimizers, matrix_views = build(model, carried, task, scheme.momentum_correction == 0)
     return ScheduledOptimizers(optimizers, lambda step: schedule.factor(step, task.steps), matrix_views)
-
-
-OptimizersAndViews = tuple[list[Optimizer], list[tuple[nn.Parameter, nn.Parameter]]]
 
 
 def _adamw(model: nn.Module, carried: set[str], task: Task, has_momentum: bool) -> OptimizersAndViews:
@@ -225,6 +225,10 @@ def _stop_momentum(optimizer: Optimizer, without: set[nn.Parameter], task: Task)
 
 
 def _muon(model: nn.Module, carried: set[str], task: Task, has_momentum: bool) -> OptimizersAndViews:
+    """Use Muon (K. Jordan et al., 2024) for the compressed tensors, and AdamW for the others.
+
+    PyTorch's Muon accepts only matrices, so it receives a convolution weight [out, in, h, w] as [out, in * h * w].
+    """
     named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     matrix_views = [(nn.Parameter(p.data.flatten(1)), p) for name, p in named if name in carried]
     momentum = MUON_MOMENTUM if has_momentum else 0.0
@@ -232,14 +236,6 @@ def _muon(model: nn.Module, carried: set[str], task: Task, has_momentum: bool) -
     muon = Muon(matrices, lr=task.muon_lr, momentum=momentum, weight_decay=task.weight_decay)
     rest = [p for name, p in named if name not in carried]
     return [muon, AdamW(rest, lr=task.lr, betas=(BETA1, task.beta2), weight_decay=0.0, fused=True)], matrix_views
-
-
-_BUILDERS: dict[OptimizerName, Callable[[nn.Module, set[str], Task, bool], OptimizersAndViews]] = {
-    "adamw": _adamw,
-    "muon": _muon,
-}
-
-WORKERS = 4
 
 
 @dataclass(frozen=True)
@@ -294,9 +290,9 @@ def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = 
     carried = compressed_names(model) & trainable_parameters(model).keys()
     shapes = {name: p.shape for name, p in trainable_parameters(model).items()}
     wire = SimulatedExchange(shapes, carried, scheme, workers=workers, steps=task.steps)
-    run = _SIDES[scheme.side](Setup(task, job, scheme, wire, model, carried, workers, seed))
+    train = _train_averaging_gradients if scheme.side == "gradient" else _train_averaging_updates
     losses: list[float] = []
-    for loss in run:
+    for loss in train(Setup(task, job, scheme, wire, model, carried, workers, seed)):
         losses.append(loss)
         if not math.isfinite(loss):
             break
@@ -310,7 +306,7 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 def _train_averaging_gradients(run: Setup) -> Iterator[float]:
     """Train `run.model` by averaging gradients, and yield each step's loss."""
-    optimizing = make_scheduled_optimizers(run.model, run.carried, run.task, run.scheme)
+    optimizer = make_scheduled_optimizers(run.model, run.carried, run.task, run.scheme)
     parameters = trainable_parameters(run.model)
     corrected = run.scheme.momentum_correction > 0
     for step in range(run.task.steps):
@@ -318,29 +314,29 @@ def _train_averaging_gradients(run: Setup) -> Iterator[float]:
         for worker in range(run.workers):
             losses.append(run.gradients(run.model, step, worker))
             if corrected:
-                _clip(run.model, run.task.clip_norm / math.sqrt(run.workers))
+                nn.utils.clip_grad_norm_(run.model.parameters(), run.task.clip_norm / math.sqrt(run.workers))
             gradients.append({name: _grad(p) for name, p in parameters.items()})
         for name, mean in run.wire.exchange(step, gradients).items():
             parameters[name].grad = mean
         if not corrected:
-            _clip(run.model, run.task.clip_norm)
-        optimizing.step(step)
+            nn.utils.clip_grad_norm_(run.model.parameters(), run.task.clip_norm)
+        optimizer.step(step)
         yield sum(losses) / run.workers
 
 
 def _train_averaging_updates(run: Setup) -> Iterator[float]:
     """Train by averaging local updates into the global `run.model`, and yield each step's loss."""
     global_parameters = trainable_parameters(run.model)
-    locals_ = [copy.deepcopy(run.model) for _ in range(run.workers)]
-    optimizers = [make_scheduled_optimizers(model, run.carried, run.task, run.scheme) for model in locals_]
+    replicas = [copy.deepcopy(run.model) for _ in range(run.workers)]
+    optimizers = [make_scheduled_optimizers(model, run.carried, run.task, run.scheme) for model in replicas]
     for step in range(run.task.steps):
         losses = []
-        for worker, (model, optimizing) in enumerate(zip(locals_, optimizers, strict=True)):
+        for worker, (model, optimizer) in enumerate(zip(replicas, optimizers, strict=True)):
             losses.append(run.gradients(model, step, worker))
-            _clip(model, run.task.clip_norm)
-            optimizing.step(step)
+            nn.utils.clip_grad_norm_(model.parameters(), run.task.clip_norm)
+            optimizer.step(step)
         if (step + 1) % run.scheme.every == 0 or step + 1 == run.task.steps:
-            _average_models(run.wire, step, global_parameters, [trainable_parameters(model) for model in locals_])
+            _average_models(run.wire, step, global_parameters, [trainable_parameters(model) for model in replicas])
         yield sum(losses) / run.workers
 
 
@@ -381,13 +377,3 @@ def _outcome(
 
 def _grad(parameter: nn.Parameter) -> torch.Tensor:
     return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-
-
-def _clip(model: nn.Module, norm: float) -> None:
-    torch.nn.utils.clip_grad_norm_(model.parameters(), norm)
-
-
-_SIDES: dict[Side, Callable[[Setup], Iterator[float]]] = {
-    "gradient": _train_averaging_gradients,
-    "update": _train_averaging_updates,
-}

@@ -6,6 +6,7 @@ the frontier. Each finished run is cached in a JSON file that is named by a hash
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -13,8 +14,8 @@ import json
 import multiprocessing
 import os
 import time
-from collections.abc import Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from collections.abc import Generator, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -22,10 +23,11 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
+import torch
 from pydantic import Field
 
 from trainingkit.bench.cache import keep, read_kept, require_writable
-from trainingkit.bench.frontier.schemes import Scheme, catalogue, reference_of, scheme_of
+from trainingkit.bench.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
 from trainingkit.bench.frontier.simulate import simulate
 from trainingkit.bench.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.core.errors import StepError
@@ -35,8 +37,14 @@ from trainingkit.core.status import Show, Status, ignore
 from trainingkit.launch.pool import die_with_parent
 
 VERSION = 1
+"""Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""
 NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
 """Fields of a scheme that do not change what it computes."""
+UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
+MARGIN = {"loss": 0.5, "accuracy": 0.5}
+"""The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
+RELATIVE_MARGIN = 0.2
+"""The margin of `near` grows by this fraction of the frontier's own gap."""
 
 
 class CachedRun(Section):
@@ -114,9 +122,6 @@ def settings_to_json(setting: Any) -> Any:
     }
 
 
-UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
-
-
 def gap(metric: Metric, value: float | None, dense: float | None) -> float | None:
     """Return the loss increase in percent or the accuracy drop in points, or None if either run diverged.
 
@@ -126,10 +131,6 @@ def gap(metric: Metric, value: float | None, dense: float | None) -> float | Non
     if value is None or dense is None:
         return None
     return round(100 * (value / dense - 1), 6) if metric == "loss" else round(dense - value, 6)
-
-
-RELATIVE_MARGIN = 0.2
-"""The margin of `near` grows by this fraction of the frontier's own gap."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +143,7 @@ class Point:
 
 
 def frontier(points: Sequence[Point]) -> list[Point]:
-    """Return the Pareto-optimal points, sorted by bits.
+    """Return the points whose gap no point with at most as many bits improves on, sorted by bits.
 
     >>> [p.scheme for p in frontier([Point("a", 1, 5.0), Point("b", 2, 6.0), Point("c", 4, 0.1), Point("d", 4, 0.3)])]
     ['a', 'c']
@@ -157,16 +158,8 @@ def frontier(points: Sequence[Point]) -> list[Point]:
 def near(points: Sequence[Point], margin: float) -> set[str]:
     """Return the names of the schemes within `margin` of the frontier."""
     line = frontier(points)
-    return {p.scheme for p in points if p.gap <= _allowed(line, p.bits, margin)}
-
-
-def _allowed(line: Sequence[Point], bits: float, margin: float) -> float:
-    best = min(p.gap for p in line if p.bits <= bits)
-    return best + margin + RELATIVE_MARGIN * max(0.0, best)
-
-
-MARGIN = {"loss": 0.5, "accuracy": 0.5}
-"""The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
+    best = {point: min(other.gap for other in line if other.bits <= point.bits) for point in points}
+    return {p.scheme for p in points if p.gap <= best[p] + margin + RELATIVE_MARGIN * max(0.0, best[p])}
 
 
 @dataclass(frozen=True)
@@ -237,7 +230,7 @@ def chosen_pairs(tasks: Sequence[str], schemes: Sequence[str] | None) -> list[tu
     for task in tasks:
         task_of(task)
     if schemes is None:
-        return [(task, name) for task in tasks for name, scheme in catalogue().items() if task in scheme.tasks]
+        return [(task, name) for task in tasks for name, scheme in CATALOG.items() if task in scheme.tasks]
     return [(task, scheme_of(name).name) for task in tasks for name in schemes]
 
 
@@ -261,73 +254,51 @@ def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: Show) -> l
     for task in dict.fromkeys(run.task for run in remaining):
         task_of(task).open(runs[0].cache)
     if remaining:
-        results |= _run_in_pool(remaining, jobs, _Progress(part, len(remaining), show))
+        show(Status(part, 0.0, text=f"{len(remaining)} runs"))
+        began_s = time.monotonic()
+        with contextlib.closing(_run_in_pool(remaining, jobs)) as finished:
+            for count, (run, result) in enumerate(finished, start=1):
+                results[run] = result
+                left_s = (time.monotonic() - began_s) / count * (len(remaining) - count)
+                figure = "diverged" if result.value is None else f"{result.value:.4g}"
+                text = f"{run.task} {run.scheme} seed {run.seed}: {figure} at {result.bits:.3g} bits"
+                show(Status(part, count / len(remaining), left_s, text))
     return [results[run] for run in runs]
 
 
-def _run_in_pool(runs: Sequence[RunSpec], jobs: int, progress: _Progress) -> dict[RunSpec, CachedRun]:
-    """Execute runs in a process pool. An error or interrupt terminates the pool; finished runs stay cached."""
+def _run_in_pool(runs: Sequence[RunSpec], jobs: int) -> Generator[tuple[RunSpec, CachedRun], None, None]:
+    """Yield runs as a process pool finishes them. An error or interrupt terminates it; finished runs stay cached."""
     others = set(multiprocessing.active_children())
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(max_workers=jobs, mp_context=context, initializer=_init_worker, initargs=(os.getpid(),))
     try:
-        return _collect_results({pool.submit(run_one, run): run for run in runs}, progress)
+        pending = {pool.submit(run_one, run): run for run in runs}
+        for future in as_completed(pending):
+            yield pending[future], future.result()
     except BaseException as error:
         for process in set(multiprocessing.active_children()) - others:
             process.terminate()
         if isinstance(error, BrokenProcessPool):
-            raise _killed_error(error) from error
+            raise StepError(
+                "A process of the sweep was killed.",
+                found=str(error).splitlines()[0],
+                expected="about 2 GB of memory for each of the --jobs processes",
+                next_step="Run the command again; finished runs are cached. Lower --jobs if memory is short.",
+            ) from error
         raise
     finally:
         pool.shutdown(cancel_futures=True)
-
-
-def _collect_results(pending: dict[Future[CachedRun], RunSpec], progress: _Progress) -> dict[RunSpec, CachedRun]:
-    """Wait for all runs, reporting each as it finishes."""
-    results: dict[RunSpec, CachedRun] = {}
-    while pending:
-        for future in wait(pending, return_when=FIRST_COMPLETED).done:
-            run = pending.pop(future)
-            results[run] = future.result()
-            progress.report(results[run])
-    return results
-
-
-def _killed_error(error: BrokenProcessPool) -> StepError:
-    return StepError(
-        "A process of the sweep was killed.",
-        found=str(error).splitlines()[0],
-        expected="about 2 GB of memory for each of the --jobs processes",
-        next_step="Run the command again; finished runs are cached. Lower --jobs if memory is short.",
-    )
-
-
-class _Progress:
-    """Reports progress and remaining time from the number of finished runs."""
-
-    def __init__(self, part: str, runs: int, show: Show) -> None:
-        self._part, self._runs, self._show = part, runs, show
-        self._begin_s = time.monotonic()
-        self._finished = 0
-        show(Status(part, 0.0, text=f"{runs} runs"))
-
-    def report(self, result: CachedRun) -> None:
-        self._finished += 1
-        left_s = (time.monotonic() - self._begin_s) / self._finished * (self._runs - self._finished)
-        figure = "diverged" if result.value is None else f"{result.value:.4g}"
-        text = f"{result.task} {result.scheme} seed {result.seed}: {figure} at {result.bits:.3g} bits"
-        self._show(Status(self._part, self._finished / self._runs, left_s, text))
 
 
 def _select_near_frontier(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
     """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
     names = {reference_of(scheme_of(run.scheme)).name for run in first}
     for task in {run.task for run in first}:
-        names |= near(points_of([run for run in first if run.task == task]), MARGIN[task_of(task).metric])
+        names |= near(_points([run for run in first if run.task == task]), MARGIN[task_of(task).metric])
     return {(run.task, run.scheme) for run in first if run.scheme in names}
 
 
-def points_of(runs: Sequence[CachedRun]) -> list[Point]:
+def _points(runs: Sequence[CachedRun]) -> list[Point]:
     """Return the bits and gap of each non-diverged run of one task and seed."""
     values = {run.scheme: run.value for run in runs}
     points = []
@@ -348,7 +319,6 @@ def _init_worker(parent: int) -> None:
     if os.getppid() != parent:
         os._exit(1)
     os.environ["TRANSFORMERS_VERBOSITY"] = "error"
-    import torch
     from transformers.utils import logging
 
     torch.set_num_threads(1)

@@ -17,6 +17,8 @@ from trainingkit.report.figures.style import TEXT_COLOUR, Figure, axes, capped_r
 from trainingkit.report.tables import Table
 
 Row = Mapping[str, Any]
+Place = Callable[[float, float], tuple[float, float]]
+
 MEASURED = ("bits", "carried bits", "fp32 / bits", "by seed", "gap", "90 % interval")
 COLUMNS = ("scheme", "side", *MEASURED, "frontier", "codec")
 NOT_IN_PACKAGE = "-"
@@ -24,14 +26,30 @@ CAPTION = (
     "Rows that name a codec used TrainingKit's own implementation; normalised rows add `sync.normalise`. Presets "
     "follow published settings, with the differences listed in the notes."
 )
+SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
+PRESET_COLOR = "#009e73"
+"""Marker outline of published presets."""
+
+# The geometry of the SVG plot, in pixels.
+WIDTH, HEIGHT = 820, 440
+LEFT, RIGHT, TOP, BOTTOM = 60, 20, 40, 50
+MAX_GAP_OVER_MEDIAN = 3.0
+"""The axis extends to at most this multiple of the median gap. Larger gaps are drawn at the top edge."""
+TICKS_X = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 4, 8, 16, 32)
+TICKS_Y = 6
+LABEL_SIZE = 10
+LETTER_WIDTH = 0.6
+"""Approximate upper bound of a letter's width, relative to the font size."""
+LABEL_FLIP = 0.8
+"""Fraction of the plot width beyond which labels go to the left of their dots."""
 
 
 def rows_by_task(result: Result) -> dict[str, list[Row]]:
     """Group the rows by task, keeping their order."""
-    found: dict[str, list[Row]] = {}
+    groups: dict[str, list[Row]] = {}
     for row in result.rows:
-        found.setdefault(row["task"], []).append(row)
-    return found
+        groups.setdefault(row["task"], []).append(row)
+    return groups
 
 
 def task_title(result: Result, task: str) -> str:
@@ -73,11 +91,6 @@ def _value(metric: str, value: float | None) -> str:
     return f"{value:.4f}" if metric == "loss" else f"{value:.2f}"
 
 
-SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
-PRESET_COLOUR = "#009e73"
-"""Marker outline of published presets."""
-
-
 def gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
     """Plot the gap to dense training against bits per parameter and step, on a logarithmic axis."""
     shown = [row for row in rows if row["gap"] is not None]
@@ -105,24 +118,24 @@ def on_frontier(rows: Sequence[Row]) -> list[Row]:
 
 
 def _marker_trace(side: str, rows: Sequence[Row]) -> dict[str, Any]:
-    colour, symbol = SIDES[side]
+    color, symbol = SIDES[side]
     has_bounds = [row["gap_low"] is not None for row in rows]
     above = [row["gap_high"] - row["gap"] if known else 0.0 for row, known in zip(rows, has_bounds, strict=True)]
-    rims = [PRESET_COLOUR if row["preset"] else colour for row in rows]
+    rims = [PRESET_COLOR if row["preset"] else color for row in rows]
     return {
         "type": "scatter",
         "mode": "markers",
         "name": f"{side} is coded",
         "x": numbers(row["bits"] for row in rows),
         "y": numbers(row["gap"] for row in rows),
-        "text": [hover(row) for row in rows],
+        "text": [_tooltip(row) for row in rows],
         "hovertemplate": "%{text}<extra></extra>",
         "error_y": {"type": "data", "array": numbers(above), "thickness": 1, "width": 3},
-        "marker": {"color": colour, "symbol": symbol, "size": 9, "line": {"width": 2, "color": rims}},
+        "marker": {"color": color, "symbol": symbol, "size": 9, "line": {"width": 2, "color": rims}},
     }
 
 
-def hover(row: Row) -> str:
+def _tooltip(row: Row) -> str:
     """Return the tooltip of a scheme."""
     lines = [label(row["label"]), f"{row['bits']:.3g} bits, 1/{row['ratio']:.3g} of fp32"]
     lines.append(f"gap {row['gap']:.2f} {row['unit']} over {len(row['gaps'])} seed(s)")
@@ -141,22 +154,8 @@ def _frontier_trace(rows: Sequence[Row]) -> dict[str, Any]:
     }
 
 
-WIDTH, HEIGHT = 820, 440
-LEFT, RIGHT, TOP, BOTTOM = 60, 20, 40, 50
-MOST_GAPS = 3.0
-"""The axis extends to at most this multiple of the median gap. Larger gaps are drawn at the top edge."""
-TICKS_X = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 4, 8, 16, 32)
-TICKS_Y = 6
-NAME_SIZE = 10
-LETTER = 0.6
-"""Approximate upper bound of a letter's width, relative to the font size."""
-TURN = 0.8
-"""Fraction of the plot width beyond which labels go to the left of their dots."""
-Place = Callable[[float, float], tuple[float, float]]
-
-
 def frontier_svg(title: str, rows: Sequence[Row]) -> str:
-    """Render the plot, skipping rows without a gap."""
+    """Render the plot as SVG, without error bars or preset outlines. Rows without a gap are skipped."""
     shown = [row for row in rows if row["gap"] is not None]
     low, high = _gap_range([row["gap"] for row in shown])
     bits = [row["bits"] for row in shown] or [1.0, 32.0]
@@ -174,10 +173,10 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#ffffff"/>',
         _text(LEFT, 20, f"{title}: gap to dense ({unit}) against bits per parameter and step", size=14),
         *_grid(place, [x for x in TICKS_X if left <= x <= right], low, high, left),
-        _line(place, on_frontier(shown)),
+        _staircase(place, on_frontier(shown)),
         *(_mark(place, row) for row in shown),
         *(_text(LEFT + 16 + 130 * n, HEIGHT - 8, f"{side} is coded") for n, side in enumerate(SIDES)),
-        *(_dot(LEFT + 8 + 130 * n, HEIGHT - 12, colour, "") for n, (colour, _) in enumerate(SIDES.values())),
+        *(_dot(LEFT + 8 + 130 * n, HEIGHT - 12, color, "") for n, (color, _) in enumerate(SIDES.values())),
         _text(WIDTH - RIGHT, HEIGHT - 8, "dots at the top edge are off the scale: see the table", anchor="end"),
         "</svg>",
     ]
@@ -187,7 +186,7 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
 def _gap_range(gaps: Sequence[float]) -> tuple[float, float]:
     """Return the limits of the gap axis."""
     ordered = sorted(gaps) or [0.0]
-    most = max(1.0, MOST_GAPS * ordered[len(ordered) // 2])
+    most = max(1.0, MAX_GAP_OVER_MEDIAN * ordered[len(ordered) // 2])
     low, high = min(0.0, ordered[0]), min(max(1.0, ordered[-1]), most)
     return low - 0.05 * (high - low), high + 0.05 * (high - low)
 
@@ -197,20 +196,20 @@ def _grid(place: Place, xs: Sequence[float], low: float, high: float, left: floa
     for x in xs:
         across, bottom = place(x, low)
         parts += [_rule(across, TOP, across, bottom), _text(across, bottom + 16, f"{x:g}", anchor="middle")]
-    step = _nice((high - low) / TICKS_Y)
+    step = _round_step((high - low) / TICKS_Y)
     for number in range(math.ceil(low / step), math.floor(high / step) + 1):
         _, up = place(left, number * step)
         parts += [_rule(LEFT, up, WIDTH - RIGHT, up), _text(LEFT - 6, up + 4, f"{number * step:.3g}", anchor="end")]
     return parts
 
 
-def _nice(step: float) -> float:
+def _round_step(step: float) -> float:
     """Round `step` up to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(step))
     return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= step * (1 - 1e-9))
 
 
-def _line(place: Place, rows: Sequence[Row]) -> str:
+def _staircase(place: Place, rows: Sequence[Row]) -> str:
     corners: list[str] = []
     height: float | None = None
     for row in rows:
@@ -224,28 +223,28 @@ def _line(place: Place, rows: Sequence[Row]) -> str:
 
 def _mark(place: Place, row: Row) -> str:
     across, up = place(row["bits"], row["gap"])
-    words = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
-    dot = _dot(across, up, SIDES[row["side"]][0], words)
-    return dot + (_name(across, up - 6, row["label"]) if row["on_frontier"] else "")
+    text = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
+    dot = _dot(across, up, SIDES[row["side"]][0], text)
+    return dot + (_label(across, up - 6, row["label"]) if row["on_frontier"] else "")
 
 
-def _name(across: float, up: float, words: str) -> str:
+def _label(across: float, up: float, text: str) -> str:
     """Place a label to the right of its dot, or to the left if it would be clipped."""
-    ends = across + 7 + LETTER * NAME_SIZE * len(words)
-    if across > TURN * WIDTH or ends > WIDTH:
-        return _text(across - 7, up, words, anchor="end", size=NAME_SIZE)
-    return _text(across + 7, up, words, size=NAME_SIZE)
+    ends = across + 7 + LETTER_WIDTH * LABEL_SIZE * len(text)
+    if across > LABEL_FLIP * WIDTH or ends > WIDTH:
+        return _text(across - 7, up, text, anchor="end", size=LABEL_SIZE)
+    return _text(across + 7, up, text, size=LABEL_SIZE)
 
 
-def _dot(across: float, up: float, colour: str, words: str) -> str:
-    title = f"<title>{html.escape(words)}</title>" if words else ""
-    return f'<circle cx="{across:.1f}" cy="{up:.1f}" r="4.5" fill="{colour}">{title}</circle>'
+def _dot(across: float, up: float, color: str, text: str) -> str:
+    title = f"<title>{html.escape(text)}</title>" if text else ""
+    return f'<circle cx="{across:.1f}" cy="{up:.1f}" r="4.5" fill="{color}">{title}</circle>'
 
 
 def _rule(x1: float, y1: float, x2: float, y2: float) -> str:
     return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="#dddddd"/>'
 
 
-def _text(across: float, up: float, words: str, *, anchor: str = "start", size: int = 12) -> str:
+def _text(across: float, up: float, text: str, *, anchor: str = "start", size: int = 12) -> str:
     place = f'x="{across:.1f}" y="{up:.1f}" text-anchor="{anchor}" font-size="{size}"'
-    return f'<text {place} fill="#222222">{html.escape(words)}</text>'
+    return f'<text {place} fill="#222222">{html.escape(text)}</text>'

@@ -56,8 +56,8 @@ class DecoderJob:
     def __init__(self, task: DecoderTask, corpus: Corpus) -> None:
         self._task = task
         self._corpus = corpus
-        held = SampleOrder(len(corpus.validation), seed=0).indices(0, task.eval_windows)
-        self._held = np.array_split(held, -(-len(held) // EVAL_BATCH))
+        rows = SampleOrder(len(corpus.validation), seed=0).indices(0, task.eval_windows)
+        self._held_out = np.array_split(rows, -(-len(rows) // EVAL_BATCH))
         self.facts: dict[str, Any] = corpus.info.summary()
 
     def build(self, seed: int) -> nn.Module:
@@ -81,5 +81,5 @@ class DecoderJob:
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> float:
         """Return the held-out loss in nats per byte."""
-        sums = [float(self.loss(model, gather(self._corpus.validation, rows))) * len(rows) for rows in self._held]
-        return sum(sums) / sum(len(rows) for rows in self._held)
+        sums = [float(self.loss(model, gather(self._corpus.validation, rows))) * len(rows) for rows in self._held_out]
+        return sum(sums) / sum(len(rows) for rows in self._held_out)
