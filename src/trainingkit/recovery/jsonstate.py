@@ -113,7 +113,8 @@ def detach_tensors(state: Any, prefix: str) -> tuple[dict[str, Tensor], Any]:
     """Return a state's tensors, named `prefix/key/...`, and the state with placeholders for them.
 
     Args:
-        state: Nested dicts, lists and tuples of plain values and tensors. Keys must be strings other than `TENSOR_PLACEHOLDER`.
+        state: Nested dicts, lists and tuples of plain values and tensors. Keys must be strings other than
+            `TENSOR_PLACEHOLDER`.
 
     Raises:
         CheckpointError: If two tensors would get the same name, because a key contains a slash or is not a string.

@@ -30,8 +30,8 @@ from trainingkit.data.text.tables import without_excerpts
 class TextData(FileSection):
     """Memory-mapped files, concatenated with a NUL byte after each.
 
-    Compressed files, tables and other encodings are converted first; see `trainingkit.data.text.conversion`. With 20 or more
-    files, whole files are held out for validation. With fewer, the end of the text is.
+    Compressed files, tables and other encodings are converted first; see `trainingkit.data.text.conversion`. With 20
+    or more files, whole files are held out for validation. With fewer, the end of the text is.
     """
 
     path: str = Field(min_length=1, description="a file, a folder or a glob of text files")
