@@ -9,9 +9,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from trainingkit.bench.contender import Setting
-from trainingkit.bench.contenders.powersgd import from_first_step
-from trainingkit.bench.contenders.torch_local_sgd import local_sgd
+from trainingkit.bench.contenders import Setting, local_sgd, powersgd
 from trainingkit.bench.headline.measurements import SLOW, Cache
 from trainingkit.bench.headline.run import WorkRequest, run
 from trainingkit.bench.headline.spec import Case, Plan, Trial
@@ -74,14 +72,14 @@ def test_local_sgd_averages_the_changes_with_nesterov_momentum(pool, momentum):
 
 def test_powersgd_compresses_from_the_first_step_and_survives_the_reordered_bucket(pool):
     """The mean gradient of eight samples has rank 8, so this approximation is exact."""
-    (first, sent), (second, _) = pool.run(trained, 2, from_first_step, {"rank": 8}, 4)
+    (first, sent), (second, _) = pool.run(trained, 2, powersgd, {"from_first_step": True, "rank": 8}, 4)
     assert torch.equal(first, second)
     assert error_share(first, averaged_by_hand(1, 4, 0.0)) < 0.01
     assert sent == [4 * 2 * 8 * (32 + 48)] * 4
 
 
 def test_powersgd_trains_a_matrix_whose_first_gradient_is_zero_as_in_lora(pool):
-    (weights, _), _ = pool.run(trained, 2, from_first_step, {"rank": 1}, 4, True)
+    (weights, _), _ = pool.run(trained, 2, powersgd, {"from_first_step": True, "rank": 1}, 4, True)
     first_matrix = network()[0].weight.detach().flatten()
     assert weights.isfinite().all()
     assert not torch.equal(weights[: len(first_matrix)], first_matrix)

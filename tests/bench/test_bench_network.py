@@ -16,7 +16,7 @@ from trainingkit.core.errors import ConfigError
 SITE = """
 import sys
 if "trainingkit.bench.network.worker" in sys.orig_argv or "bench" in sys.argv or "bench" in sys.orig_argv:
-    from trainingkit.bench.contender import CONTENDERS, Contender, data_parallel
+    from trainingkit.bench.contenders import CONTENDERS, Contender, data_parallel
     from trainingkit.bench import paired
 
     paired.needs_another_round = lambda plan, turns: turns.rounds < plan.rounds  # however noisy the machine is

@@ -10,9 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from timetoloss_small import WINNER, fill, finding, loss_after, made, measured, run_all, shifted
 
-from trainingkit.bench.contender_lookup import builder_of
-from trainingkit.bench.contenders.local_steps import quiet_step
-from trainingkit.bench.naming import read_name
+from trainingkit.bench.contenders import builder_of, quiet_step, read_name
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.render.rows import row_tables
@@ -46,8 +44,8 @@ SPEC = TimeToLossSpec(winner=WINNER, steps=160)
 )
 def test_a_name_says_way_optimizer_precision_and_batch(name, way, optimizer, compute, batch):
     named = read_name(name)
-    assert (named.way, named.optimizer, named.compute, named.batch) == (way, optimizer, compute, batch)
-    builder_of(named.way)
+    assert (named.method, named.optimizer, named.compute, named.batch) == (way, optimizer, compute, batch)
+    builder_of(named.method)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +64,7 @@ def test_a_name_says_way_optimizer_precision_and_batch(name, way, optimizer, com
 )
 def test_a_name_that_cannot_be_read_is_refused(name, text):
     with pytest.raises(ConfigError, match=text.replace("(", r"\(")):
-        builder_of(read_name(name).way)
+        builder_of(read_name(name).method)
 
 
 @settings(deadline=None, max_examples=60)
@@ -247,7 +245,7 @@ def test_every_contender_of_the_catalogue_can_be_built_and_is_timed_by_a_group()
     for winner in (catalogue.WINNER, WINNER, "every(2)|all|int8+muon(ns_steps=4)"):
         timed = {name for group in GROUPS for name in members_of(group, winner)} | {"squeezed", "none"}
         for entry in list_contenders(winner):
-            builder_of(read_name(entry.name).way)
+            builder_of(read_name(entry.name).method)
         wanted = {entry.timing for entries in compose.kinds_of(winner).values() for entry in entries}
         assert wanted - timed <= {"all|int4"}
         for group in ("judged", "ablation"):

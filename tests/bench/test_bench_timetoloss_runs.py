@@ -10,9 +10,9 @@ import torch
 from timetoloss_small import made
 
 from trainingkit.bench.cache import keep
-from trainingkit.bench.network.rank import Rank
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.network.worker import Worker
+from trainingkit.bench.rank import Rank
 from trainingkit.bench.timetoloss.catalogue import BASELINE
 from trainingkit.bench.timetoloss.curve import CurveSpec, path_of, read_curve
 from trainingkit.bench.timetoloss.curve_worker import bits_of, train
@@ -39,7 +39,7 @@ def curves_on_a_rank(context, folder):
     found = {}
     for name in NAMES:
         spec = spec_of(name)
-        rank = Rank(spec.network(), JoinedRanks(context.group, context.store, context.rank), "fp32")
+        rank = Rank(spec.network().rank_settings(), JoinedRanks(context.group, context.store, context.rank), "fp32")
         job = JobFolder(folder)
         whole, again = train(rank, spec, job, 6), train(rank, spec_of(name, proof_steps=4), job, 6)
         short = train(rank, spec_of(name, proof_steps=4), job, 4)
@@ -65,7 +65,9 @@ def test_curves_are_the_same_on_all_ranks_and_each_time(pool, tmp_path):
 
 
 def batches_on_a_rank(context):
-    rank = Rank(spec_of("plain").network(), JoinedRanks(context.group, context.store, context.rank), "fp32")
+    rank = Rank(
+        spec_of("plain").network().rank_settings(), JoinedRanks(context.group, context.store, context.rank), "fp32"
+    )
     found = {}
     for name in ("plain", "plain+batch(1)", "plain+batch(3)"):
         entrant = rank.enter(name)
@@ -88,7 +90,11 @@ def test_a_batch_in_the_name_is_so_many_samples_a_step_of_the_same_order(pool):
 def turns_on_a_rank(context, folder):
     torch.set_num_threads(1)
     spec = NetworkSpec(hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, warm_steps=1, contenders=NAMES[1:])
-    worker = Worker(Rank(spec, JoinedRanks(context.group, context.store, context.rank), "fp32"), JobFolder(folder))
+    worker = Worker(
+        spec,
+        Rank(spec.rank_settings(), JoinedRanks(context.group, context.store, context.rank), "fp32"),
+        JobFolder(folder),
+    )
     worker._warm_up()
     found = {}
     for name in NAMES[1:]:
@@ -97,7 +103,7 @@ def turns_on_a_rank(context, folder):
         assert isinstance(sync, LocalStepsSync)
         begun = (entrant.steps, sync.stats()["rounds"])
         worker._timed_turn(name)
-        with entrant.contender.agreed():
+        with entrant.contender.global_weights():
             agreed = bits_of(entrant.model)
         flying = any(fragment.in_flight for fragment in sync.fragments)
         found[name] = (begun, entrant.steps, sync.stats()["rounds"], flying, bits_of(entrant.model), agreed)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 import torch.distributed as dist
 
-from trainingkit.bench.contender import CONTENDERS
-from trainingkit.bench.network.rank import ContenderState, Rank
+from trainingkit.bench import contenders
+from trainingkit.bench.contenders import CONTENDERS
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.paired import ContenderFailed
+from trainingkit.bench.rank import Rank, Replica
 from trainingkit.cluster.rendezvous import JoinedRanks
 
 SPEC = NetworkSpec(hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, eval_every=2)
@@ -18,10 +21,10 @@ STEPS = 4
 
 def make_rank(context, spec=SPEC) -> Rank:
     torch.set_num_threads(1)
-    return Rank(spec, JoinedRanks(context.group, context.store, context.rank), "fp32")
+    return Rank(spec.rank_settings(), JoinedRanks(context.group, context.store, context.rank), "fp32")
 
 
-def fingerprint(entrant: ContenderState) -> list[float]:
+def fingerprint(entrant: Replica) -> list[float]:
     return [float(p.double().sum()) for p in entrant.model.parameters()]
 
 
@@ -36,7 +39,13 @@ def train_all(context, names):
             rank.evaluate_if_due(entrant)
         entrant.contender.close()
         last = turns[-1]
-        found[name] = (last.seconds, last.said_bytes, fingerprint(entrant), entrant.losses, entrant.contender.agrees)
+        found[name] = (
+            last.seconds,
+            last.reported_bytes,
+            fingerprint(entrant),
+            entrant.losses,
+            entrant.contender.agrees,
+        )
     return found
 
 
@@ -58,6 +67,20 @@ def test_every_contender_trains_and_agrees_when_it_says_so(pool):
     exact, rounded = (torch.tensor(one[name][2]) for name in ("plain", "bf16"))
     torch.testing.assert_close(exact, rounded, rtol=0.05, atol=0.2)
     assert one["plain"][3][-1][1] == pytest.approx(one["bf16"][3][-1][1], abs=0.01)
+
+
+@pytest.mark.parametrize("option", ["broadcast_buffers", "forward_sync_buffers"])
+def test_buffer_broadcasts_are_turned_off_with_the_option_that_torch_has(monkeypatch, option):
+    def torch_2_11(module, process_group, init_sync, broadcast_buffers=True):
+        return {"broadcast_buffers": broadcast_buffers}
+
+    def torch_2_13(module, process_group, init_sync, broadcast_buffers=None, forward_sync_buffers=None):
+        assert broadcast_buffers is None, "deprecated"
+        return {"forward_sync_buffers": forward_sync_buffers}
+
+    ddp = torch_2_11 if option == "broadcast_buffers" else torch_2_13
+    monkeypatch.setattr(contenders, "DistributedDataParallel", ddp)
+    assert contenders.data_parallel(Mock(), Mock()) == {option: False}
 
 
 def fail_on_one_rank(context):

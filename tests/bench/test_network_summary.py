@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.bench.network.interfaces import sent_bytes
-from trainingkit.bench.network.spec import SCALES, NetworkMeasurements, NetworkSpec
+from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import loss_at, summarise
+from trainingkit.bench.rank import SCALES, interface_bytes
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.section import choose
@@ -96,5 +96,5 @@ def test_interface_counters_leave_loopback_out():
     head = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed multicast|bytes\n"
     lo = "    lo:  900 1 0 0 0 0 0 0  900 1 0 0 0 0 0 0\n"
     eth = "  eth0: 7 1 0 0 0 0 0 0 4321 1 0 0 0 0 0 0\n"
-    assert sent_bytes(head + lo + eth) == 4321
-    assert sent_bytes(head + lo) is None
+    assert interface_bytes(head + lo + eth) == 4321
+    assert interface_bytes(head + lo) is None

@@ -6,11 +6,9 @@ from functools import partial
 
 from torch import nn
 
-from trainingkit.bench.contender import Builder, Contender, Setting, data_parallel, dense_ring_bytes
-from trainingkit.bench.contenders.local_steps import of_text
+from trainingkit.bench.contenders import Builder, Contender, Setting, data_parallel, dense_ring_bytes, local_steps
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.every import parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import trainable_elements
 
@@ -18,7 +16,7 @@ from trainingkit.sync.gradients.plain import trainable_elements
 def of_level(level: Level) -> Builder:
     """Return the function that builds a level's contender."""
     if level.local_steps:
-        return of_text(str(level), parse_every(str(level)))
+        return partial(local_steps, codec=str(level))
     return _plain if level.codec == PLAIN else partial(_compressed, level=level)
 
 

@@ -14,18 +14,16 @@ from trainingkit.advise.measure import facts_from, measure_costs
 from trainingkit.advise.step_time import RankStepTimings, Stopwatch, Work
 from trainingkit.bench.advise.comparison import PROVED, Comparison, ComparisonSpec, name_of, to_json
 from trainingkit.bench.advise.contenders import of_level
-from trainingkit.bench.contender import data_parallel
-from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import CLIP_NORM, PEAK_LR, ContenderState, Rank
-from trainingkit.bench.network.spec import REFERENCE
+from trainingkit.bench.contenders import REFERENCE, data_parallel
 from trainingkit.bench.paired import ContenderFailed, Turns, order
+from trainingkit.bench.rank import CLIP_NORM, PEAK_LR, Rank, Replica, open_rank
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check, choose
 from trainingkit.data.batch import gather
 from trainingkit.data.order import SampleOrder
 from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS
-from trainingkit.optim import OPTIMIZERS
+from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import trainable_elements
 from trainingkit.trainer.loop.rng import seed_all
@@ -42,7 +40,7 @@ class Worker:
         self._rank = rank
         self._folder = folder
         self._is_rank_zero = rank.joined.rank == 0
-        self._entrants: dict[str, ContenderState] = {}
+        self._entrants: dict[str, Replica] = {}
         self._trials_left = len(spec.links) * spec.rounds * (1 + len(PROVED))
         self._total_trials = self._trials_left
 
@@ -93,7 +91,7 @@ class Worker:
             turns.failed[name] = str(error)
             return 0.0
         turns.add(name, number, turn.seconds)
-        return turn.said_bytes
+        return turn.reported_bytes
 
     def _describe_step(self) -> Work:
         """Describe the network benchmark's training step for the advisor."""
@@ -119,7 +117,7 @@ def main(folder: str) -> None:
     """Run one rank. Rank 0 writes the measurements to the folder."""
     job = JobFolder(Path(folder))
     spec = check(ComparisonSpec, json.loads(job.spec.read_text(encoding="utf-8")))
-    with open_rank(spec.network(), command="trainingkit bench advise") as rank:
+    with open_rank(spec.network().rank_settings()) as rank:
         comparisons = Worker(spec, rank, job).run()
         if rank.joined.rank == 0:
             job.keep(to_json(comparisons))

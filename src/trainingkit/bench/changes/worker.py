@@ -16,9 +16,8 @@ import torch
 from torch import nn
 
 from trainingkit.bench.changes.spec import ChangesMeasurements, ChangesSpec, Phase
-from trainingkit.bench.contenders.compressed import compressed
-from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import ContenderState, Rank
+from trainingkit.bench.contenders import compressed
+from trainingkit.bench.rank import Rank, Replica, open_rank
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
@@ -56,7 +55,7 @@ class Worker:
         measured.same_bits = self._replay(entrant)
         return measured
 
-    def _phase(self, entrant: ContenderState, policy: AutoPolicy, rate: str) -> Phase:
+    def _phase(self, entrant: Replica, policy: AutoPolicy, rate: str) -> Phase:
         self.rank.set_links(self.folder, rate)
         first, earlier_changes = entrant.steps, len(policy.changes)
         for taken in range(self.spec.steps):
@@ -67,14 +66,14 @@ class Worker:
         best, behind = _best_level(policy, rate, level)
         return Phase(rate, first, entrant.steps, level, best, behind, moves)
 
-    def _replay(self, entrant: ContenderState) -> bool:
+    def _replay(self, entrant: Replica) -> bool:
         auto = AutoSettings(replay=self.moves_file)
-        replayed = self.rank.enter("replay", partial(compressed, codec="auto", normalise=False, auto=auto))
+        replayed = self.rank.enter("replay", partial(compressed, codec="auto", auto=auto))
         while replayed.steps < entrant.steps:
             self._report("replay", replayed.steps / entrant.steps, None)
             self.rank.turn(replayed, 1)
         same = digest(replayed.model) == digest(entrant.model)
-        with replayed.contender.agreed():
+        with replayed.contender.global_weights():
             return self._equal_on_all_ranks(f"{same} {digest(replayed.model)}") and same
 
     def _equal_on_all_ranks(self, text: str) -> bool:
@@ -96,7 +95,7 @@ def digest(model: nn.Module) -> str:
     return total.hexdigest()
 
 
-def _auto_policy(entrant: ContenderState) -> AutoPolicy:
+def _auto_policy(entrant: Replica) -> AutoPolicy:
     sync = entrant.contender.sync
     policy = sync.policy if sync is not None else None
     assert isinstance(policy, AutoPolicy)
@@ -118,7 +117,7 @@ def main(folder: str) -> None:
     """Run one rank. Rank 0 writes the measurements to the folder."""
     job = JobFolder(Path(folder))
     spec = check(ChangesSpec, json.loads(job.spec.read_text(encoding="utf-8")))
-    with open_rank(spec.network(), command="trainingkit bench changes") as rank:
+    with open_rank(spec.network().rank_settings()) as rank:
         worker = Worker(rank, spec, job)
         measured = worker.run()
         if worker.is_rank_zero:

@@ -10,17 +10,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.rendezvous import rendezvous
 
-from trainingkit.bench.contender import CONTENDERS, Builder, Contender, Setting, data_parallel
-from trainingkit.bench.contenders.powersgd import from_first_step
-from trainingkit.bench.contenders.torch_local_sgd import local_sgd
+from trainingkit.bench.contenders import CONTENDERS, Builder, Contender, Setting, data_parallel, local_sgd, powersgd
 from trainingkit.bench.headline.measurements import Run
 from trainingkit.bench.headline.spec import Job, Trial
-from trainingkit.bench.network.rank import ContenderState, Rank
-from trainingkit.bench.network.spec import NetworkSpec, Scale
+from trainingkit.bench.rank import Rank, RankSettings, Replica, Scale, make_replica
 from trainingkit.bench.timetoloss.curve import STOPPED_S
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.rendezvous import JoinedRanks
-from trainingkit.data.batch import Batch, gather
 from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
@@ -44,34 +40,29 @@ class StockRank(Rank):
         assert dist.group.WORLD is not None
         recipe = job.recipe()
         workload = Scale(recipe.model, EVAL_BATCH, recipe.data["seq_len"], job.case.eval_samples), open_data(recipe)
-        spec = NetworkSpec(hosts=ranks, timeout_s=STOPPED_S)
+        spec = RankSettings(hosts=ranks, timeout_s=STOPPED_S)
         super().__init__(spec, JoinedRanks(dist.group.WORLD, store, rank), recipe.precision.compute, workload)
 
-    def build(self, job: Job) -> ContenderState:
+    def build(self, job: Job) -> Replica:
         """Build the job's model, optimizer and method of synchronization. All ranks must call this."""
         recipe, trial = job.recipe(), job.trial
-        seed_all(self.spec.seed)
+        seed_all(self.settings.seed)
         model = recipe.build_model(self.corpus.info).train()
         optimizer = recipe.optimizer_section().build(model)
-        seed_all(self.spec.seed + 1 + (0 if trial.method == ALONE else self.joined.rank))
+        seed_all(self.settings.seed + 1 + (0 if trial.method == ALONE else self.joined.rank))
         contender = _builder(trial)(model, Setting(self.joined.group, trial.codec, STOPPED_S, optimizer))
-        peaks = [group["lr"] for group in optimizer.param_groups]
         factor = partial(recipe.schedule_section().factor, total=trial.steps)
-        return ContenderState(trial.method, contender, model, optimizer, self.compute, trial.batch, peaks, factor)
-
-    def batch(self, entrant: ContenderState, ahead: int = 0) -> Batch:
-        """Return this rank's batch for an upcoming step."""
-        if entrant.name != ALONE:
-            return super().batch(entrant, ahead)
-        size = entrant.batch_size
-        return gather(self.corpus.train, self._order.indices((entrant.steps + ahead) * size, size))
+        replica = make_replica(trial.method, contender, model, optimizer, self.compute, trial.batch, factor)
+        replica.is_alone = trial.method == ALONE
+        return replica
 
     def train(self, job: Job, folder: JobFolder, launched_s: float) -> None:
         """Train to the end of the schedule. After each evaluation, rank 0 saves the run so far in the folder."""
         entrant, clock_s, sent_bytes = self.build(job), [], 0
         for step in range(job.trial.steps + 1):
             if step:
-                sent_bytes += self.step(entrant, self.batch(entrant))
+                entrant.step(self.batch(entrant))
+                sent_bytes += entrant.contender.finish()
             due = step % job.eval_every == 0 or step == job.trial.steps
             if due:
                 self.evaluate_if_due(entrant, even_if_not_due=True)
@@ -101,7 +92,7 @@ def _builder(trial: Trial) -> Builder:
     if trial.method == ALONE:
         return lambda model, _setting: Contender("one host", model)
     if trial.method == "powersgd":
-        return partial(from_first_step, rank=trial.rank)
+        return partial(powersgd, rank=trial.rank, from_first_step=True)
     if trial.method == "local-sgd":
         return partial(local_sgd, period=trial.every, outer_momentum=trial.outer_momentum)
     if trial.method == "compressed":

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from trainingkit.bench.contender import dense_ring_bytes
+from trainingkit.bench.contenders import dense_ring_bytes
 from trainingkit.bench.headline.measurements import FAST, LINKS, StepTimes, transfer_s
 from trainingkit.bench.headline.spec import Job
 from trainingkit.bench.headline.stock_rank import ALONE, StockRank
-from trainingkit.bench.network.rank import ContenderState
+from trainingkit.bench.rank import Replica
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
@@ -59,11 +59,11 @@ def _time_job(rank: StockRank, job: Job, ring_elements: int, folder: JobFolder) 
     if method != ALONE and FAST not in bounded:
         rank.set_links(folder, FAST)
         entrant = _build_and_warm_up(rank, job)
-        first_bytes = entrant.said_bytes
+        first_bytes = entrant.reported_bytes
         for link in (link for link in reversed(LINKS) if link not in bounded):
             rank.set_links(folder, link)
             step_s[link] = _step_s(rank, entrant)
-        sent_bytes = entrant.said_bytes
+        sent_bytes = entrant.reported_bytes
         extra_bytes = WARM_STEPS * max(0.0, first_bytes - sent_bytes)
         entrant.contender.close()
     return {"step_s": step_s, "sent_bytes": sent_bytes, "extra_bytes": extra_bytes, "bounded": bounded}
@@ -73,14 +73,14 @@ def _make_one_host_job(job: Job) -> Job:
     return Job(case=job.case, trial=job.trial.with_settings(method=ALONE, every=1))
 
 
-def _build_and_warm_up(rank: StockRank, job: Job) -> ContenderState:
+def _build_and_warm_up(rank: StockRank, job: Job) -> Replica:
     entrant = rank.build(job)
     if entrant.contender.period == 1:
         rank.turn(entrant, WARM_STEPS)
     return entrant
 
 
-def _step_s(rank: StockRank, entrant: ContenderState) -> float:
+def _step_s(rank: StockRank, entrant: Replica) -> float:
     """Return the step time of the fastest turn, which favors the rival."""
     period = entrant.contender.period
     turns = [rank.turn(entrant, period).seconds]

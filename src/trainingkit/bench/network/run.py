@@ -6,9 +6,8 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
-from trainingkit.bench.contender_lookup import builder_of
+from trainingkit.bench.contenders import builder_of, read_name
 from trainingkit.bench.jobs import run_in_lab
-from trainingkit.bench.naming import read_name
 from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.result import Result
@@ -72,7 +71,7 @@ def _check(spec: NetworkSpec) -> None:
     if spec.codec not in (NO_CODEC, AUTO_CODEC):
         parse(spec.codec, field="--codec")
     for name in spec.contenders:
-        builder_of(read_name(name).way)
+        builder_of(read_name(name).method)
     if spec.hosts < 2:
         raise ConfigError(
             "A network needs two hosts.",

@@ -10,8 +10,7 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.bench.paired import Turns
-from trainingkit.core.choices import nearest
-from trainingkit.core.errors import ConfigError
+from trainingkit.bench.rank import RankSettings, Scale, scale_of
 from trainingkit.core.section import Section
 from trainingkit.sync.section import DEFAULT_CODEC
 
@@ -28,32 +27,6 @@ AUTO_GOALS = {"100mbit": ">= 0.97"}
 """For each link, the fraction of communication-free speed that automatic compression must reach."""
 AUTO_GOAL = ">= 0.90"
 VS_PLAIN_GOAL = ">= 0.98"
-
-
-@dataclass(frozen=True)
-class Scale:
-    """The size of the byte-level Llama model and of each host's batch."""
-
-    model: dict[str, Any]
-    batch_size: int
-    seq_len: int
-    eval_samples: int
-
-
-SCALES = {
-    "full": Scale(
-        model={"kind": "llama", "layers": 6, "hidden": 384, "feed_forward": 1024, "heads": 6, "kv_heads": 6},
-        batch_size=8,
-        seq_len=256,
-        eval_samples=64,
-    ),
-    "tiny": Scale(
-        model={"kind": "llama", "layers": 2, "hidden": 64, "feed_forward": 176, "heads": 4, "kv_heads": 4},
-        batch_size=2,
-        seq_len=64,
-        eval_samples=16,
-    ),
-}
 
 
 class NetworkSpec(Section):
@@ -94,16 +67,13 @@ class NetworkSpec(Section):
 
     def job(self) -> Scale:
         """Return the selected `Scale`, or raise `ConfigError` if its name is unknown."""
-        if self.scale not in SCALES:
-            close = nearest(self.scale, SCALES)
-            raise ConfigError(
-                f"There is no scale called {self.scale!r}.",
-                field="--scale",
-                found=repr(self.scale),
-                expected="one of " + ", ".join(SCALES),
-                next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-            )
-        return SCALES[self.scale]
+        return scale_of(self.scale)
+
+    def rank_settings(self) -> RankSettings:
+        """Return what the contenders of a rank share."""
+        return RankSettings(
+            self.hosts, self.scale, self.seed, self.eval_every, self.codec, self.timeout_s, self.max_every
+        )
 
 
 @dataclass

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import time
 
-from trainingkit.bench.network.rank import ContenderState, Rank
+from trainingkit.bench.network.spec import NetworkSpec
+from trainingkit.bench.rank import Rank, Replica
 from trainingkit.netlab.rates import parse_rate
 
 CLOSING_S = 10.0
@@ -19,8 +20,8 @@ of the remaining time that goes to trials instead of losses.
 class TimeBudget:
     """Decides which work fits before `until_s`, if that is set. All ranks must call each method."""
 
-    def __init__(self, rank: Rank) -> None:
-        spec = rank.spec
+    def __init__(self, spec: NetworkSpec, rank: Rank) -> None:
+        self._spec = spec
         now_s = time.monotonic()
         self._rank = rank
         self._end_s = math.inf if spec.until_s is None else spec.until_s - CLOSING_S
@@ -40,17 +41,17 @@ class TimeBudget:
     def begin_timing(self) -> None:
         """Start the time allowance for trials."""
         now_s = time.monotonic()
-        share = TURNS_SHARE if self._rank.spec.loss_steps else 1.0
+        share = TURNS_SHARE if self._spec.loss_steps else 1.0
         self._turns_s = now_s + share * (self._end_s - now_s)
 
-    def has_turn(self, entrant: ContenderState, last_s: float) -> bool:
+    def has_turn(self, entrant: Replica, last_s: float) -> bool:
         """Return whether another trial fits, given the contender's last step time and its traffic."""
-        wire_s = 8 * entrant.said_bytes / self._rate_bps if self._rate_bps else 0.0
-        return self._is_before(self._turns_s - max(last_s, wire_s) * self._rank.spec.steps_per_turn)
+        wire_s = 8 * entrant.reported_bytes / self._rate_bps if self._rate_bps else 0.0
+        return self._is_before(self._turns_s - max(last_s, wire_s) * self._spec.steps_per_turn)
 
     def losses_s(self, began_s: float) -> float:
         """Return the seconds left for measuring losses."""
-        return max(1e-9, min(self._rank.spec.losses_s, self._end_s - began_s))
+        return max(1e-9, min(self._spec.losses_s, self._end_s - began_s))
 
     def _is_before(self, moment_s: float) -> bool:
-        return self._rank.spec.until_s is None or self._rank.broadcast(float(time.monotonic() < moment_s)) > 0
+        return self._spec.until_s is None or self._rank.broadcast(float(time.monotonic() < moment_s)) > 0

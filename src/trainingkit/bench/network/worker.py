@@ -12,11 +12,10 @@ import sys
 import time
 from pathlib import Path
 
-from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import ContenderState, Rank
 from trainingkit.bench.network.spec import JUDGED, NO_TIME, REFERENCE, TWIN, NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.time_budget import TimeBudget
 from trainingkit.bench.paired import ContenderFailed, Plan, Turns, measure
+from trainingkit.bench.rank import Rank, Replica, open_rank
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import check
@@ -33,14 +32,14 @@ SETTLE_STEPS = 100
 class Worker:
     """Runs the benchmark's phases on one rank."""
 
-    def __init__(self, rank: Rank, folder: JobFolder) -> None:
+    def __init__(self, spec: NetworkSpec, rank: Rank, folder: JobFolder) -> None:
         self.rank = rank
-        self.spec = rank.spec
+        self.spec = spec
         self.folder = folder
         self.chief = rank.joined.rank == 0
         self.measured = NetworkMeasurements()
-        self.entrants: dict[str, ContenderState] = {}
-        self.budget = TimeBudget(rank)
+        self.entrants: dict[str, Replica] = {}
+        self.budget = TimeBudget(spec, rank)
 
     def run(self) -> NetworkMeasurements:
         """Run all phases and return the measurements on every rank."""
@@ -76,7 +75,7 @@ class Worker:
                     self._try_step(entrant)
         self.measured.facts = self.rank.facts(self.entrants[REFERENCE])
 
-    def _warm_steps(self, entrant: ContenderState, least: int) -> int:
+    def _warm_steps(self, entrant: Replica, least: int) -> int:
         """Return the warm-up length: whole sync periods, plus the steps until no communication is pending."""
         return _round_up(least, entrant.contender.period) + entrant.contender.lead()
 
@@ -139,11 +138,11 @@ class Worker:
         turn = self.rank.turn(entrant, _round_up(self.spec.steps_per_turn, self._period(entrant)), rests=True)
         if turn.wire_bytes is not None:
             self.measured.wire_bytes.setdefault(name, []).append(turn.wire_bytes)
-        self.measured.said_bytes.setdefault(name, []).append(turn.said_bytes)
+        self.measured.said_bytes.setdefault(name, []).append(turn.reported_bytes)
         self.rank.evaluate_if_due(entrant)
         return turn.seconds
 
-    def _period(self, entrant: ContenderState) -> int:
+    def _period(self, entrant: Replica) -> int:
         """Return the contender's sync period. If it has changed, run untimed steps until a trial can start."""
         contender = entrant.contender
         if contender.sync_period is None:
@@ -164,7 +163,7 @@ class Worker:
             self._report("losses", behind.name, max(spent, behind.steps / self.spec.loss_steps))
             self._try_step(behind)
 
-    def _try_step(self, entrant: ContenderState, steps: int = 1) -> None:
+    def _try_step(self, entrant: Replica, steps: int = 1) -> None:
         try:
             self.rank.turn(entrant, steps)
         except ContenderFailed as error:
@@ -196,8 +195,8 @@ def main(folder: str) -> None:
     """Run one rank. Rank 0 writes the measurements to the folder."""
     job = JobFolder(Path(folder))
     spec = check(NetworkSpec, json.loads(job.spec.read_text(encoding="utf-8")))
-    with open_rank(spec, command="trainingkit bench network") as rank:
-        worker = Worker(rank, job)
+    with open_rank(spec.rank_settings()) as rank:
+        worker = Worker(spec, rank, job)
         measured = worker.run()
         if worker.chief:
             job.keep(measured.to_json())

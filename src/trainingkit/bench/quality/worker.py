@@ -19,8 +19,7 @@ from torch.nn import functional as F
 from torch.optim import Optimizer
 
 from trainingkit.api import compress
-from trainingkit.bench.contender import data_parallel
-from trainingkit.bench.contenders.powersgd import DENSE_STEPS
+from trainingkit.bench.contenders import POWERSGD_DENSE_STEPS, data_parallel
 from trainingkit.bench.quality.trial import LEARNING_RATES, START_STEPS, Outcome, Trial, powersgd_rank
 from trainingkit.bench.quality.workload import BATCH_ROWS, Workload, load_workload
 from trainingkit.bench.result import known
@@ -98,7 +97,7 @@ def _wrap(
     rank = powersgd_rank(contender)
     if rank is not None:
         ddp = data_parallel(model, group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=True)
-        state = PowerSGDState(group, matrix_approximation_rank=rank, start_powerSGD_iter=DENSE_STEPS)
+        state = PowerSGDState(group, matrix_approximation_rank=rank, start_powerSGD_iter=POWERSGD_DENSE_STEPS)
         ddp.register_comm_hook(state, powerSGD_hook)
         return ddp, None
     ddp = data_parallel(model, group, gradient_as_bucket_view=True)

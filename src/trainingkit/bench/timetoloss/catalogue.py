@@ -1,4 +1,4 @@
-"""The contenders of the time-to-loss benchmark, named in the syntax of `bench.naming`.
+"""The contenders of the time-to-loss benchmark, named in the syntax of `bench.contenders`.
 
 torchft's LocalSGD and DiLoCo need its manager and a lighthouse process beside the ranks; their arithmetic and their
 traffic (fp32 differences in an all-reduce every H steps, for which all ranks wait) are those of `every(10)|none` here.
@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from trainingkit.bench.naming import BATCH, SEPARATOR
-from trainingkit.optim import OPTIMIZERS
+from trainingkit.optim.registry import OPTIMIZERS
 
+BATCH, SEPARATOR = "batch", "+"
 BASELINE = "plain"
 COMPRESSION_ALONE = "all|int4"
 """The baseline's optimizer and batch, every step synchronised: only compression differs. It trains until it has the

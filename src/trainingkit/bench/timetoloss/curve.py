@@ -17,7 +17,7 @@ import torch
 from pydantic import Field
 
 from trainingkit.bench.cache import read_kept
-from trainingkit.bench.naming import Compute, read_name
+from trainingkit.bench.contenders import Compute, read_name
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.core.files import cache_folder
 from trainingkit.core.section import Section, check, choose
@@ -36,7 +36,7 @@ RATE_OF = {"adamw": "lr", "muon": "muon_lr"}
 class CurveSpec(Section):
     """Settings of one run of one contender."""
 
-    name: str = Field(min_length=1, description="contender name, in the syntax of `bench.naming`")
+    name: str = Field(min_length=1, description="contender name, in the syntax of `bench.contenders`")
     rate: float = Field(gt=0, description="peak learning rate")
     steps: int = Field(ge=1, description="total steps of the learning rate schedule")
     schedule: str = Field(default="cosine", description="learning rate schedule after a warm-up over 10 % of the steps")

@@ -15,8 +15,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from trainingkit.bench.network.open_rank import open_rank
-from trainingkit.bench.network.rank import ContenderState, Rank
+from trainingkit.bench.rank import Rank, Replica, open_rank
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
@@ -27,11 +26,12 @@ from trainingkit.launch.jobfolder import JobFolder
 def train(rank: Rank, spec: CurveSpec, folder: JobFolder, steps: int) -> Curve:
     """Train and return the loss curve. All ranks must call this."""
     chief = rank.joined.rank == 0
-    entrant = rank.enter(spec.name, rates=spec.rates(), factor=spec.factor())
+    entrant = rank.enter(spec.name, rates=spec.rates(), lr_factor=spec.factor())
     said, proof, seconds, eval_seconds = 0, "", 0.0, _evaluate_if_due(rank, entrant, steps)
     while entrant.steps < steps:
         began_s = time.monotonic()
-        said += rank.step(entrant, rank.batch(entrant))
+        entrant.step(rank.batch(entrant))
+        said += entrant.contender.finish()
         seconds += time.monotonic() - began_s
         if entrant.steps == min(spec.proof_steps, steps):
             proof = all_bits(entrant, rank)
@@ -52,14 +52,14 @@ def train(rank: Rank, spec: CurveSpec, folder: JobFolder, steps: int) -> Curve:
     )
 
 
-def _evaluate_if_due(rank: Rank, entrant: ContenderState, steps: int) -> float:
+def _evaluate_if_due(rank: Rank, entrant: Replica, steps: int) -> float:
     """Evaluate if it is due or this is the last step, and return the seconds spent."""
     began_s = time.monotonic()
     rank.evaluate_if_due(entrant, even_if_not_due=entrant.steps == steps)
     return time.monotonic() - began_s
 
 
-def all_bits(entrant: ContenderState, rank: Rank) -> str:
+def all_bits(entrant: Replica, rank: Rank) -> str:
     """Hash the parameters of all ranks, which differ under local steps. All ranks must call this."""
     digests = all_gather_json(bits_of(entrant.model), rank.joined.group)
     return hashlib.sha256("".join(digests).encode()).hexdigest()
@@ -77,7 +77,7 @@ def main(folder: str, steps: int | None = None) -> None:
     """Train as one rank. Rank 0 writes the curve to the folder."""
     job = JobFolder(Path(folder))
     spec = check(CurveSpec, json.loads(job.spec.read_text(encoding="utf-8")))
-    with open_rank(spec.network(), command="trainingkit bench time-to-loss") as rank:
+    with open_rank(spec.network().rank_settings()) as rank:
         rank.compute = spec.compute
         curve = train(rank, spec, job, min(spec.steps, steps or spec.steps))
         if rank.joined.rank == 0:

@@ -15,16 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.bench.cache import keep
-from trainingkit.bench.network.spec import REFERENCE
+from trainingkit.bench.contenders import REFERENCE
 from trainingkit.bench.result import Check, make_check
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.timetoloss.catalogue import BASELINE
 from trainingkit.bench.timetoloss.curve import Curve, CurveSpec, Find, path_of
-from trainingkit.bench.timetoloss.curves import Kept, Show, make_progress_callback
+from trainingkit.bench.timetoloss.curves import Kept, make_progress_callback
 from trainingkit.bench.timetoloss.learning_rates import rate_of, sweep_of
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec
 from trainingkit.bench.timetoloss.times import APART_LINK, EVERY30, Times
 from trainingkit.bench.timetoloss.training import train_here
+from trainingkit.core.status import Show
 
 STEPS = 3000
 SWEEP_STEPS = 300

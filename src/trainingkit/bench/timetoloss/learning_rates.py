@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from trainingkit.bench.naming import read_name
+from trainingkit.bench.contenders import read_name
 from trainingkit.bench.timetoloss.catalogue import BASELINE, MUON
 from trainingkit.bench.timetoloss.curve import RATE_OF, Curve, CurveSpec, Find
 from trainingkit.bench.timetoloss.spec import RATES, TimeToLossSpec, optimizer_of

@@ -10,21 +10,20 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.bench.cache import require_writable
-from trainingkit.bench.contender_lookup import builder_of
-from trainingkit.bench.naming import read_name
+from trainingkit.bench.contenders import builder_of, read_name
 from trainingkit.bench.result import Result
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.timetoloss import every_30_steps, lab_check
 from trainingkit.bench.timetoloss.catalogue import BASELINE, list_contenders
 from trainingkit.bench.timetoloss.curve import Find
-from trainingkit.bench.timetoloss.curves import Kept, Show, run_missing
+from trainingkit.bench.timetoloss.curves import Kept, run_missing
 from trainingkit.bench.timetoloss.pending_curves import list_compared_contenders
 from trainingkit.bench.timetoloss.spec import TimeToLossSpec, compute_here, optimizer_of
 from trainingkit.bench.timetoloss.summary import summarise
 from trainingkit.bench.timetoloss.times import GROUPS, time_missing
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.core.status import ignore
+from trainingkit.core.status import Show, ignore
 from trainingkit.netlab.rates import parse_rate
 
 PARTS = ("curves", "bits", "times", "confirm", "every30", "compose")
@@ -60,7 +59,7 @@ class WorkRequest:
             for name in given:
                 check_known(name, known, option)
         for name in self.only:
-            builder_of(read_name(name, field="--only").way)
+            builder_of(read_name(name, field="--only").method)
             optimizer_of(name)
 
 
@@ -74,7 +73,7 @@ def run(spec: TimeToLossSpec, asked: WorkRequest, cache: Path, *, command: str, 
     """
     for link in spec.links:
         parse_rate(link, field="--links")
-    builder_of(read_name(spec.winner, field="--winner").way)
+    builder_of(read_name(spec.winner, field="--winner").method)
     optimizer_of(spec.winner, field="--winner")
     with TimeLimit(asked.minutes) as limit:
         if not asked.no_run:

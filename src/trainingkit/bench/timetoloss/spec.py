@@ -8,7 +8,7 @@ import math
 import torch
 from pydantic import Field
 
-from trainingkit.bench.naming import Compute, read_name
+from trainingkit.bench.contenders import Compute, read_name
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.timetoloss.catalogue import BASELINE, COMPRESSION_ALONE, IN_FP32, WINNER
 from trainingkit.bench.timetoloss.curve import CurveSpec
@@ -92,7 +92,7 @@ def _make_curve_spec(
 
 def period_of(name: str) -> int:
     """Return the number of steps between a contender's exchanges."""
-    way = read_name(name).way
+    way = read_name(name).method
     return parse_every(way).every.steps if takes_local_steps(way) else 1
 
 

@@ -59,7 +59,7 @@ def bench_headline(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.contender_lookup import split_names
+    from trainingkit.bench.contenders import split_names
     from trainingkit.bench.headline.measurements import Cache
     from trainingkit.bench.headline.run import WorkRequest, run
     from trainingkit.bench.headline.trials import PLANS

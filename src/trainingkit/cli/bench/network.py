@@ -79,7 +79,7 @@ def bench_network(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.contender_lookup import split_names
+    from trainingkit.bench.contenders import split_names
     from trainingkit.bench.network.run import run
     from trainingkit.bench.network.spec import NetworkSpec
     from trainingkit.cli.progress import progress

@@ -39,7 +39,7 @@ class Job:
 
     def spec(self) -> TimeToLossSpec:
         """Convert the options to the benchmark's settings. Raises ConfigError."""
-        from trainingkit.bench.contender_lookup import split_names
+        from trainingkit.bench.contenders import split_names
         from trainingkit.bench.timetoloss.catalogue import WINNER
         from trainingkit.bench.timetoloss.spec import TimeToLossSpec
         from trainingkit.core.section import check
@@ -72,7 +72,7 @@ class Now:
 
     def asked(self) -> WorkRequest:
         """Convert the options to the benchmark's work request. Raises ConfigError."""
-        from trainingkit.bench.contender_lookup import split_names
+        from trainingkit.bench.contenders import split_names
         from trainingkit.bench.timetoloss.run import PARTS, WorkRequest
         from trainingkit.bench.timetoloss.times import GROUPS
 
