@@ -16,13 +16,13 @@ from typing import Any
 
 import torch
 
+from trainingkit.recovery import detach_tensors
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, RoundMessages
 from trainingkit.trainer.checkpoint.journal.messages import GradientCollector
 from trainingkit.trainer.checkpoint.journal.optimizer_settings import PARAMETERS
 from trainingkit.trainer.loop.state import TrainState
 from trainingkit.trainer.loop.step_result import StepResult
-from trainingkit.trainer.membership.transfer import tensor_bytes
 
 SAMPLE_ELEMENTS = 16
 RECENT_ENTRIES = 8
@@ -166,3 +166,8 @@ class _SharedTap:
 def _call_both(first: Any, second: Any, messages: Any) -> None:
     for tap in filter(None, (first, second)):
         tap(messages)
+
+
+def tensor_bytes(value: Any) -> int:
+    """Return the size of the tensors in a nested value."""
+    return sum(tensor.nbytes for tensor in detach_tensors(value, "")[0].values())

@@ -47,8 +47,3 @@ def send_value(
     tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
     send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
     return attach_tensors(plain, tensors)
-
-
-def tensor_bytes(value: Any) -> int:
-    """Return the size of the tensors in a nested value."""
-    return sum(tensor.nbytes for tensor in detach_tensors(value, "")[0].values())

@@ -17,20 +17,17 @@ from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitErr
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import Batch, eval_batches
-from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.quantization import round_to_4bit
-from trainingkit.models.token_rows import added_tokens
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
-from trainingkit.recovery.pretrained import load_weights, mark_pretrained
+from trainingkit.recovery.pretrained import load_weights
 from trainingkit.recovery.reading import best_snapshot
 from trainingkit.trainer.loop.evaluate import evaluate
-from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
-from trainingkit.trainer.setup.prepare_model import prepare_local_model
+from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
 from trainingkit.trainer.setup.preprocessing import saved_data_info
 
 
@@ -56,30 +53,6 @@ class TrainedModel:
         device = self.device
         compute = ComputePrecision("fp32", device) if fp32 else self.compute
         return evaluate(self.model, batches, info=self.info, group=None, compute=compute, device=device)
-
-
-def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
-    """Build the model as it is before step 1, and mark the frozen pretrained weights, which snapshots omit.
-
-    Pretrained matrices are deferred until the model is prepared.
-    """
-    seed_all(recipe.run.seed)
-    model: Any = recipe.build_model(info, deferred=True)
-    if recipe.freezes_weights and recipe.model_section().is_pretrained():
-        heads = tuple(f"{name}." for name in getattr(model, TASK_MODULES, ()))
-        frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
-        mark_pretrained(model, [name for name in frozen if not name.startswith(heads)])
-    return model
-
-
-def ineffective_settings(recipe: Recipe, model: Any) -> list[str]:
-    """Return a note for each setting of LoRA or added tokens that has no effect on the initial model."""
-    keys = recipe.lora.ignored_keys()
-    notes = [f"Note: {key} has no effect without lora.{'adapter' if 'adapter' in key else 'rank'}." for key in keys]
-    if added_tokens(model) and not any(p.requires_grad for p in model.get_input_embeddings().parameters()):
-        cause = "lora.train_tokens is false" if recipe.lora.rank else "model.freeze names them"
-        notes.append(f"Note: The embeddings of the added tokens are not trained, because {cause}.")
-    return notes
 
 
 def load_trained(

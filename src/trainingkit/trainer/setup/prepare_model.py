@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import nn
@@ -28,6 +29,7 @@ from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import Feature
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -35,7 +37,9 @@ from trainingkit.device import is_gpu
 from trainingkit.models.attention import set_gpu_attention
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.deferred import materialize
+from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
+from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import count_parameters, has_tied_ends, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
@@ -44,11 +48,17 @@ from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, pretrained_digests
+from trainingkit.recovery.pretrained import (
+    agreed_digests,
+    copy_pretrained_marks,
+    mark_pretrained,
+    pretrained_digests,
+)
 from trainingkit.trainer.balance.stage_speeds import max_blocks_per_stage, stage_speeds
 from trainingkit.trainer.loop.batch import count_targets
 from trainingkit.trainer.loop.loss import find_loss
 from trainingkit.trainer.loop.loss_weights import loss_weight
+from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
 from trainingkit.trainer.setup.session import Session
 from trainingkit.trainer.setup.weight_dtypes import cast_for_evaluation, cast_for_training
@@ -73,6 +83,30 @@ class PreparedModel:
     module: nn.Module
     parallel: ParallelModel | None
     session: Session
+
+
+def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
+    """Build the model as it is before step 1, and mark the frozen pretrained weights, which snapshots omit.
+
+    Pretrained matrices are deferred until the model is prepared.
+    """
+    seed_all(recipe.run.seed)
+    model: Any = recipe.build_model(info, deferred=True)
+    if recipe.freezes_weights and recipe.model_section().is_pretrained():
+        heads = tuple(f"{name}." for name in getattr(model, TASK_MODULES, ()))
+        frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
+        mark_pretrained(model, [name for name in frozen if not name.startswith(heads)])
+    return model
+
+
+def ineffective_settings(recipe: Recipe, model: Any) -> list[str]:
+    """Return a note for each setting of LoRA or added tokens that has no effect on the initial model."""
+    keys = recipe.lora.ignored_keys()
+    notes = [f"Note: {key} has no effect without lora.{'adapter' if 'adapter' in key else 'rank'}." for key in keys]
+    if added_tokens(model) and not any(p.requires_grad for p in model.get_input_embeddings().parameters()):
+        cause = "lora.train_tokens is false" if recipe.lora.rank else "model.freeze names them"
+        notes.append(f"Note: The embeddings of the added tokens are not trained, because {cause}.")
+    return notes
 
 
 def prepare_model(
