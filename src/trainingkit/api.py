@@ -26,13 +26,12 @@ from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.local_steps.build import build_for_script
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.transport import check_residuals
-from trainingkit.trainer.callbacks.base import Callback
+from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
-from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
-from trainingkit.trainer.callbacks.notices import unused_codec_notice
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.loop.notices import unused_codec_notice
+from trainingkit.trainer.session.session import open_session
 from trainingkit.trainer.setup.prepare_model import prepare_model
-from trainingkit.trainer.setup.session import open_session
 from trainingkit.trainer.trainer import Trainer
 
 __all__ = ["Callback", "EarlyStopping", "Trainer", "attach", "compress", "muon", "plan", "small_states"]
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from trainingkit.parallel.sharded_script import Replicas
-    from trainingkit.trainer.loop.lr_schedule import LrSchedule
+    from trainingkit.trainer.state.lr_schedule import LrSchedule
 
 
 @cpu_default_device()

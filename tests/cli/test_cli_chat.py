@@ -13,7 +13,7 @@ from trainingkit.cli.chat import _escape
 from trainingkit.cli.export import export
 from trainingkit.cli.next_step import command_after_training
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.text_sample import _Stream
+from trainingkit.trainer.trained.generate import _Stream
 
 GREEDY = ("--temperature", 0, "--max-new-tokens", 6)
 QUESTIONS = ["Where is parcel 3?", "Is it late?"]

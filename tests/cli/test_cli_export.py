@@ -18,7 +18,7 @@ from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny
 from support.task_oracles import write_data
 from trainingkit.models import export_files
 from trainingkit.models.gguf import ollama_template
-from trainingkit.trainer.setup.load_model import load_trained
+from trainingkit.trainer.trained.load import load_trained
 
 IDS = torch.arange(3, 15)[None]
 COPIED = {"LICENSE": "Terms.\r\n", "modeling_own.py": "pass", "1_Pooling/config.json": "{ }"}

@@ -14,7 +14,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots
 from trainingkit.recovery.in_memory import folder_of_run
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, row_name
-from trainingkit.trainer.loop.skipped_batches import read_skips, write_skips
+from trainingkit.trainer.state.skipped_batches import read_skips, write_skips
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ def train(command, tmp_path):
 
 
 def test_the_sample_continues_the_training_text(train, monkeypatch):
-    monkeypatch.setattr("trainingkit.trainer.text_sample.TEMPERATURE", 0.01)
+    monkeypatch.setattr("trainingkit.trainer.trained.generate.TEMPERATURE", 0.01)
     assert "model:\n  | abcd\n  | abcd\n" in train("--set", "run.steps=50")
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from trainingkit.config.recipe import load_kit_config
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.session.session import open_session
 
 
 def test_a_nondeterministic_operation_is_refused_during_the_run(tmp_path: Path) -> None:

@@ -33,7 +33,8 @@ from trainingkit.core.logging import LOG
 from trainingkit.models.packing import attention
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup import build, session
+from trainingkit.trainer.loop import build
+from trainingkit.trainer.session import session
 
 LOSS_SCALE = 256.0
 """The initial loss scale for fp16. The default would spend the few steps of a case on finding a scale."""

@@ -89,12 +89,12 @@ def counting(pause_s: float = 0.0) -> nn.Module:
 
 def _install_faults() -> None:
     from trainingkit.core.errors import PeerLost
-    from trainingkit.trainer.loop.engine import StepEngine
-    from trainingkit.trainer.membership import download, merge
+    from trainingkit.trainer.loop.step import StepEngine
+    from trainingkit.trainer.membership import download, regroup
 
     if is_due("slow_link") is not None:
         download.MIN_PROBED_STATE_BYTES = download.MAX_MESSAGE_SHARE = 0
-    copy_differences, reduce = merge._copy_differences, StepEngine.reduce
+    copy_differences, reduce = regroup._copy_differences, StepEngine.reduce
 
     def struck_merge(*arguments: Any) -> str:
         strike("merge")
@@ -108,5 +108,5 @@ def _install_faults() -> None:
             raise PeerLost("The last message was lost with its sender.")
         return reduce(engine)
 
-    merge._copy_differences, StepEngine.reduce = struck_merge, struck_reduce  # pyright: ignore[reportAttributeAccessIssue]
+    regroup._copy_differences, StepEngine.reduce = struck_merge, struck_reduce  # pyright: ignore[reportAttributeAccessIssue]
     register_optimizer_step_pre_hook(lambda *_: strike("update"))

@@ -9,8 +9,8 @@ import torch
 from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, check_replicas, final_weights, records_of
 
 from trainingkit.core.records import StepRecord
-from trainingkit.trainer.membership import backlog
-from trainingkit.trainer.membership.notices import resized_hosts
+from trainingkit.trainer.checkpoint import backlog
+from trainingkit.trainer.membership.regroup import resized_hosts
 
 
 def stop(hosts, *running):

@@ -21,7 +21,7 @@ from elastic_runs import (
 from trainingkit.core.records import StartRecord
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending
-from trainingkit.trainer.callbacks.tracking import ID_FILE
+from trainingkit.trainer.callbacks.recording import ID_FILE
 
 
 def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(hosts):

@@ -16,8 +16,8 @@ from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_head
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
-from trainingkit.trainer.loop.evaluate import evaluate
-from trainingkit.trainer.loop.loss_weights import loss_weight
+from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.loss import loss_weight
 
 CPU, VOCABULARY = torch.device("cpu"), 601
 SIZES = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2}

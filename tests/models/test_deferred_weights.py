@@ -20,7 +20,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
-from trainingkit.trainer.loop.loss import find_loss
+from trainingkit.trainer.loss import find_loss
 
 IDS = torch.arange(4, 8)[None]
 SAMPLE = {"input_ids": IDS, "labels": IDS}

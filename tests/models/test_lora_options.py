@@ -21,7 +21,8 @@ from trainingkit.core.errors import ModelError
 from trainingkit.models.export import save_adapter
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.models.quantization import QuantizedLinear
-from trainingkit.trainer.setup.load_model import build_initial_model, ineffective_settings, load_trained
+from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings
+from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
 
 AUTO = transformers.AutoModelForCausalLM

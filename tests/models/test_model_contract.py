@@ -11,7 +11,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.section import choose
 from trainingkit.models import MODELS, ModelSection
-from trainingkit.trainer.loop.loss import call_model, find_loss
+from trainingkit.trainer.loss import call_model, find_loss
 
 TEXT = DataInfo("text", "language", "", "", 10, 10, vocab_size=64, seq_len=16, bytes_per_token=1.0)
 IMAGES = DataInfo("images", "images", "", "", 10, 10, classes=3, image_shape=(1, 8, 8))

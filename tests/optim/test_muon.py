@@ -15,7 +15,7 @@ from trainingkit.core.section import check
 from trainingkit.optim import OPTIMIZERS, ScheduleSection
 from trainingkit.optim.hidden_matrices import hidden_matrices
 from trainingkit.optim.optimizers.muon import MuonSection
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 
 def names(model: nn.Module, parameters: list[nn.Parameter]) -> list[str]:

@@ -11,7 +11,7 @@ from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim import muon_form
-from trainingkit.trainer.checkpoint.journal.optimizer_settings import get_hyperparameters, set_hyperparameters
+from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, set_hyperparameters
 
 
 def cpu(*, bf16):

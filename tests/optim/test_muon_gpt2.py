@@ -11,7 +11,7 @@ from muon_nets import muon, state_bits
 from torch import nn
 
 from trainingkit.recovery import restore_training, training_tensors
-from trainingkit.trainer.checkpoint.journal.optimizer_settings import get_hyperparameters, set_hyperparameters
+from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, set_hyperparameters
 
 WIDTH = 32
 

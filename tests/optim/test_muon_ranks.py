@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ranks import Context, Pool
 from trainingkit.optim import SCHEDULES
 from trainingkit.sync.build import build_sync
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 STEPS = 5
 CODECS = ["none", "all|int4(block=64)"]

@@ -17,7 +17,7 @@ import trainingkit as tk
 from trainingkit.optim import SCHEDULES
 from trainingkit.optim.muon_adamw import MuonAdamW
 from trainingkit.recovery import Snapshots, load_new, newest_good, restore_training, training_tensors
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> str:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.optim.optimizers.adamw import AdamWSection
 from trainingkit.optim.schedules.cosine import CosineSection
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 
 @pytest.mark.parametrize("name", SCHEDULES.names())

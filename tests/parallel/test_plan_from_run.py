@@ -21,8 +21,7 @@ from trainingkit.planner import plan
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.cost.compression import bytes_per_parameter
 from trainingkit.planner.planfile import plan_table, train_options
-from trainingkit.trainer.setup.calibration import observe_run
-from trainingkit.trainer.setup.planning import fixed_level, plan_recipe
+from trainingkit.trainer.setup.planning import fixed_level, observe_run, plan_recipe
 
 pytestmark = pytest.mark.long
 

@@ -30,7 +30,7 @@ from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.stage_partition import StagePartition, partition_blocks
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.trainer.balance.build import explain_partition
-from trainingkit.trainer.balance.stages import WINDOW, RepartitionPolicy, StageBalance
+from trainingkit.trainer.balance.stages import WINDOW, RepartitionPolicy, StageBalancer
 from trainingkit.trainer.trainer import Trainer
 
 
@@ -130,7 +130,7 @@ def test_a_pipeline_with_copies_is_walked_over_twice(tmp_path: Path) -> None:
     """Rank 0 follows the stages' speed from the first step on, and never deals samples."""
     mesh: Any = SimpleNamespace(degrees=Degrees(replicate=2, pipeline=2), data_rank=0)
     session = replace(open_alone(tmp_path), mesh=mesh)
-    balance = StageBalance(session, EVEN, places=[("a", "cpu")] * 4, notify=lambda event, text: None)
+    balance = StageBalancer(session, EVEN, places=[("a", "cpu")] * 4, notify=lambda event, text: None)
     loader = [1, 2]
     for _ in range(2):
         assert balance.serve(loader) == (loader, None)

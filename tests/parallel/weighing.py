@@ -17,7 +17,7 @@ from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess, wrap
 from trainingkit.sync.gradients.step_ddp import StepDDP
-from trainingkit.trainer.loop.loss_weights import StepWeights
+from trainingkit.trainer.loss import StepWeights
 
 ROWS = 16
 IGNORED = -100

@@ -16,7 +16,7 @@ from trainingkit.precision.build import build_compute
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.matmuls import shared_graph_limit
 from trainingkit.precision.section import PrecisionSection
-from trainingkit.trainer.tuning.compiled_forward import CompiledForward
+from trainingkit.trainer.tuning.compiling import CompiledForward
 
 CPU = torch.device("cpu")
 

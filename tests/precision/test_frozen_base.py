@@ -18,10 +18,8 @@ from trainingkit.precision.device_formats import FormatOption
 from trainingkit.precision.matmuls import Autocast
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.trainer.callbacks import Callback
-from trainingkit.trainer.memory.fake_tensors import build_on_meta
-from trainingkit.trainer.setup.load_model import build_initial_model
-from trainingkit.trainer.setup.prepare_model import prepare_local_model
-from trainingkit.trainer.setup.weight_dtypes import cast_for_prediction
+from trainingkit.trainer.memory.traced_run import build_on_meta
+from trainingkit.trainer.setup.prepare_model import build_initial_model, cast_for_prediction, prepare_local_model
 from trainingkit.trainer.trainer import Trainer
 
 CPU = torch.device("cpu")
@@ -190,7 +188,7 @@ def test_the_trainer_keeps_a_t4_in_fp16_with_packing_and_fused_kernels(tmp_path,
             matmuls.work = dict.fromkeys(matmuls.work, 0)
 
     settings = ["precision.compute=auto", "precision.frozen=checkpoint", "lora.rank=1", "run.steps=5", *quantization]
-    no_bf16 = mock.patch("trainingkit.trainer.setup.session.has_fast_bf16", return_value=False)
+    no_bf16 = mock.patch("trainingkit.trainer.session.session.has_fast_bf16", return_value=False)
     with formats_of_a_t4(), no_bf16, matmuls:
         Trainer("finetune", run_settings(tmp_path, base, *settings), callbacks=[Observer()]).fit()
     assert shares[-1] > 0.9

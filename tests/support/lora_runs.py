@@ -3,8 +3,8 @@
 import torch
 
 from support.pretrained import write_chats
-from trainingkit.trainer.export import export_model
-from trainingkit.trainer.setup.load_model import load_trained
+from trainingkit.trainer.trained.export import export_model
+from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
 
 IDS = torch.arange(1, 41).view(2, 20)

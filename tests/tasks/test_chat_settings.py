@@ -20,7 +20,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.offer import Offer, local_recipe, local_run_folder, shared_table
 from trainingkit.tasks import encoding, opening
 from trainingkit.tasks.chat_template import ChatTemplate
-from trainingkit.trainer.setup.agreement import settings_fingerprint
+from trainingkit.trainer.session.agreement import settings_fingerprint
 from trainingkit.trainer.setup.open_data import open_data
 
 THINKING = CHATML + "{{ '<think></think>' if add_generation_prompt and enable_thinking is false }}"

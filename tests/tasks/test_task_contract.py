@@ -10,7 +10,7 @@ from trainingkit.data.batch import eval_batches
 from trainingkit.models import MODELS
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.tasks import TASKS
-from trainingkit.trainer.loop.evaluate import evaluate
+from trainingkit.trainer.evaluate import evaluate
 
 CPU = torch.device("cpu")
 

@@ -6,7 +6,7 @@ import pytest
 
 from ranks.cli import run_cli
 from support.pretrained import write_chats
-from trainingkit.trainer.setup.load_model import evaluate_run
+from trainingkit.trainer.trained.load import evaluate_run
 from trainingkit.trainer.trainer import Trainer
 
 COMMON = ["run.steps=3", "run.device=cpu", "run.threads=1", "precision.compute=fp32", "lora.rank=0", "sync.codec=none"]

@@ -20,7 +20,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import snapshots
 from trainingkit.recovery.journal import slots
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.state.rng import seed_all
 
 STEPS, SNAPSHOT_EVERY = 12, 4
 INT4 = "all|int4(block=64)"

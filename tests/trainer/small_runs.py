@@ -23,7 +23,7 @@ from trainingkit.config.recipe import KitConfig, load_kit_config
 from trainingkit.core.records import RecordWriter, StartRecord, latest_steps, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 FEATURES = 6
 assert RecordWriter

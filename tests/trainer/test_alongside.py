@@ -8,7 +8,7 @@ from typing import Any
 from small_runs import open_alone
 
 from trainingkit.recovery.journal import Coverage, Step
-from trainingkit.trainer.checkpoint.journal.replay import find_common_state, reconstruct_state
+from trainingkit.trainer.checkpoint.replay import find_common_state, reconstruct_state
 
 
 def feed(batches: int, **other: Any) -> dict[str, Any]:

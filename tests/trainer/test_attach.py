@@ -83,7 +83,7 @@ def parts() -> tuple[Net, torch.optim.Optimizer, Any]:
 
 def test_what_is_not_asked_for_stays_as_the_script_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bit for bit the plain loop, random numbers and threads included, on a processor that would like bf16."""
-    monkeypatch.setattr("trainingkit.trainer.setup.session.has_fast_bf16", lambda: True)
+    monkeypatch.setattr("trainingkit.trainer.session.session.has_fast_bf16", lambda: True)
     torch.set_num_threads(3)
     assert attached(None) == plain()
     assert torch.get_num_threads() == 3

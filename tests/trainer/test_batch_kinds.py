@@ -16,8 +16,8 @@ from torch.nn.utils.rnn import pack_sequence
 from transformers import BatchEncoding
 
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.trainer.loop.batch import count_samples, count_tokens, to_device
-from trainingkit.trainer.loop.evaluate import evaluate
+from trainingkit.trainer.batch import count_samples, count_tokens, to_device
+from trainingkit.trainer.evaluate import evaluate
 
 CPU = torch.device("cpu")
 FP32 = ComputePrecision("fp32", CPU)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from trainingkit.trainer.loop.buffers import ModelBuffers
+from trainingkit.trainer.state.buffers import ModelBuffers
 
 
 class Running(nn.Module):

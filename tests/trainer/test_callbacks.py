@@ -22,7 +22,7 @@ from trainingkit.core.records import EvalRecord, LogRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.callbacks import EndStatus, RunContext, StepMetrics
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 INT4 = "all|int4(block=64)"
 LOCAL = f"every(4)|{INT4}"

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from trainingkit.sync.gradients.plain import SingleProcess
-from trainingkit.trainer.loop.update import BETA, LAMBDA, WARM_UP, AdaptiveClipper, Clipper
+from trainingkit.trainer.state.update import BETA, LAMBDA, WARM_UP, AdaptiveClipper, Clipper
 
 
 def gradients(model: nn.Module, *norms: float, scale: float = 1.0) -> None:

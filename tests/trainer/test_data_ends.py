@@ -19,7 +19,7 @@ from trainingkit.core.outcome import read as read_outcomes
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.data_position import ResumableLoader
+from trainingkit.trainer.state.data_position import ResumableLoader
 
 
 def stream(count: int, rank: int) -> Iterator[Any]:

@@ -11,9 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.config.sections import read_balance
-from trainingkit.trainer.balance.dealing import Speed, deal, ideal_step_seconds, step_s
-from trainingkit.trainer.balance.following import WARMUP_STEPS, BatchSplitPolicy, SplitChange
-from trainingkit.trainer.balance.speed import StepTiming
+from trainingkit.trainer.balance.batch_split import Speed, StepTiming, ideal_step_seconds, split_batch, step_s
+from trainingkit.trainer.balance.split_policy import WARMUP_STEPS, BatchSplitPolicy, SplitChange
 
 speeds = st.builds(Speed, sample_s=st.floats(0.001, 1.0), fixed_s=st.floats(0.0, 2.0))
 
@@ -22,7 +21,7 @@ speeds = st.builds(Speed, sample_s=st.floats(0.001, 1.0), fixed_s=st.floats(0.0,
 @given(several=st.lists(speeds, min_size=1, max_size=4), more=st.integers(0, 7))
 def test_no_other_deal_is_done_earlier(several: list[Speed], more: int) -> None:
     samples = len(several) + more
-    found = deal(samples, several)
+    found = split_batch(samples, several)
     assert sum(found) == samples and min(found) >= 1
     others = [counts for counts in itertools.product(range(1, more + 2), repeat=len(several)) if sum(counts) == samples]
     assert step_s(found, several) <= min(step_s(counts, several) for counts in others) * (1 + 1e-9)
@@ -33,7 +32,7 @@ def test_no_other_deal_is_done_earlier(several: list[Speed], more: int) -> None:
 @given(several=st.lists(speeds, min_size=2, max_size=5), samples=st.integers(5, 300), data=st.data())
 def test_memory_limits_hold_where_they_leave_room(several: list[Speed], samples: int, data: st.DataObject) -> None:
     most = data.draw(st.lists(st.integers(1, samples), min_size=len(several), max_size=len(several)))
-    found = deal(samples, several, most)
+    found = split_batch(samples, several, most)
     assert sum(found) == samples and min(found) >= 1
     if sum(most) >= samples:
         assert all(count <= limit for count, limit in zip(found, most, strict=True))
@@ -43,7 +42,7 @@ def test_memory_limits_hold_where_they_leave_room(several: list[Speed], samples:
 @given(several=st.lists(speeds, min_size=2, max_size=4), more=st.integers(0, 5), data=st.data())
 def test_no_other_split_with_idle_ranks_finishes_earlier(several: list[Speed], more: int, data: st.DataObject) -> None:
     samples, optional = len(several) + more, data.draw(st.sets(st.integers(0, len(several) - 1)))
-    found = deal(samples, several, optional=optional)
+    found = split_batch(samples, several, optional=optional)
     assert sum(found) == samples and all(count or rank in optional for rank, count in enumerate(found))
     choices = [range(0 if rank in optional else 1, samples + 1) for rank in range(len(several))]
     others = [counts for counts in itertools.product(*choices) if sum(counts) == samples]

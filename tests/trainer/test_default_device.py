@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ranks import Context, Pool
 from trainingkit import compress
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 
 @pytest.fixture(autouse=True)

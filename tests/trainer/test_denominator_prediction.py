@@ -9,7 +9,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
-from trainingkit.trainer.loop.loss_weights import loss_weight
+from trainingkit.trainer.loss import loss_weight
 
 Batch = dict[str, torch.Tensor]
 SCORES = torch.linspace(-1, 1, 8, requires_grad=True)

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from small_runs import LOADERS, digest
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from trainingkit.trainer.loop.data_position import ResumableLoader
-from trainingkit.trainer.loop.rng import random_state, seed_all, set_random_state
+from trainingkit.trainer.state.data_position import ResumableLoader
+from trainingkit.trainer.state.rng import random_state, seed_all, set_random_state
 
 
 def taken(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]:

@@ -14,11 +14,11 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
-from trainingkit.trainer.export import export_model
-from trainingkit.trainer.loop.evaluate import eval_limit
+from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup import packing_and_fusion
-from trainingkit.trainer.setup.load_model import load_trained
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.trained.export import export_model
+from trainingkit.trainer.trained.load import load_trained
 
 
 class Observer(trainingkit.Callback):

@@ -12,7 +12,7 @@ from ranks import Context, Pool
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.skipped_batches import read_skips
+from trainingkit.trainer.state.skipped_batches import read_skips
 
 
 class Without(Counting):

@@ -10,8 +10,8 @@ import torch
 from ranks import Context, Pool
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort
 from trainingkit.planner.cluster import gpu_named
-from trainingkit.trainer.setup import gpu_cluster
-from trainingkit.trainer.setup.gpu_cluster import RankGpu, describe_cluster
+from trainingkit.trainer.setup import auto_parallel
+from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_cluster
 
 A100, T4 = RankGpu("a", "NVIDIA A100-SXM4-80GB", 80 << 30), RankGpu("b", "Tesla T4", 15 << 30)
 
@@ -30,8 +30,8 @@ def test_an_unknown_gpu_on_any_rank_gives_no_description() -> None:
 
 def measure_on(context: Context, hosts: str) -> tuple[list[RankGpu], list[PairLink]]:
     effort = ProbeEffort(pings=3, most_bytes=1, transfers=1)
-    with mock.patch.multiple(gpu_cluster, host_key=lambda: hosts[context.rank], EFFORT=effort):
-        return gpu_cluster.measure_gpus(context.group, torch.device("cuda", 0))
+    with mock.patch.multiple(auto_parallel, host_key=lambda: hosts[context.rank], EFFORT=effort):
+        return auto_parallel.measure_gpus(context.group, torch.device("cuda", 0))
 
 
 @pytest.mark.gpu

@@ -19,7 +19,7 @@ from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.setup.load_model import evaluate_run
+from trainingkit.trainer.trained.load import evaluate_run
 from trainingkit.trainer.trainer import Trainer
 
 pytestmark = pytest.mark.gpu(2, simulated=True)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from trainingkit.recovery import jsonstate
-from trainingkit.trainer.checkpoint.journal.optimizer_settings import (
+from trainingkit.trainer.checkpoint.optimizer_settings import (
     find_unencoded_setting,
     get_hyperparameters,
     set_hyperparameters,

@@ -24,7 +24,7 @@ from trainingkit.report.rundata import read_run
 from trainingkit.report.steptable import build as step_table
 from trainingkit.trainer.balance.build import ranks_that_may_idle
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.membership.loaders import reshard
+from trainingkit.trainer.membership.changes import reshard
 
 STEPS, RECOVERS, SIZE, ACCUMULATE, LR = 40, 16, 3, 2, 0.3
 SAMPLE_S, SLOWDOWN = 100.0, 30.0

@@ -14,7 +14,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 
 class Died(Exception):

@@ -18,9 +18,9 @@ from ranks import Context, Pool, RankFailed
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.balance import machines
-from trainingkit.trainer.balance.balance import LoadBalancer
-from trainingkit.trainer.balance.dealing import Speed
+from trainingkit.trainer.balance import known_speeds
+from trainingkit.trainer.balance.balancer import LoadBalancer
+from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache, probed_speeds
 from trainingkit.trainer.kit import Kit
 
@@ -69,7 +69,7 @@ def test_a_cache_that_cannot_be_written_or_read_stops_nobody(tmp_path: Path) -> 
 def test_a_cluster_file_is_refused_on_gpus_with_and_without_a_pipeline(tmp_path: Path) -> None:
     session = replace(open_alone(tmp_path), device=torch.device("cuda"))
     with pytest.raises(ConfigError, match="the probe measures only CPUs"):
-        machines.known_speeds(session, "cluster.toml", ["a", "b"], SpeedCache(WORKERS, ""))
+        known_speeds.known_speeds(session, "cluster.toml", ["a", "b"], SpeedCache(WORKERS, ""))
 
 
 @pytest.mark.parametrize(

@@ -22,9 +22,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from trainingkit.trainer.loop.data_position import DataPosition
-from trainingkit.trainer.loop.phases import PhaseClock
-from trainingkit.trainer.loop.rng import random_state, seed_all, set_random_state
+from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.phases import PhaseClock
+from trainingkit.trainer.state.rng import random_state, seed_all, set_random_state
 
 EPOCHS, LENGTH = 3, 4
 STOPS = (1, 3, 4, 6, 8, 11)

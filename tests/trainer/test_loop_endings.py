@@ -28,11 +28,11 @@ from trainingkit.core.records import EvalRecord, EventRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.sync.control import ControlSum, detect_lost_peers
+from trainingkit.trainer.batch import count_tokens, to_device
 from trainingkit.trainer.callbacks.progress import LineProgress, StepSummary, format_evaluation
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.batch import count_tokens, to_device
-from trainingkit.trainer.loop.loss import find_loss
-from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.loss import find_loss
+from trainingkit.trainer.state.control import StopRequest
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +81,7 @@ def test_a_snapshot_tells_what_it_cost_and_where_it_is_known_its_size(tmp_path: 
 def test_the_garbage_collector_leaves_out_what_a_run_needs_and_gets_it_back(
     tmp_path: Path, ends: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trainingkit.trainer.loop.step.WARM_STEPS", 2)
+    monkeypatch.setattr("trainingkit.trainer.loop.loop.WARM_STEPS", 2)
     left_out: list[int] = []
 
     def look(kit: Kit) -> None:

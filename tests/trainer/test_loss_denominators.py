@@ -8,8 +8,8 @@ from torch.nn.functional import cross_entropy
 from trainingkit.data.batch import collate
 from trainingkit.models.masking import MaskInputs
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.trainer.loop.evaluate import evaluate
-from trainingkit.trainer.loop.loss_weights import loss_weight
+from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.loss import loss_weight
 
 CPU = torch.device("cpu")
 LENGTHS = (2, 3, 40, 2, 9, 30)

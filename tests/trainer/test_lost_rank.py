@@ -23,8 +23,8 @@ from trainingkit.core import outcome
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup import lost_rank
-from trainingkit.trainer.setup.lost_rank import LostRankHandler
+from trainingkit.trainer.session import liveness
+from trainingkit.trainer.session.liveness import LostRankHandler
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -96,7 +96,7 @@ def test_the_loss_of_a_peer_does_not_replace_a_rank_s_own_failure(tmp_path: Path
 
 
 def hangs_in_abort(_context: Context, run: RunFolder) -> None:
-    with mock.patch.object(lost_rank, "abort_collectives", lambda _device: threading.Event().wait()):
+    with mock.patch.object(liveness, "abort_collectives", lambda _device: threading.Event().wait()):
         LostRankHandler(run, 0, torch.device("cpu"), deadline_s=0.01)(1)
 
 

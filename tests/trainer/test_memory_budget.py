@@ -20,11 +20,9 @@ from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.sync.local_steps.fragment import Fragment
-from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
+from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.memory.block import Block
-from trainingkit.trainer.memory.budget import CHOOSE_STEP, USABLE_FRACTION
-from trainingkit.trainer.memory.knapsack import CELLS, blocks_to_keep
+from trainingkit.trainer.memory.budget import CELLS, CHOOSE_STEP, USABLE_FRACTION, MeasuredBlock, blocks_to_keep
 
 WIDTH, BLOCKS, ROWS = 32, 5, 2_000
 
@@ -269,7 +267,7 @@ class OwnGenerator(Wide):
 def test_a_block_that_is_another_the_second_time_keeps_its_activations() -> None:
     for kind, gradients_match in ((Wide, True), (Counts, True), (OwnGenerator, False)):
         module = kind()
-        block = Block(module)
+        block = MeasuredBlock(module)
         module(torch.randn(64, WIDTH, requires_grad=True)).sum().backward()
         assert block.gradients_match is gradients_match, kind
         assert block.bytes >= 64 * 4 * WIDTH * 4, "four of its results"

@@ -17,11 +17,10 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
 from trainingkit.optim.small_states import small_states
 from trainingkit.optim.state_bytes import room
+from trainingkit.trainer.memory.accounting import EXCHANGE, PARAMETERS, STATES, MemoryAccounting, find_remedies
 from trainingkit.trainer.memory.allocations import ACTIVATIONS, AllocationTracer
-from trainingkit.trainer.memory.held import MemoryAccounting
-from trainingkit.trainer.memory.large_embeddings import before_large_gradients
+from trainingkit.trainer.memory.budget import before_large_gradients
 from trainingkit.trainer.memory.predict import FAKE_TENSOR_METHOD, Prediction, predict
-from trainingkit.trainer.memory.remedies import EXCHANGE, PARAMETERS, STATES, find_remedies
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
 
 SMALL = ("model.layers=2", "model.hidden=64", "model.feed_forward=96", "data.seq_len=64", "precision.compute='fp32'")
@@ -234,7 +233,7 @@ def test_a_rank_holds_its_own_part_of_a_sharded_model(pool: Pool) -> None:
 
 
 def test_restored_states_are_not_the_process_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trainingkit.trainer.memory.held.process_bytes", lambda: {"VmRSS": 10**9})
+    monkeypatch.setattr("trainingkit.trainer.memory.accounting.process_bytes", lambda: {"VmRSS": 10**9})
     model = torch.nn.Linear(2048, 2048)
     optimizer = torch.optim.AdamW(model.parameters())
     model(torch.ones(1, 2048)).sum().backward()

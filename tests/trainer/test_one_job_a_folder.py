@@ -18,8 +18,8 @@ from trainingkit.core import outcome
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup import session
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.session import session
+from trainingkit.trainer.session.session import open_session
 
 RANK = """
 import sys

@@ -14,7 +14,7 @@ from ranks import Pool
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.setup.load_model import load_trained
+from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
 
 TINY = Path(__file__).with_name("tiny.toml")

@@ -11,7 +11,7 @@ import torch
 import trainingkit as tk
 from trainingkit.cluster.rendezvous import leave
 from trainingkit.core.errors import ConfigError
-from trainingkit.trainer.setup import session
+from trainingkit.trainer.session import session
 
 TINY = Path(__file__).with_name("tiny.toml")
 

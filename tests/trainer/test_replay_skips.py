@@ -13,7 +13,7 @@ from small_runs import Counting, Net, config, events, loss_fn, open_alone
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.skipped_batches import (
+from trainingkit.trainer.state.skipped_batches import (
     BatchSkipper,
     Span,
     read_skips,

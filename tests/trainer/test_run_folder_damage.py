@@ -24,7 +24,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots, SnapshotStatus, load_new, manifest, newest_good
 from trainingkit.recovery.journal import JournalWriter, scan, slots
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.state.rng import seed_all
 
 CORRUPTIONS = 200
 RANKS = 2

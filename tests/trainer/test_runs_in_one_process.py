@@ -13,7 +13,7 @@ from torch import nn
 import trainingkit as tk
 from ranks.context import Context
 from support.ports import reserve_port
-from trainingkit.trainer.setup import session
+from trainingkit.trainer.session import session
 
 
 def open_kit(folder: Path, seed: int) -> Any:

@@ -17,7 +17,7 @@ from trainingkit import Callback
 from trainingkit.core.errors import StepError
 from trainingkit.trainer.callbacks import RunContext
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 GROUPS = ("group", "control_group", "snapshot_group")
 INT4 = "all|int4(block=64)"

@@ -22,7 +22,7 @@ from trainingkit.recovery.pretrained import load_weights, mark_pretrained
 from trainingkit.recovery.reading import best_snapshot
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.state.rng import seed_all
 
 STEPS = 10
 LOCAL_STEPS = f"every(3)|{INT4}"

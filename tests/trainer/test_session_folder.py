@@ -14,7 +14,7 @@ from trainingkit.core import outcome
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer import trainer
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.session.session import open_session
 from trainingkit.trainer.trainer import FitResult
 
 TINY = Path(__file__).with_name("tiny.toml")

@@ -13,10 +13,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 from ranks import Context, Pool
 from support.tensor_meter import TensorMeter
 from trainingkit.data.loader import Loader
-from trainingkit.trainer.balance.balance import LOADERS_DIFFER, LoadBalancer
-from trainingkit.trainer.balance.following import BatchSplitPolicy
+from trainingkit.trainer.balance.balancer import BUDGET_WARMUP_STEPS, LOADERS_DIFFER, LoadBalancer, MemoryHeadroom
 from trainingkit.trainer.balance.known_speeds import SpeedCache
-from trainingkit.trainer.balance.memory import BUDGETED, Memory
+from trainingkit.trainer.balance.split_policy import BatchSplitPolicy
 
 CPU = torch.device("cpu")
 SAMPLE_BYTES = 4 << 20
@@ -24,16 +23,16 @@ SAMPLE_BYTES = 4 << 20
 
 def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Eight samples are held, and the budget is for twelve: a fifth of the rest stays free."""
-    meter, module = TensorMeter(), Memory.__module__
+    meter, module = TensorMeter(), MemoryHeadroom.__module__
     monkeypatch.setattr(f"{module}.peak_bytes", meter.peak_bytes)
     monkeypatch.setattr(f"{module}.process_bytes", lambda: {"VmRSS": meter.live_bytes()})
-    memory = Memory(CPU, budget=13 * SAMPLE_BYTES)
+    memory = MemoryHeadroom(CPU, budget=13 * SAMPLE_BYTES)
     with meter:
         _model = torch.ones(SAMPLE_BYTES, dtype=torch.uint8)
         memory.begin()
         held = torch.ones(8 * SAMPLE_BYTES, dtype=torch.uint8)
-    most = [memory.max_batch_size(8) for _ in range(BUDGETED + 1)]
-    assert most == [*[8] * BUDGETED, 11]
+    most = [memory.max_batch_size(8) for _ in range(BUDGET_WARMUP_STEPS + 1)]
+    assert most == [*[8] * BUDGET_WARMUP_STEPS, 11]
     del held
     meter.reset_peak()  # as a budget does between two looks
     assert memory.max_batch_size(8) == most[-1]

@@ -16,7 +16,7 @@ from ranks import Context, Pool
 from support.tensor_meter import allocator_peak
 from trainingkit.core.errors import ConfigError
 from trainingkit.recovery import store
-from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
+from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.kit import Kit
 
 LAYERS, WIDTH = 12, 128

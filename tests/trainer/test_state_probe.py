@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from trainingkit.trainer.checkpoint.journal.optimizer_settings import OPTIMIZER, PARAMETERS, probe
+from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe
 
 
 def stepped(seed: int = 0, count: int = 3) -> torch.optim.AdamW:

@@ -6,8 +6,8 @@ import torch.distributed as dist
 
 from ranks import Context, Pool
 from trainingkit.precision.scaler import LossScaler
-from trainingkit.trainer.loop.control import Collectives
-from trainingkit.trainer.loop.state import StepHistory
+from trainingkit.trainer.state.control import Collectives
+from trainingkit.trainer.state.train_state import StepHistory
 
 
 def apart(context: Context) -> list[float]:

@@ -13,9 +13,9 @@ from small_runs import Net, batches, config, loss_fn, losses, open_alone, starts
 
 from ranks.cli import Finished, orphans, start_cli
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.ending import script_exit_code
-from trainingkit.trainer.loop.state import REPARTITION
-from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.loop.loop import script_exit_code
+from trainingkit.trainer.state.control import StopRequest
+from trainingkit.trainer.state.train_state import REPARTITION
 
 STEPS = 6
 

@@ -24,7 +24,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning import choose
-from trainingkit.trainer.tuning.compiled_forward import CompiledForward
+from trainingkit.trainer.tuning.compiling import CompiledForward
 from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 from trainingkit.trainer.tuning.kinds import threads as thread_choice

@@ -24,7 +24,7 @@ from support.process_state import wait_until_blocked
 from trainingkit.core.records import PHASES, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.phases import GradientClock, PhaseClock
+from trainingkit.trainer.state.phases import GradientClock, PhaseClock
 
 SLOW_S = 1000.0
 SLOW_STEP = 3

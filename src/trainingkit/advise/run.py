@@ -45,8 +45,8 @@ from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
 from trainingkit.sync.gradients.plain import wrap
-from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.state.rng import seed_all
 
 JOIN_S, TIMEOUT_S = 120.0, 300.0
 BATCHES = 4

@@ -24,7 +24,7 @@ from trainingkit.precision.compute import forward_context
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.hooks import register_bucket_hook
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.trainer.loop.loss import call_model, find_loss
+from trainingkit.trainer.loss import call_model, find_loss
 
 WARM_STEPS = 3
 """Untimed steps. DDP rebuilds its buckets during the first two."""

@@ -43,8 +43,8 @@ from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.precision.compute import ComputePrecision, choose_compute, forward_context
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.sync.section import DEFAULT_CODEC
-from trainingkit.trainer.loop.evaluate import evaluate
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.state.rng import seed_all
 
 PEAK_LR = 1e-3
 WARMUP_STEPS = 10

@@ -9,10 +9,10 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.loss import call_model
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
-from trainingkit.trainer.loop.rng import seed_all
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.loss import call_model
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.rng import seed_all
 
 STEPS = 1_000_000
 """A value for `run.steps` that no benchmark reaches."""

@@ -17,7 +17,7 @@ from cyclopts import Parameter
 if TYPE_CHECKING:
     import torch
 
-    from trainingkit.trainer.text_sample import Message, TextModel
+    from trainingkit.trainer.trained.generate import Message, TextModel
 
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """Characters that control a terminal or reorder its text."""
@@ -88,15 +88,15 @@ def chat(
     is_run = _is_run(model, selects_snapshot=step is not None or best)
     import torch
 
-    from trainingkit.trainer import text_sample
-    from trainingkit.trainer.setup.load_model import load_trained
+    from trainingkit.trainer.trained import generate
+    from trainingkit.trainer.trained.load import load_trained
 
     def load(device: torch.device) -> dict[str, TextModel]:
         if is_run:
-            tuned = text_sample.from_run(load_trained(model, step=step, best=best, device=device))
+            tuned = generate.from_run(load_trained(model, step=step, best=best, device=device))
         else:
-            tuned = text_sample.from_folder(str(model), device, base=base)
-        return {"tuned": tuned, "base": text_sample.base_of(tuned, base)} if compare or base else {"": tuned}
+            tuned = generate.from_folder(str(model), device, base=base)
+        return {"tuned": tuned, "base": generate.base_of(tuned, base)} if compare or base else {"": tuned}
 
     models, chosen = None, _choose_device(device)
     with contextlib.suppress(*([torch.OutOfMemoryError] if device == "auto" and chosen.type != "cpu" else [])):

@@ -42,7 +42,7 @@ def evaluate(
     """
     from trainingkit.cli.options import run_folder
     from trainingkit.core.errors import ConfigError
-    from trainingkit.trainer.setup.load_model import evaluate_run
+    from trainingkit.trainer.trained.load import evaluate_run
 
     if samples is not None and samples < 1:
         raise ConfigError(

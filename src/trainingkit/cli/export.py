@@ -70,9 +70,9 @@ def export(
         raise ConfigError("`--public` needs a repository.", field="--public", next_step="Add --push-to-hub NAME.")
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
     from trainingkit.models.gguf import find_llama_cpp, write_gguf
-    from trainingkit.trainer.export import export_model
-    from trainingkit.trainer.publish import create_repository, upload, withheld_files
-    from trainingkit.trainer.setup.load_model import load_trained
+    from trainingkit.trainer.trained.export import export_model
+    from trainingkit.trainer.trained.load import load_trained
+    from trainingkit.trainer.trained.publish import create_repository, upload, withheld_files
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
     target = output or root / "export"

@@ -26,7 +26,7 @@ def command_after_training(run: RunFolder) -> str:
 
     For a model that generates text, a second line names the command that chats with it.
     """
-    from trainingkit.trainer.setup.preprocessing import saved_data_info
+    from trainingkit.trainer.setup.open_data import saved_data_info
 
     recipe, folder = toml.read(run.recipe) if run.recipe.is_file() else {}, shlex.quote(short_path(run.root))
     if recipe.get("model", {}).get("kind") == "python":

@@ -43,8 +43,7 @@ def bind_inputs(
     if run_path is not None:
         run = RunFolder.existing(user_path(run_path))
         from trainingkit.config.recipe import as_saved, load_run_recipe
-        from trainingkit.trainer.setup.calibration import observe_run
-        from trainingkit.trainer.setup.planning import trainer_stack
+        from trainingkit.trainer.setup.planning import observe_run, trainer_stack
 
         observed = observe_run(run, stack)
         resolved_cluster = calibrate(observed, resolved_cluster)

@@ -20,7 +20,7 @@ from trainingkit.core.units import format_bytes
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder
     from trainingkit.recovery.journal import RecoveryPoint, Rollback, Scan, Survey
-    from trainingkit.trainer.loop.skipped_batches import Span
+    from trainingkit.trainer.state.skipped_batches import Span
 
 
 def recover(
@@ -92,7 +92,7 @@ def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
 
 def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
     from trainingkit.recovery.journal import survey
-    from trainingkit.trainer.loop.skipped_batches import read_skips
+    from trainingkit.trainer.state.skipped_batches import read_skips
 
     inventory = survey(folder)
     print_survey(inventory, folder)
@@ -105,7 +105,7 @@ def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
 
 
 def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None:
-    from trainingkit.trainer.loop.skipped_batches import read_skips, write_skips
+    from trainingkit.trainer.state.skipped_batches import read_skips, write_skips
 
     before = read_skips(folder)
     skips = Skips.at(step, before, spans)
@@ -164,7 +164,7 @@ class Skips:
     @staticmethod
     def at(step: int, before: Sequence[Span], asked: Sequence[Span]) -> Skips:
         """Combine the existing ranges `before` with the new ones for a rollback to `step`."""
-        from trainingkit.trainer.loop.skipped_batches import merge_spans, to_original_spans, to_relative_spans
+        from trainingkit.trainer.state.skipped_batches import merge_spans, to_original_spans, to_relative_spans
 
         kept = tuple(span for span in before if span[0] <= step)
         later = to_original_spans(span for span in before if span[0] > step)

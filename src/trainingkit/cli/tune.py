@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
     from trainingkit.core.runfolder import RunFolder
 
-WORKER = "trainingkit.trainer.tuning.worker"
+WORKER = "trainingkit.trainer.tune_worker"
 COMPILER_S = 5.0
 
 

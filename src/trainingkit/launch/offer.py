@@ -28,7 +28,7 @@ from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
-from trainingkit.trainer.setup.agreement import settings_fingerprint
+from trainingkit.trainer.session.agreement import settings_fingerprint
 
 _NEVER_TAKEN = ("workers", "trackers")
 _KEPT_ON_RESUME = (

@@ -30,7 +30,7 @@ class MemoryKills:
         if verdict.rank not in crashed or "SIGKILL" not in crashed[verdict.rank] or kills.count <= self._before.count:
             return verdict
         from trainingkit.core.units import format_bytes
-        from trainingkit.trainer.memory.remedies import advice, find_remedies
+        from trainingkit.trainer.memory.accounting import find_remedies, format_remedies
 
         certain = f"Rank {verdict.rank} ran out of memory: the kernel has killed it."
         probable = f"{verdict.message} It probably ran out of memory: the kernel has killed a process for that."
@@ -41,14 +41,16 @@ class MemoryKills:
             field="memory",
             found=f"{parts}, in about {format_bytes(self._room)}",
             expected="a total within one worker's share of the machine's memory or the job's limit",
-            next_step=advice(find_remedies(held, self._recipe, ranks=self._recipe.workers, blocks=self._blocks())),
+            next_step=format_remedies(
+                find_remedies(held, self._recipe, ranks=self._recipe.workers, blocks=self._blocks())
+            ),
         )
         return Verdict(verdict.exit_code, verdict.status, str(error), verdict.rank, verdict.step, advised=True)
 
     def _estimate_memory(self, rank: int) -> dict[str, int]:
         """Estimate a rank's memory by category from its latest timeline, or else from the parameter count."""
         from trainingkit.cluster.worker_memory import PROCESS_BYTES
-        from trainingkit.trainer.memory.remedies import PROCESS
+        from trainingkit.trainer.memory.accounting import PROCESS
 
         seen = timeline.read(self._run.timeline(rank))
         if seen is not None and seen.memory:

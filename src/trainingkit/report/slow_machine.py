@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from trainingkit.core.records import StepRecord
 from trainingkit.core.units import format_seconds
 from trainingkit.report.rundata import RankData
-from trainingkit.trainer.balance.dealing import Speed, ideal_step_seconds
-from trainingkit.trainer.balance.speed import KINDS
+from trainingkit.trainer.balance.batch_split import SCALING_PHASES, Speed, ideal_step_seconds
 
 RECENT_STEPS = 50
 """Only this many recent steps are used, because speeds and batch sizes may have changed earlier."""
@@ -71,7 +70,7 @@ def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     if not all(tokens):
         return None  # ranks within one model-parallel replica do not all count tokens
     phase_seconds = [
-        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in KINDS] for each in steps
+        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in SCALING_PHASES] for each in steps
     ]
     if not all(sum(seconds) > 0 for seconds in phase_seconds):
         return None
@@ -91,7 +90,7 @@ def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     excess_s = [
         phase_seconds[slowest][kind] / tokens[slowest]
         - statistics.median(phase_seconds[o][kind] / tokens[o] for o in others)
-        for kind in range(len(KINDS))
+        for kind in range(len(SCALING_PHASES))
     ]
     step_s = statistics.median(step.step_s for step in steps[slowest])
     own_s = max(speed.seconds(round(count)) for speed, count in zip(speeds, tokens, strict=True))
@@ -99,10 +98,10 @@ def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     better = [typical if index == slowest else speed for index, speed in enumerate(speeds)]
     exchange_s = max(0.0, step_s - own_s)
     balanced_s, better_s = (exchange_s + ideal_step_seconds(total_tokens, each) for each in (speeds, better))
-    phase = KINDS[excess_s.index(max(excess_s))]
+    phase = SCALING_PHASES[excess_s.index(max(excess_s))]
     return SlowMachine(ranks[slowest].rank, ranks[slowest].host, phase, times, step_s, balanced_s, better_s)
 
 
 def _fixed_s(step: StepRecord) -> float:
     """Return the part of a rank's step time that does not depend on the batch size."""
-    return max(0.0, step.step_s - sum(step.phases.get(phase, 0.0) for phase in (*KINDS, "stall", "wire")))
+    return max(0.0, step.step_s - sum(step.phases.get(phase, 0.0) for phase in (*SCALING_PHASES, "stall", "wire")))

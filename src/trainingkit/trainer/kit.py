@@ -31,31 +31,29 @@ from trainingkit.core.stateful import Stateful
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
-from trainingkit.trainer.callbacks.notices import report_start, watch_compression
 from trainingkit.trainer.callbacks.progress import Progress
-from trainingkit.trainer.callbacks.recorder import start_record
-from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
-from trainingkit.trainer.loop.control import Collectives
-from trainingkit.trainer.loop.ending import (
+from trainingkit.trainer.callbacks.recording import start_record
+from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.loop.build import agree_on_muon_form, build_state, builtin_callbacks
+from trainingkit.trainer.loop.loop import (
+    StepRunner,
     drop_partial_step,
     end_after_error,
     end_normally,
     is_plain_exit,
     script_exit_code,
 )
-from trainingkit.trainer.loop.evaluate import evaluate
-from trainingkit.trainer.loop.loss import LossFn, call_model
-from trainingkit.trainer.loop.lr_schedule import LrSchedule, PlateauSchedule
-from trainingkit.trainer.loop.skipped_batches import BatchSkipper, read_skips
-from trainingkit.trainer.loop.step import StepRunner
-from trainingkit.trainer.loop.stop_request import StopRequest
+from trainingkit.trainer.loop.notices import report_start, watch_compression
+from trainingkit.trainer.loop.runtime import Runtime
+from trainingkit.trainer.loss import LossFn, call_model
 from trainingkit.trainer.membership.changes import MembershipChanges
+from trainingkit.trainer.memory.accounting import MemoryAccounting
 from trainingkit.trainer.memory.budget import EVALUATION, make_budget
-from trainingkit.trainer.memory.held import MemoryAccounting
-from trainingkit.trainer.setup.build import build_state, builtin_callbacks
-from trainingkit.trainer.setup.muon_form import agree_on_muon_form
-from trainingkit.trainer.setup.runtime import Runtime
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.control import Collectives, StopRequest
+from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
+from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 
 T = TypeVar("T")
 

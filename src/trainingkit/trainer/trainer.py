@@ -26,27 +26,22 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.models.summary import describe_model
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
-from trainingkit.trainer.callbacks.base import Callback
+from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
-from trainingkit.trainer.callbacks.early_stopping import EarlyStopping
+from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.evaluate import eval_limit
-from trainingkit.trainer.loop.loss import call_model
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
-from trainingkit.trainer.loop.rng import seed_all
-from trainingkit.trainer.loop.stop_request import StopRequest
-from trainingkit.trainer.memory.budget import begin_loading
-from trainingkit.trainer.memory.large_embeddings import before_large_gradients
-from trainingkit.trainer.setup.agreement import check_ranks_agree, inputs_fingerprint
+from trainingkit.trainer.loop.build import make_sync
+from trainingkit.trainer.loss import call_model
+from trainingkit.trainer.memory.budget import before_large_gradients, begin_loading
+from trainingkit.trainer.session.agreement import check_ranks_agree, inputs_fingerprint
+from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.auto_parallel import choose_layout
-from trainingkit.trainer.setup.build import make_sync
 from trainingkit.trainer.setup.epochs import with_total_steps
-from trainingkit.trainer.setup.load_model import build_initial_model, ineffective_settings
-from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.prepare_model import prepare_model
-from trainingkit.trainer.setup.preprocessing import save_preprocessing
-from trainingkit.trainer.setup.session import Session, open_session
-from trainingkit.trainer.tuning.run_tuner import make_tuner, summary
+from trainingkit.trainer.setup.open_data import open_data, save_preprocessing
+from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings, prepare_model
+from trainingkit.trainer.state.control import StopRequest
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.rng import seed_all
 from trainingkit.tuning import Winner
 
 
@@ -213,7 +208,7 @@ class Trainer:
             kit.event("finetuning", finetuning)
         for note in ineffective:
             kit.event("compatibility", note)
-        tuned = summary(session.tuner) if session.rank == 0 else None
+        tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
         if tuned is not None:
             kit.event("tuning", tuned)
         return kit, corpus

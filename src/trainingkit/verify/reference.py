@@ -22,10 +22,9 @@ from trainingkit.core.errors import TrainingKitError
 from trainingkit.data.batch import Batch, gather
 from trainingkit.data.order import SampleOrder
 from trainingkit.models.quantization import round_to_4bit
-from trainingkit.trainer.loop.loss import find_loss
-from trainingkit.trainer.loop.loss_weights import loss_weight
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.state.rng import seed_all
 from trainingkit.verify.result import CannotVerify
 from trainingkit.verify.trace import Tensors
 

@@ -26,7 +26,7 @@ from trainingkit.models import MODELS
 from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import trainable_elements
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.state.rng import seed_all
 
 WARM_STEPS = 3
 BATCHES = 4

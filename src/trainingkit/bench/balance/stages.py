@@ -30,7 +30,7 @@ from trainingkit.core.section import Section, check
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.launch.jobfolder import JobFolder, job_folder
 from trainingkit.parallel.stage_partition import StagePartition
-from trainingkit.trainer.balance.stage_speeds import CHOICE
+from trainingkit.trainer.balance.stages import SPEEDS_CHOICE
 
 SPEEDS = (2.0, 1.0)
 MOST_OF_A_CORE = 0.9
@@ -118,7 +118,7 @@ def measure(spec: StageSpec, folder: JobFolder) -> None:
                 folder.report(part="measuring stage speeds", done=step / MOST_MEASURING)
             equal.step()
             rows = decisions.read(session.run.decisions)
-            speeds = next((row["value"] for row in rows if row.get("choice") == CHOICE), [])
+            speeds = next((row["value"] for row in rows if row.get("choice") == SPEEDS_CHOICE), [])
             if max_over_ranks(group, float(bool(speeds)))[0]:
                 break
         speeds = [

@@ -32,8 +32,8 @@ from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.trainer.loop.step import WARM_STEPS
-from trainingkit.trainer.setup.session import Session, open_session
+from trainingkit.trainer.loop.loop import WARM_STEPS
+from trainingkit.trainer.session.session import Session, open_session
 
 ALONE_S = 4.0
 """The minimum time for measuring a worker on its own."""

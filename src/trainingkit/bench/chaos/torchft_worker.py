@@ -28,8 +28,8 @@ from trainingkit.core.records import RecordWriter, StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
 from trainingkit.netlab.plan import DEVICE
-from trainingkit.trainer.loop.loss import call_model, find_loss
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.trainer.loss import call_model, find_loss
+from trainingkit.trainer.state.rng import seed_all
 
 STORE_PORT, LIGHTHOUSE_PORT = 29500, 29510
 HEARTBEAT_MS, JOIN_MS = 1000, 5000

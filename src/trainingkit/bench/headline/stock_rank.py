@@ -18,8 +18,8 @@ from trainingkit.bench.timetoloss.curve import STOPPED_S
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.trainer.loop.rng import seed_all
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.state.rng import seed_all
 
 EVAL_BATCH = 4
 ALONE = "one-host"

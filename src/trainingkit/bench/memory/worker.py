@@ -28,7 +28,7 @@ from trainingkit.parallel.blocks import count_parameters
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.memory.budget import MemoryBudget
 from trainingkit.trainer.memory.predict import predict
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.session.session import open_session
 from trainingkit.trainer.trainer import Trainer
 
 CPU = torch.device("cpu")

@@ -23,8 +23,7 @@ from trainingkit.planner.alternatives import CODEC, EVERY, FASTEST_ALONE, LORA_R
 from trainingkit.planner.launch import as_overrides, recipe_settings
 from trainingkit.planner.layout import Layout
 from trainingkit.sync.auto.levels import Level
-from trainingkit.trainer.setup.calibration import MIN_STEPS, WARMUP_STEPS, observe_run
-from trainingkit.trainer.setup.planning import recipe_job
+from trainingkit.trainer.setup.planning import MIN_STEPS, WARMUP_STEPS, observe_run, recipe_job
 
 HOSTS, SAMPLES = 2, 32
 MODEL = {"layers": 4, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4}

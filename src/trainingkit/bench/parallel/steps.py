@@ -11,7 +11,7 @@ from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.config.recipe import Recipe
 from trainingkit.data.batch import eval_batches
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.loss import call_model
+from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.trainer import Trainer
 
 

@@ -25,7 +25,7 @@ from torch.nn.functional import cross_entropy
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.session.session import open_session
 
 FEATURES, WIDTH, CLASSES, BATCH = 16, 64, 4, 32
 CLEAN, GRADIENT, VALUES, NOTHING = "clean", "gradient", "values", "nan"

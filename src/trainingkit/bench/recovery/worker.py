@@ -26,8 +26,8 @@ from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.session.session import open_session
 
 COPIES = 2
 KINDS = 3

@@ -16,9 +16,9 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.loss import call_model, find_loss
-from trainingkit.trainer.loop.rng import seed_all
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.loss import call_model, find_loss
+from trainingkit.trainer.session.session import open_session
+from trainingkit.trainer.state.rng import seed_all
 
 PLAIN, TWIN, KIT = "plain loop", "plain loop again", "kit.step"
 TARGET_STEP_S = 0.030

@@ -21,10 +21,10 @@ from trainingkit.core.status import Pace
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.loss import call_model
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
-from trainingkit.trainer.loop.rng import seed_all
-from trainingkit.trainer.setup.session import open_session
+from trainingkit.trainer.loss import call_model
+from trainingkit.trainer.session.session import open_session
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.rng import seed_all
 
 FP32, AGAIN, SMALL = "fp32", "fp32_again", "8bit"
 STATES = (FP32, AGAIN, SMALL)

@@ -45,7 +45,7 @@ def _memory(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: 
 def show(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> int:
     """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
     from trainingkit.config.recipe import resolved_text
-    from trainingkit.trainer.setup.session import RUNS
+    from trainingkit.trainer.session.session import RUNS
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one

@@ -33,7 +33,7 @@ from trainingkit.launch.offer import Offer
 from trainingkit.launch.supervisor import Attempt, judge_launch, launch_workers, report_restart, stopped_by_signal
 from trainingkit.launch.verdicts import MemoryKills
 from trainingkit.recovery.journal.rollback import read_history
-from trainingkit.trainer.setup.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
+from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
 
 @dataclass(frozen=True)

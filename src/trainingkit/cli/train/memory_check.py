@@ -31,9 +31,9 @@ class MinimumMemory(NamedTuple):
 
 def minimum_memory(recipe: Recipe, info: DataInfo, *, hosts: int = 1) -> list[MinimumMemory]:
     """Return the bounds for each pipeline position. `parallel = "auto"` is assumed to shard over all ranks."""
-    from trainingkit.trainer.memory.fake_tensors import build_on_meta
+    from trainingkit.trainer.memory.accounting import EXCHANGE
     from trainingkit.trainer.memory.footprint import footprints, lower_bound
-    from trainingkit.trainer.memory.remedies import EXCHANGE
+    from trainingkit.trainer.memory.traced_run import build_on_meta
 
     section, ranks = recipe.parallel, recipe.workers * hosts
     replicas = section.replicate or max(1, ranks // (section.shard * section.tensor * section.pipeline))

@@ -191,8 +191,8 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
     if not prompt:
         return
     yield "Sample from the trained model:"
-    from trainingkit.trainer.setup.load_model import load_trained
-    from trainingkit.trainer.text_sample import generate_sample
+    from trainingkit.trainer.trained.generate import generate_sample
+    from trainingkit.trainer.trained.load import load_trained
 
     try:
         _check_memory(run)

@@ -16,17 +16,15 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_bytes
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.trainer.balance.balance import LoadBalancer
-from trainingkit.trainer.balance.following import SplitChange
-from trainingkit.trainer.balance.known_speeds import SpeedCache, name_workers
-from trainingkit.trainer.balance.machines import gather_rank_hardware, known_speeds
-from trainingkit.trainer.balance.memory import Memory
-from trainingkit.trainer.balance.stages import StageBalance
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
+from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
+from trainingkit.trainer.balance.split_policy import SplitChange
+from trainingkit.trainer.balance.stages import StageBalancer
+from trainingkit.trainer.session.session import Session
 
-CHOICE = "balance"
+SPLIT_CHOICE = "balance"
 """Key in `decisions.jsonl` of the per-rank micro-batch sizes."""
-BLOCKS = "blocks by stage"
+PARTITION_CHOICE = "blocks by stage"
 
 
 def make_balance(
@@ -64,7 +62,7 @@ def make_balance(
     places = gather_rank_hardware(session)
     hosts = [host for host, _ in places]
     budget = parse_bytes(config.memory.budget, field="memory.budget") if config.memory.budget is not None else None
-    memory = Memory(session.device, sharing=hosts.count(hosts[session.rank]), budget=budget)
+    memory = MemoryHeadroom(session.device, sharing=hosts.count(hosts[session.rank]), budget=budget)
     free = on_all_ranks(session.snapshot_group, memory.free_bytes, doing="comparing memory")
     earlier = SpeedCache(name_workers(places), _workload_hash(config), free)
     known = known_speeds(session, setting, hosts, earlier)
@@ -121,9 +119,11 @@ def _pipeline_balance(
     if session.rank == 0:
         with session.run.written():
             reason = explain_partition(cut, setting)
-            decisions.record(session.run.decisions, step=0, choice=BLOCKS, value=list(cut.blocks), reason=reason)
+            decisions.record(
+                session.run.decisions, step=0, choice=PARTITION_CHOICE, value=list(cut.blocks), reason=reason
+            )
     if is_adaptive_split(setting) and cut.known:
-        return StageBalance(session, cut, places=gather_rank_hardware(session), notify=notify)
+        return StageBalancer(session, cut, places=gather_rank_hardware(session), notify=notify)
     return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
 
 
@@ -135,12 +135,12 @@ def explain_partition(cut: StagePartition, setting: str | Sequence[float]) -> st
     return f"equalizes stage times, using the speeds {speeds}"
 
 
-def report_move(session: Session, move: SplitChange, step: int) -> str:
+def record_split(session: Session, move: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
     if session.rank == 0:
         with session.run.written():
             decisions.record(
-                session.run.decisions, step=step, choice=CHOICE, value=list(move.counts), reason=move.reason
+                session.run.decisions, step=step, choice=SPLIT_CHOICE, value=list(move.counts), reason=move.reason
             )
     least, most = min(move.counts), max(move.counts)
     shares = ", ".join(map(str, move.counts)) if len(move.counts) <= 16 else f"{least} to {most} each"

@@ -91,7 +91,7 @@ class _UnequalLoader(DataLoader[Any]):
 
     def __iter__(self) -> Any:
         """Iterate over one epoch. After a rewind, loader workers restart with the same seeds."""
-        seeds = _seeds(self.generator)
+        seeds = _seed_state(self.generator)
         self.batch_sampler.begin()
         return self._walk(super().__iter__(), seeds)
 
@@ -106,19 +106,19 @@ class _UnequalLoader(DataLoader[Any]):
                     break
             del walk  # Shuts down the loader's worker processes.
             if own.rewound:
-                now = _seeds(self.generator)
-                _set_seeds(self.generator, seeds)
+                now = _seed_state(self.generator)
+                _set_seed_state(self.generator, seeds)
                 own.rewound = False
                 batches = super().__iter__()
-                _set_seeds(self.generator, now)
+                _set_seed_state(self.generator, now)
 
 
-def _seeds(generator: torch.Generator | None) -> torch.Tensor:
+def _seed_state(generator: torch.Generator | None) -> torch.Tensor:
     """Return the state of the generator from which a DataLoader seeds its workers."""
     return torch.get_rng_state() if generator is None else generator.get_state()
 
 
-def _set_seeds(generator: torch.Generator | None, state: torch.Tensor) -> None:
+def _set_seed_state(generator: torch.Generator | None, state: torch.Tensor) -> None:
     torch.set_rng_state(state) if generator is None else generator.set_state(state)
 
 

@@ -16,12 +16,12 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.journal import MARK
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.checkpoint.checkpointing import Checkpointer
-from trainingkit.trainer.checkpoint.extra_state import TENSORS
-from trainingkit.trainer.checkpoint.journal.recording import JournalRecorder
-from trainingkit.trainer.checkpoint.journal.replay import ReplayResult
-from trainingkit.trainer.loop.buffers import ModelBuffers
-from trainingkit.trainer.loop.step_result import StepResult
+from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
+from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.checkpoint.replay import ReplayResult
+from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.step_result import StepResult
+from trainingkit.trainer.state.train_state import TENSORS
 
 
 class SaveCoordinator:

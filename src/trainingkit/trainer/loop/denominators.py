@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import torch
 
 from trainingkit.device import HostCopy
-from trainingkit.trainer.loop.batch import IGNORED, count_targets, fields, find_labels, first_tensor
-from trainingkit.trainer.loop.loss_weights import find_cross_entropy
+from trainingkit.trainer.batch import IGNORED, count_targets, fields, find_labels, first_tensor
+from trainingkit.trainer.loss import find_cross_entropy
 
 CALIBRATION_BATCHES = 3
 

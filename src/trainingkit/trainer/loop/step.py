@@ -1,233 +1,384 @@
-"""One training step, in order.
+"""The tensor work of an optimizer step. `trainer/loop/loop.py` calls it in this order:
 
-1. `StepEngine` runs forward and backward for each micro-batch. The last backward exchanges the gradients
-   (`sync/gradients/bucket_exchange.py`) while the control all-reduce (`control.py`) is in flight.
-2. The guards (`guards/`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
-3. The engine applies the update, or restores the state from before the step.
-4. Once per step: requests, callbacks, adaptation (batch shares, formats, memory), the journal, and a due snapshot.
+micro_batch   forward and backward; the step's last backward also exchanges the gradients
+reduce        weight and clip the exchanged gradients, and describe them for the guards
+conclude      apply the update, or restore the state from before the step
+
+On a GPU, the training thread waits once per step, for the gradient norm. Everything else that the host needs is copied
+ahead of the norm (`readback.py`) or counted before the batch leaves the host (`denominators.py`).
 """
 
 from __future__ import annotations
 
 import math
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from trainingkit.cluster.garbage_collection import freeze_gc
-from trainingkit.core.errors import StepError
-from trainingkit.models.chunked_loss import chunked_heads
-from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.trainer.callbacks.base import StepMetrics
-from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.callbacks.notices import report_formats
-from trainingkit.trainer.loop.ending import gather_overruns, raise_if_fatal
-from trainingkit.trainer.loop.guards.base import COMMIT, Retry, Rollback, Verdict
-from trainingkit.trainer.loop.loss import LossFn
-from trainingkit.trainer.loop.lr_schedule import PlateauSchedule
-from trainingkit.trainer.loop.state import REPARTITION, ROLLBACK, TrainState
-from trainingkit.trainer.loop.step_result import Attempt, StepResult
-from trainingkit.trainer.loop.stop_request import StopRequest
-from trainingkit.trainer.memory.budget import SNAPSHOT, MemoryBudget
-from trainingkit.trainer.setup.runtime import Runtime
+import torch
 
-WARM_STEPS = 10
-"""Steps before the garbage collector is frozen. By then all long-lived objects exist, and shorter runs are spared a
-full collection, which takes a few tenths of a second.
-"""
+from trainingkit.cluster.default_device import script_default_device
+from trainingkit.device import is_gpu, keep_host_values
+from trainingkit.models.packing import is_token_batch
+from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward
+from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.trainer.batch import batch_bytes, count_tokens_on_device, to_device
+from trainingkit.trainer.loop.denominators import DenominatorPredictor
+from trainingkit.trainer.loop.guards import OutOfMemoryCatcher, poison_gradients
+from trainingkit.trainer.loss import LossFn, StepWeights, detached_loss_error, find_loss, loss_weight, mean_loss
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.control import Collectives, Control, ControlChannel, StepReadback
+from trainingkit.trainer.state.phases import GradientClock
+from trainingkit.trainer.state.step_result import Attempt, MicroBatch, StepResult
+from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.update import apply_update, clear_gradients
+
+MAX_RETRY_BYTES = 256 << 20
+"""The limit on the micro-batches kept for a retry, not counting the last one, which the loop holds anyway."""
+
+OptimizerProbe = Callable[[], tuple[tuple[Mapping[str, Any], ...], Callable[[], dict[str, int]]]]
 
 
-class StepRunner:
-    """Advances a `TrainState` on one `Runtime`."""
+class StepEngine:
+    """Accumulates `step.accumulate` micro-batches, then applies or discards their gradient.
+
+    Args:
+        requests: Returns this rank's requests for the control all-reduce. It is called as late as possible.
+        notify: Receives notices for the user.
+        probe: Returns `StepResult.groups`, and a function that reads `StepResult.probe`, for the journal.
+
+    Attributes:
+        is_local_step: Whether the current or latest step is a local one, on which each rank decides alone.
+        keeps_inputs: Whether micro-batches are kept for a retry.
+        loss_in_backward: Whether the loss is known only after backward, as in a pipeline.
+        unreported: The attempt whose update has been applied, until the caller has reported its step.
+    """
 
     def __init__(
-        self, state: TrainState, runtime: Runtime, events: Dispatcher, stop: StopRequest, budget: MemoryBudget | None
+        self,
+        state: TrainState,
+        session: Session,
+        sync: Sync,
+        buffers: ModelBuffers,
+        collectives: Collectives,
+        *,
+        requests: Callable[[], Control],
+        notify: Callable[[str], object],
+        probe: OptimizerProbe | None = None,
     ) -> None:
+        self.is_local_step = False
+        self.unreported: Attempt | None = None
+        # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
+        self.keeps_inputs = (state.compute.runs_low or is_gpu(session.device)) and state.parallel is None
+        self.loss_in_backward = state.parallel is not None and state.parallel.stages is not None
         self._state = state
-        self._runtime = runtime
-        self._engine = runtime.engine
-        self._events = events
-        self._stop = stop
-        self._budget = budget
-        self._chunked_heads = chunked_heads(state.model)
-        self._balances = state.balance.width > 0
-        self._saves_on_request = False
-        if budget is not None:
-            runtime.saving.watch_with(partial(budget.phase, SNAPSHOT))
+        self._session = session
+        self._sync = sync
+        self._buffers = buffers
+        self._collectives = collectives
+        self._requests = requests
+        self._probe = probe
+        self._probed = (), dict[str, int]
+        self._clock = state.clock
+        self._accumulate = state.config.step.accumulate
+        self._channel = ControlChannel(session.control_group, speeds=state.balance.width, loss_group=session.loss_group)
+        self._control = self._channel.wait()
+        self._reduces_loss = not self._channel.single_process or state.spikes is not None
+        self._infers_weights = self._reduces_loss or self._accumulate > 1
+        self._on_gpu = is_gpu(session.device)
+        self._has_peers = session.world_size > 1
+        self._denominators = DenominatorPredictor(notify)
+        self._in_backward = False
+        on_gradient = self._abort_if_peer_lost if session.is_elastic else None
+        self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
+        self._memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
+        self._scales = StepWeights(sync, state.model, self._accumulate)
+        self._is_retry = False
+        self._usual_before = 0.0
+        self._update_began: Any = None
+        self._reset()
 
-    def run(self, loss_fn: LossFn, batch: Any, weight: float | None) -> float:
-        """Process one micro-batch. Return this rank's loss if it completes a step, and NaN otherwise."""
-        runtime = self._runtime
-        runtime.saving.save_due()
-        if self._state.stopped is not None and self._engine.between_steps:  # the script ignores `finished`
-            raise_if_fatal(gather_overruns(runtime, self._budget), self._state.step)
-        try:
-            with runtime.session.watched():
-                if not self._engine.micro_batch(loss_fn, batch, weight):
-                    return math.nan
-                attempt, verdict, result = self._decide()
-                while isinstance(verdict, Retry):
-                    if runtime.journal is not None:
-                        runtime.journal.discard_step()
-                    if runtime.backlog is not None:
-                        runtime.backlog.discard_step()
-                    if not verdict.micro_batches:
-                        self._state.position.rewind(self._state.config.step.accumulate)
-                        self._state.clock.restart()
-                        return math.nan
-                    if not verdict.is_final:
-                        self._engine.rewind_usual_weight()
-                    with verdict.context():
-                        for micro_batch in verdict.micro_batches:
-                            self._engine.micro_batch(*micro_batch, is_retry=verdict.is_final)
-                        attempt, verdict, result = self._decide()
-                for guard in runtime.guards:
-                    guard.after_step(attempt, verdict)
-        finally:
-            for head in self._chunked_heads:
-                head.expire()
-        self._after_step(attempt, verdict, result)
-        return result.loss
+    @property
+    def between_steps(self) -> bool:
+        """Whether no gradient accumulation is in progress."""
+        return not self._losses
 
-    def finish_early(self) -> None:
-        """End training, now that all ranks know of a `kit.request_stop`."""
+    @property
+    def usual_weight(self) -> float:
+        """The per-rank loss weight of the previous step, which affects how the next gradient is rounded."""
+        return self._scales.usual
+
+    def restore_usual_weight(self, weight: float) -> None:
+        """Resume with a saved `usual_weight`, which must be the same on all ranks."""
+        self._scales = StepWeights(self._sync, self._state.model, self._accumulate, usual=weight)
+
+    def rewind_usual_weight(self) -> None:
+        """Forget the weight of the latest attempt, so that its repetition is rounded like a first attempt."""
+        self.restore_usual_weight(self._usual_before)
+
+    def load_batch(self, batch: Any) -> Any:
+        """Return the next micro-batch on the device, without waiting for the copy."""
+        on_device = to_device(batch, self._session.device)
+        if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
+            for name, tensor in batch.items():
+                keep_host_values(on_device[name], tensor)
+        if self._on_gpu and self._infers_weights and self.keeps_inputs:  # a mesh could not repeat a mispredicted step
+            self._denominators.count_on_host(batch, on_device)
+        return on_device
+
+    def micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
+        """Run forward and backward, and return whether this was the step's last micro-batch.
+
+        Args:
+            weight: The denominator of the mean loss. If None, it is inferred from the loss and the batch.
+
+        Raises:
+            StepError: If forward returned no loss.
+            PeerLost: If another rank has failed.
+        """
         state = self._state
-        if not (state.finished_early or state.all_done):
-            state.finished_early = True
-            self._events.notify("early_stop", state.finish_request or "Stopping at the request of another rank.")
+        if not self._losses:
+            self._begin(is_retry)
+        done = len(self._losses)
+        if len(self._weights) > done:  # the script caught an error of the previous micro-batch and continued
+            del self._weights[done:]
+            self._scales.begin(self._weights)
+        last = done == self._accumulate - 1
+        with detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
+            is_idle = self._has_peers and state.balance.is_idle
+            loss = None if is_idle else self._memory.run(self._forward, loss_fn, batch)
+            if loss is None:
+                loss = self._nan_loss()
+            if is_idle:
+                self._weights.append(0.0)
+            else:
+                self._count(loss, batch, weight)
+            if last:
+                self._weigh_ranks()
+            if last and not self.loss_in_backward:
+                self._start_control(loss)
+            scaled = self._scales.scaled(loss, self._weights[-1], last=last)
+            if state.scaler is not None:
+                scaled = scaled.float() * state.scaler.get_scale()
+            self._memory.run(self._backward, scaled)
+            if last and self.loss_in_backward:
+                self._start_control(loss)
+            if self._memory.caught:
+                loss = self._nan_loss()
+                if last:
+                    poison_gradients(self._sync, state.model, is_local=self.is_local_step)
+        self._losses.append(loss.detach())
+        if self.keeps_inputs:
+            self._keep(MicroBatch(loss_fn, batch, weight))
+        return last
 
-    def report_interrupted(self) -> None:
-        """Count a step whose update was applied before a lost rank interrupted it. Its metrics are this rank's."""
-        attempt, self._engine.unreported = self._engine.unreported, None
-        if attempt is None:
-            return
+    def reduce(self) -> Attempt:
+        """Turn the exchanged gradients into the clipped, unscaled mean over all samples.
+
+        Raises:
+            PeerLost: If a rank has failed, so that the gradients are incomplete.
+        """
         state = self._state
-        state.step = attempt.step
-        seconds, phases = state.clock.lap()
-        lr = max((float(group["lr"]) for group in state.optimizer.param_groups), default=0.0)
-        metrics = StepMetrics(state.step, attempt.loss, attempt.tokens, lr, attempt.grad_norm, seconds, phases)
-        metrics.local_loss, metrics.local_tokens = attempt.loss, attempt.tokens
-        self._events.step_end(metrics)
-
-    def _decide(self) -> tuple[Attempt, Verdict, StepResult]:
-        """Ask the guards about the accumulated gradient, then apply or discard it."""
-        attempt = self._engine.reduce()
-        verdict: Verdict = COMMIT
-        for guard in self._runtime.guards:
-            verdict = guard.check(attempt, verdict)
-        return attempt, verdict, self._engine.conclude(attempt, verdict.reason)
-
-    def _after_step(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
-        state, runtime, events = self._state, self._runtime, self._events
-        state.step += 1
-        state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
-        self._accept_requests(attempt, verdict, result)
-        metrics = self._measure(attempt, result)
-        self._engine.unreported = None
-        if runtime.backlog is not None:
-            runtime.backlog.add(state.step, result)
-        events.step_end(metrics)
-        if result.reason is not None:
-            events.notify("abort", f"Step {state.step} was aborted: {result.reason}.")
-        for text in result.stats.events:
-            events.notify("sync", text)
-        self._adapt(attempt, result, metrics)
-        if runtime.journal is not None:
-            runtime.saving.journal_step(state.step, result)
-        if state.all_done if state.stopped is None else state.restarting:
-            runtime.settle()
-        if state.stopped != ROLLBACK:
-            if state.skipped_in_a_row:
-                self._check_skips()
-            self._snapshot_if_due(result, metrics.seconds)
-        events.flush()
-
-    def _accept_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
-        state, control = self._state, result.control
-        if isinstance(verdict, Rollback):
-            state.stopped = ROLLBACK  # a pending signal applies to the restarted loop
-        elif control.stop:
-            state.stopped = self._stop.requested or "a request to another rank"
-        elif control.finish:
-            self.finish_early()
-        state.admitting = control.admit > 0
-        # Local steps receive the sums one step late, so a request that was just served arrives a second time.
-        self._saves_on_request = control.save > 0 and not (attempt.is_local and self._saves_on_request)
-        if self._saves_on_request:
-            state.save_request = False
-
-    def _measure(self, attempt: Attempt, result: StepResult) -> StepMetrics:
-        """End the step's timing and collect its metrics."""
-        state, session, stats = self._state, self._runtime.session, result.stats
-        if state.step == state.start_step + WARM_STEPS:
-            with state.clock.excluded():
-                freeze_gc()
-        loss, tokens = result.loss, result.tokens
-        if session.control_group is not None:
-            control, every = result.control, state.config.run.log_every
-            if attempt.is_local and (not control.weight or state.all_done or (every and state.step % every == 0)):
-                control = self._engine.wait_for_control()  # a printed step must not show the previous step's loss
-            loss, tokens = control.weighted_loss / control.weight if control.weight else loss, int(control.tokens)
-        seconds, phases = state.clock.lap()
-        return StepMetrics(
-            step=state.step,
+        if self._scales.among_ranks:
+            with self._clock.phase("stall"):
+                total = self._channel.wait(with_loss=False).weight
+            self._scales.set_total(total)
+        self._update_began = self._clock.mark()
+        if self._probe is not None:
+            self._probed = self._probe()
+        readback = StepReadback(self._losses, self._weights, self._tokens) if self._on_gpu else None
+        norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
+        if readback is None:
+            loss = mean_loss(self._losses, self._weights)
+        else:
+            loss, self._tokens = readback.wait()
+        self._sync.report_loss(loss)
+        self._session.check_peers(exchanged=not self.is_local_step)
+        return Attempt(
+            step=state.step + 1,
             loss=loss,
+            grad_norm=norm,
+            is_local=self.is_local_step,
+            is_retry=self._is_retry,
+            out_of_memory=self._memory.caught,
+            micro_batches=self._inputs,
+            tokens=int(self._tokens),
+            mispredicted=self._on_gpu and not self._denominators.verify(),
+        )
+
+    def conclude(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
+        """Apply the update or, given a `skip_reason`, restore the buffers and the error-feedback residuals.
+
+        Raises:
+            StepError: If no rank's loss has a gradient.
+        """
+        state, clock, tokens = self._state, self._clock, int(self._tokens)
+        lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
+        groups, read_probe = self._probed
+        stats = self._commit(attempt) if skip_reason is None else self._abort()
+        clock.add(("update",), self._update_began, clock.mark())
+        if stats.waited_s:
+            clock.move("update", "stall", stats.waited_s)
+        for phase, seconds in stats.exposed.items():
+            clock.move("stall", phase, seconds)
+        self._reset()
+        if not (self.is_local_step and self._sync.local_steps):
+            self._control = self.wait_for_control()
+            if not self._control.has_gradient:
+                raise detached_loss_error("every rank")
+        if skip_reason is not None and stats.alone:
+            skip_reason += " on this rank; the others continue"
+        return StepResult(
+            loss=attempt.loss,
             tokens=tokens,
-            lr=max(result.lrs, default=0.0),
-            grad_norm=result.grad_norm,
-            seconds=seconds,
-            phases=phases,
-            overlapped=stats.hidden,
-            exchange_spans=stats.intervals,
-            wire_bytes=stats.wire_bytes,
-            local_loss=result.loss,
-            local_tokens=result.tokens if session.counts_samples else 0,
-            skip_reason=result.reason,
+            grad_norm=attempt.grad_norm,
+            committed=skip_reason is None,
+            reason=skip_reason,
+            stats=stats,
+            lrs=lrs,
+            groups=groups,
+            probe=read_probe(),
+            control=self._control,
+            factors=state.clipper.factors,
         )
 
-    def _adapt(self, attempt: Attempt, result: StepResult, metrics: StepMetrics) -> None:
-        """Adjust batch shares, learning rate, number formats and activation checkpointing for the next step."""
-        state = self._state
-        if self._balances:
-            ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
-            move = state.balance.record_step(state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out)
-            self._runtime.report_shares(move)
-            if state.balance.begins_anew and state.stopped is None and not state.finished_early:
-                state.stopped = REPARTITION
-        if isinstance(state.rate, PlateauSchedule):
-            state.rate.after_step(result.loss, in_epoch=state.position.in_epochs)
-        moves = state.compute.after_step(result.loss, committed=result.committed)
-        if moves:
-            report_formats(moves, state.compute, self._events, state.step)
-        for head in self._chunked_heads:
-            if (notice := head.take_notice()) is not None:
-                self._events.notify("memory", notice)
-        if self._budget is not None and (notice := self._budget.after_step()) is not None:
-            self._events.notify("memory", notice)
+    def cancel(self) -> None:
+        """Discard a partly accumulated step. Only the random numbers that it drew are not restored."""
+        self._buffers.restore()
+        clear_gradients(self._state.optimizer)
+        self._reset()
 
-    def _check_skips(self) -> None:
-        """Raise StepError after `step.max_aborts` consecutive skipped updates."""
-        state = self._state
-        if state.skipped_in_a_row < state.config.step.max_aborts:
+    def wait_for_control(self) -> Control:
+        """Return the sums of the latest control all-reduce, timing the wait as a stall."""
+        if self._channel.single_process:
+            return self._channel.wait()
+        with self._clock.phase("stall"):
+            return self._channel.wait()
+
+    def close(self) -> None:
+        """Remove the gradient hooks and end the helper thread."""
+        self._channel.close()
+        if self._gradient_clock is not None:
+            self._gradient_clock.close()
+
+    def _reset(self) -> None:
+        self._losses: list[torch.Tensor] = []
+        self._weights: list[float] = []
+        self._inputs: list[MicroBatch] = []
+        self._tokens: int | torch.Tensor = 0
+        self._input_bytes = 0
+        self._has_gradient = False
+        self._scales.begin()
+        self._buffers.discard_backup()
+
+    def _begin(self, is_retry: bool) -> None:
+        self._is_retry, self._usual_before = is_retry, self._scales.usual
+        if self._gradient_clock is not None:
+            self._gradient_clock.hook_new_parameters()
+        self._buffers.back_up()
+        if self._buffers.shared:
+            with self._clock.phase("stall"):
+                self._buffers.align()
+        clear_gradients(self._state.optimizer)
+        self._memory.reset()
+        self._sync.begin()
+        was_local, self.is_local_step = self.is_local_step, self._sync.local_steps
+        if was_local and not self.is_local_step:
+            self._state.history.broadcast(self._collectives)
+
+    def _forward(self, loss_fn: LossFn, batch: Any) -> torch.Tensor:
+        begin = self._clock.mark()
+        with script_default_device(), self._state.compute.forward():
+            loss = find_loss(loss_fn(self._sync.module, batch))
+        self._clock.add(("forward",), begin, self._clock.mark())
+        return loss
+
+    def _count(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
+        """Add a micro-batch's tokens and loss weight to the step's totals."""
+        if weight is None and self._infers_weights and self._on_gpu:
+            weight = self._denominators.weigh(loss, batch)
+        elif weight is None:
+            weight = loss_weight(loss, batch) if self._infers_weights else 1.0
+        weight = float(weight)
+        self._tokens = self._tokens + count_tokens_on_device(batch)
+        self._weights.append(weight)
+        check_weight(weight)
+        self._scales.add(weight)
+        self._has_gradient = self._has_gradient or loss.requires_grad
+
+    def _weigh_ranks(self) -> None:
+        """Set this rank's weight in the gradient average before the exchange starts."""
+        self._sync.weight = self._scales.total
+        if self._scales.wants_usual:
+            with self._clock.phase("stall"):
+                self._scales.set_total(self._collectives.sum(self._scales.total)[0])
+
+    def _start_control(self, last_loss: torch.Tensor) -> None:
+        if self.is_local_step:
+            self._control = self.wait_for_control()
+        weight, loss, readback = self._scales.total, 0.0, None
+        tokens = self._tokens if self._session.counts_samples else 0
+        if self._on_gpu:
+            readback, tokens = StepReadback([*self._losses, last_loss.detach()], self._weights, tokens), 0
+        elif self._reduces_loss and weight:
+            loss = mean_loss([*self._losses, last_loss.detach()], self._weights)
+        values = self._requests()._replace(
+            has_gradient=self._has_gradient, weight=weight, weighted_loss=loss * weight, tokens=int(tokens)
+        )
+        self._channel.start(values, readback)
+
+    def _backward(self, loss: torch.Tensor) -> None:
+        if not (loss.requires_grad or isinstance(self._sync.module, StepDDP)):
+            if not self.is_local_step:
+                raise detached_loss_error("this rank")
+            return  # in a local step, a missing gradient counts as zero
+        with script_default_device():
+            begin = self._clock.mark()
+            self._in_backward = True
+            try:
+                backward(self._sync.module, loss)
+            finally:
+                self._in_backward = False
+            end = self._clock.mark()
+        ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
+        self._clock.add(("backward", "stall"), begin, ready, end)
+
+    def _abort_if_peer_lost(self) -> None:
+        """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes continue."""
+        if self._in_backward and not self.is_local_step:
+            self._session.raise_if_interrupted()
+
+    def _keep(self, micro_batch: MicroBatch) -> None:
+        if self._input_bytes > MAX_RETRY_BYTES:
+            self._inputs.clear()
             return
-        fp32_untried = state.compute.runs_low and not self._engine.keeps_inputs
-        raise StepError(
-            f"{state.skipped_in_a_row} steps in a row were aborted because the gradient was not finite.",
-            field="step.max_aborts",
-            found=f"{state.skipped_in_a_row} aborted steps",
-            expected="a finite gradient",
-            next_step="Lower optimizer.lr, or lengthen the warm-up"
-            + (", or set precision.compute = 'fp32'." if fp32_untried else "."),
-        )
+        self._inputs.append(micro_batch)
+        self._input_bytes += batch_bytes(micro_batch.batch)
 
-    def _snapshot_if_due(self, result: StepResult, step_s: float) -> None:
-        """Take a due snapshot. If the one for repartitioning a pipeline fails, keep the current partition."""
+    def _commit(self, attempt: Attempt) -> SyncStats:
         state = self._state
-        try:
-            self._runtime.saving.snapshot_if_due(
-                state.step, result, step_s, stopped=state.stopped is not None, requested=self._saves_on_request
-            )
-        except NotWritten as error:
-            if not state.restarting:
-                raise
-            state.stopped = state.balance.beginning_s = None
-            self._events.notify("balance", f"{error.problem} The pipeline keeps its current partition.")
+        apply_update(state.updates, state.rate)
+        state.clipper.commit()
+        self.unreported = attempt
+        if self._has_peers:  # losing one from here on must not undo the buffers of this step
+            self._buffers.discard_backup()
+        if self.is_local_step and state.config.frees_gradients_early:
+            clear_gradients(state.optimizer)
+        return self._sync.commit()
+
+    def _abort(self) -> SyncStats:
+        self._buffers.restore()
+        stats = self._sync.abort()
+        if stats.alone and self._state.rate is not None:
+            self._state.rate.step()  # the other ranks have advanced their schedules
+        return stats
+
+    def _survives_out_of_memory(self) -> bool:
+        """Return whether the step can be repeated with other shares, or is an fp32 retry that can be skipped."""
+        can_skip = self._sync.ranks == 1 or isinstance(self._sync.module, StepDDP)
+        return self._state.balance.can_repeat or (self._is_retry and can_skip)
+
+    def _nan_loss(self) -> torch.Tensor:
+        return torch.full((), math.nan, device=self._session.device, requires_grad=True)

@@ -4,7 +4,8 @@ After a failure every worker closes its runtime, agrees on the new members, merg
 Members may have been interrupted in different operations, but at most one collective operation apart. One that the
 others had completed returns their result, and any other is repeated. An interrupted step is repeated with new batches.
 
-Workers are admitted only while a batch is being fetched, which is also where a new worker's loop begins.
+Workers are admitted only while a batch is being fetched, which is also where a new worker's loop begins. Training
+pauses there while the run has fewer workers than its minimum.
 """
 
 from __future__ import annotations
@@ -17,37 +18,98 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from torch.utils.data import DistributedSampler
+
 from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
-from trainingkit.cluster.membership.membership import JOIN, Dropped, Membership
+from trainingkit.cluster.membership.membership import JOIN, POLL_S, REMINDER_S, Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Roster
 from trainingkit.cluster.network import Address
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
-from trainingkit.core.units import format_bytes
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.device import is_gpu
+from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.checkpoint.rank_changes import seed_new_rank
-from trainingkit.trainer.loop.lr_schedule import RecipeSchedule
-from trainingkit.trainer.loop.state import TrainState
-from trainingkit.trainer.loop.step import StepRunner
-from trainingkit.trainer.loop.stop_request import StopRequest
-from trainingkit.trainer.membership import introduction
-from trainingkit.trainer.membership.backlog import Backlog
+from trainingkit.trainer.checkpoint.backlog import Backlog
+from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
+from trainingkit.trainer.loop.loop import StepRunner
+from trainingkit.trainer.loop.runtime import Runtime
+from trainingkit.trainer.membership import download as introduction
 from trainingkit.trainer.membership.download import Donor, Download
-from trainingkit.trainer.membership.loaders import reshard
-from trainingkit.trainer.membership.merge import Merged, merge
-from trainingkit.trainer.membership.notices import report_change
-from trainingkit.trainer.membership.progress import Progress
-from trainingkit.trainer.membership.replica import Replica, SharedState
-from trainingkit.trainer.membership.resize import resize_state
-from trainingkit.trainer.membership.session import CONNECT_S, reopen_session
-from trainingkit.trainer.membership.shortage import wait_for_workers
-from trainingkit.trainer.membership.stored import load_stored
-from trainingkit.trainer.setup.runtime import Runtime
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.membership.regroup import (
+    CONNECT_S,
+    MergeResult,
+    merge,
+    reopen_session,
+    report_change,
+    resize_state,
+)
+from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.control import StopRequest
+from trainingkit.trainer.state.lr_schedule import RecipeSchedule
+from trainingkit.trainer.state.rng import iter_samplers
+from trainingkit.trainer.state.train_state import TrainState
+
+
+def reshard(loader: Any, session: Session) -> None:
+    """Update TrainingKit's `Loader` or a `DistributedSampler` in place. Other loaders are left unchanged."""
+    if isinstance(loader, HostLoader):
+        loader.resize_host(*session.data_shard)
+    if isinstance(loader, Loader):
+        loader.resize(session.rank, session.world_size)  # with the same rank too, to discard an unequal split
+        return
+    for sampler in iter_samplers(loader):
+        if isinstance(sampler, DistributedSampler):
+            dataset: Any = sampler.dataset
+            share = len(dataset) / session.world_size
+            sampler.rank, sampler.num_replicas = session.rank, session.world_size
+            sampler.num_samples = math.floor(share) if sampler.drop_last else math.ceil(share)
+            sampler.total_size = sampler.num_samples * session.world_size
+
+
+TOO_FEW = "a lack of workers"
+
+
+def wait_for_workers(
+    state: TrainState,
+    runtime: Runtime,
+    events: Dispatcher,
+    stop: StopRequest,
+    *,
+    shortage: str,
+    serve_downloads: Callable[[], None],
+) -> None:
+    """Save a snapshot, then wait until `state.admitting` or `state.stopped` is set. All members must call this.
+
+    Args:
+        shortage: Describes the remaining workers for the user.
+        serve_downloads: Called repeatedly, so that new workers can fetch the state.
+    """
+    wait_s, began_s, reminded_s = state.config.membership.wait_s, time.monotonic(), -math.inf
+    with state.clock.excluded():
+        saved = f"Step {state.step} is saved."
+        try:
+            runtime.saving.save(state.step, wait=True)
+        except NotWritten as error:
+            saved = error.problem
+        while not (state.admitting or state.stopped):
+            waited_s = time.monotonic() - began_s
+            if waited_s > reminded_s + REMINDER_S:
+                reminded_s, left = waited_s, format_seconds(max(0.0, wait_s - waited_s))
+                events.notify("waiting", f"Only {shortage} remain. {saved} Waiting up to {left} for one to join.")
+            time.sleep(POLL_S)
+            serve_downloads()
+            flags = stop.asked(), waited_s > wait_s, runtime.session.has_joiner()
+            stops, expired, ready = runtime.collectives.sum(*flags)
+            state.admitting = bool(ready and not stops)
+            if stops or (expired and not ready):
+                state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW)
+
 
 BLAME_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
@@ -92,7 +154,7 @@ class MembershipChanges:
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self.is_in_step_with_others = True
         self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
-        self._progress = Progress(0, state.position.state_dict(), is_current=False)
+        self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._extras: dict[str, Any] = {}
         self._pretrained: Mapping[str, str] = {}
         self._roster: Roster | None = None
@@ -102,7 +164,7 @@ class MembershipChanges:
     def begin(self) -> None:
         """Start as one of the first members, once the state has been restored. All of them call this."""
         state, runtime = self._state, self._loop.parts()[0]
-        self._progress = Progress(state.step, state.position.state_dict())
+        self._progress = LoopProgress(state.step, state.position.state_dict())
         self._roster = self._membership.roster
         introduction.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
         self._offer_downloads(runtime)
@@ -196,7 +258,7 @@ class MembershipChanges:
     def _mark_step(self) -> None:
         state = self._state
         if state.step != self._progress.step:
-            self._progress = Progress(state.step, state.position.state_dict())
+            self._progress = LoopProgress(state.step, state.position.state_dict())
             self._failures = 0
             if state.step == state.start_step + 1:
                 self._donor.hello["state_bytes"] = introduction.state_bytes(state)
@@ -262,7 +324,7 @@ class MembershipChanges:
         self.backlog.release()
         return replica
 
-    def _change(self, replica: Replica, phase: Phase, began_s: float) -> Merged:
+    def _change(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
         """Agree on new members and install a runtime for them, however often further failures interrupt that."""
         membership, seen = self._membership, self._roster
         while True:
@@ -324,7 +386,7 @@ class MembershipChanges:
             with contextlib.suppress(PeerLost):
                 download.close()
 
-    def _rebuild(self, replica: Replica) -> tuple[Runtime, Merged]:
+    def _rebuild(self, replica: Replica) -> tuple[Runtime, MergeResult]:
         state, loop = self._state, self._loop
         is_new = not self._extras
         replica.use_global_weights()

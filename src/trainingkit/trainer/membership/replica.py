@@ -1,34 +1,104 @@
-"""`Replica`: one worker's training state between two runtimes, split into what all members share and what is its own.
+"""One worker's state between two runtimes: how far its loop has come (`LoopProgress`), and its tensors (`Replica`).
+
+A replica is split into what all members share and what is its own:
 
     shared   the model, the optimizer, the second moments and the synchronizer's counters
     own      the error-feedback residuals
 
 Under local steps, the global model and the outer momentum are shared, and the model holds the global weights for now.
 The optimizer and the local weights are then the worker's own.
+
+A returning worker starts from the snapshot and the journal that it still has, without writing to its run folder.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
-from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate, restore_training, training_tensors
-from trainingkit.recovery.journal import Step
+from trainingkit.core.errors import CheckpointError
+from trainingkit.core.logging import LOG
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.recovery import (
+    SnapshotStatus,
+    attach_tensors,
+    detach_tensors,
+    jsonstate,
+    newest_good,
+    read_shared,
+    restore_training,
+    training_tensors,
+)
+from trainingkit.recovery.journal import Step, cover, scan, slots
+from trainingkit.recovery.pretrained import PRETRAINED
+from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
 from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
 from trainingkit.sync.replay import GradientDecoder, apply_round
-from trainingkit.trainer.checkpoint.journal.optimizer_settings import PARAMETERS, probe
-from trainingkit.trainer.checkpoint.journal.replay_step import apply_recorded
-from trainingkit.trainer.loop.local_steps import AGREED, OPTIMIZER
-from trainingkit.trainer.loop.state import TrainState
-from trainingkit.trainer.membership.backlog import Cursor, Entry, global_cursor
+from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
+from trainingkit.trainer.checkpoint.optimizer_settings import (
+    PARAMETERS,
+    get_hyperparameters,
+    probe,
+    set_hyperparameters,
+)
+from trainingkit.trainer.checkpoint.rank_state import AGREED, OPTIMIZER, RestoredState, restore_rank_state
+from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base
+from trainingkit.trainer.state.train_state import TrainState
+
+
+@dataclass
+class LoopProgress:
+    """The place in the loop to which a worker returns when it is interrupted.
+
+    Attributes:
+        step: The last completed step.
+        position: The data position after that step, or at the start of the pass if that came later.
+        results: The results of the operations since that step, such as evaluations. All members run the same ones.
+        is_current: False for a worker that is new or was dropped, until it has the members' state.
+    """
+
+    step: int
+    position: dict[str, Any]
+    results: list[Any] = field(default_factory=list)
+    is_current: bool = True
+
+    def describe(self, state: TrainState) -> dict[str, Any]:
+        """Return this with the JSON state of the loop."""
+        return {
+            "step": self.step,
+            "position": self.position,
+            "results": self.results,
+            "history": state.history.state_dict(),
+            "precision": state.compute.state_dict(),
+            "rate": state.rate.state_dict() if state.rate else None,
+            "groups": list(get_hyperparameters(state.optimizer)),
+            "kept": state.kept.plain(),
+            "ending": [state.stopped, state.finished_early, state.rollback_step],
+        }
+
+    def follow(self, state: TrainState, lead: Mapping[str, Any]) -> None:
+        """Take over the most advanced member's `describe`. A worker at the same step keeps its own data position."""
+        if not self.is_current or self.step != lead["step"]:
+            self.step, self.position = lead["step"], lead["position"]
+            self.results = [] if self.is_current else list(lead["results"])
+            state.history.load_state_dict(lead["history"])
+        state.step = self.step
+        state.stopped, state.finished_early, state.rollback_step = lead["ending"]
+        if state.compute.state_dict() != lead["precision"]:
+            state.compute.load_state_dict(lead["precision"])
+        if state.rate is not None and state.rate.state_dict() != lead["rate"]:
+            state.rate.load_state_dict(lead["rate"])
+        set_hyperparameters(state.optimizer, lead["groups"])
+
 
 _OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed")
 
@@ -186,10 +256,10 @@ class Replica:
             as_local_steps: Whether that synchronizer can load local steps. If not, it is a single process.
         """
         shared = self._shared
-        gradients = {**shared.get(GRADIENTS, shared), **_folded(self._residuals, ranks)}
+        gradients = {**shared.get(GRADIENTS, shared), **_fold_residuals(self._residuals, ranks)}
         if not self.takes_local_steps:
             return gradients
-        update = _folded(self._update, ranks)
+        update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
         local = {name: self._local.get(name, flat) for name, flat in agreed.items()}
         if ranks == 1:  # nothing will be sent, so the residuals go straight into the weights
@@ -261,7 +331,7 @@ def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
     return shared
 
 
-def _folded(residuals: ResidualState, ranks: int) -> dict[str, Any]:
+def _fold_residuals(residuals: ResidualState, ranks: int) -> dict[str, Any]:
     """Add the `answer` residuals, whose shards change owners, to `own`, which enters the mean divided by `ranks`."""
     own = dict(residuals["own"])
     for name, pieces in residuals["answer"].items():
@@ -269,3 +339,42 @@ def _folded(residuals: ResidualState, ranks: int) -> dict[str, Any]:
         for start, values in pieces:
             own[name][start : start + values.numel()].add_(values, alpha=ranks)
     return {"own": own, "answer": {}}
+
+
+def load_stored(empty: Replica, run: RunFolder) -> Replica:
+    """Return a replica with the newest state in `run`, or `empty` if there is none.
+
+    Any failure only makes the download larger, because the result is compared with the members' state.
+    """
+    replica = empty
+    try:
+        snapshot, _ = newest_good(run.snapshots)
+        found = _read_any_rank(snapshot) if snapshot else None
+        if snapshot is None or found is None:
+            return empty
+        (restored, saved), state = found, empty.state
+        omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
+        restore_training(state.model, state.optimizer, restored.training, restored.rest, omitted=omitted)
+        state.history.load_state_dict(saved)
+        if state.rate is not None and saved["rate"] is not None:
+            state.rate.load_state_dict(saved["rate"])
+        state.step = snapshot.step
+        replica = Replica(state, materialize(restored.sync), empty.omitted, has_optimizer=True)
+        replica.forget_own_work()
+        base = journal_base(snapshot.step, saved, snapshot.world_size or 1)
+        if base is not None and not replica.takes_local_steps:
+            replica.replay(cover(base, map(scan, slots(run.journal))).steps)
+            replica.replayed_steps = 0
+        LOG.info("loaded the state of step %d from %s", state.step, run.root)
+    except Exception:
+        LOG.warning("the state in %s could not be loaded, so it is downloaded instead", run.root, exc_info=True)
+    return replica
+
+
+def _read_any_rank(snapshot: SnapshotStatus) -> tuple[RestoredState, dict[str, Any]] | None:
+    """Read the state of the first rank whose own tensors are on this disk."""
+    for rank in range(snapshot.world_size or 0):
+        with contextlib.suppress(KeyError, CheckpointError):
+            saved = read_state(snapshot.path, rank)
+            return restore_rank_state(open_tensors(lambda: snapshot.path, rank=rank), saved, rank), saved
+    return None

@@ -1,37 +1,190 @@
 """Keep peak memory within `memory.budget` with as little activation checkpointing as possible.
 
 1. The first steps checkpoint all blocks, which minimizes memory.
-2. Step 2 measures each block separately (`trainer.memory.block`).
+2. Step 2 runs each block on its real input with and without checkpointing (`MeasuredBlock`). If the gradients differ,
+   for example because the block has its own random generator, it is never checkpointed.
 3. The peak of step 3, including gradients and optimizer states, shows how much memory is left. Checkpointing is turned
-off where that saves the most time (`trainer.memory.knapsack`).
+   off where that saves the most time, which is a 0/1 knapsack problem (`blocks_to_keep`).
 4. The peak is checked after every step. If it nears the budget, more blocks are checkpointed.
 
 Each rank decides independently, since checkpointing does not change the results.
 
 Loading, evaluation and snapshots are measured too. If a peak exceeds the budget and checkpointing cannot lower it, all
-ranks stop as they do for a signal, and the error is raised once their snapshot is written (`trainer.loop.ending`).
+ranks stop as they do for a signal, and the error is raised once their snapshot is written (`trainer/loop/loop.py`).
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+import contextvars
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from trainingkit.cluster.allocator import return_freed_memory
+from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, return_freed_memory
 from trainingkit.cluster.peak_memory import peak_bytes, reset_peak
+from trainingkit.compat.distributed import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.errors import StepError
 from trainingkit.core.units import format_bytes, parse_bytes
-from trainingkit.parallel.activation_checkpointing import disable_kv_cache
+from trainingkit.device import synchronize
+from trainingkit.models.forward_wrappers import Forward
+from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState, disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.trainer.loop.stop_request import StopRequest
-from trainingkit.trainer.memory.block import Block
-from trainingkit.trainer.memory.held import MemoryAccounting
-from trainingkit.trainer.memory.knapsack import blocks_to_keep
+from trainingkit.trainer.memory.accounting import MemoryAccounting
+from trainingkit.trainer.state.control import StopRequest
+
+TOLERANCE = 1e-4
+"""Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""
+
+
+class MeasuredBlock(CheckpointedBlock):
+    """A model block whose activation checkpointing can be measured and switched on or off.
+
+    Attributes:
+        checkpointed: Whether checkpointing is enabled.
+        seconds: The time that recomputation costs, or None before it was measured.
+        bytes: The memory that checkpointing saves.
+        gradients_match: Whether the gradients are the same with and without checkpointing.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.checkpointed = True
+        self.seconds: float | None = None
+        self.bytes = 0.0
+        self.gradients_match = True
+        self._measure_pending = True  # the first call must verify that checkpointing is safe
+        super().__init__(module)
+
+    def measure_next(self) -> None:
+        """Measure the block during its next call."""
+        self._measure_pending = True
+
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        """Run `forward`, with checkpointing if it is enabled and safe."""
+        if self._measure_pending and torch.is_grad_enabled():
+            self._measure_pending = False
+            # transformers collects router logits in a context variable, which must not see the extra passes.
+            contextvars.Context().run(self._measure, forward, args, kwargs)
+        if self.checkpointed and self.gradients_match:
+            return super().__call__(forward, *args, **kwargs)
+        return forward(*args, **kwargs)
+
+    @never_compiled
+    def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        saved = _SavedBytes(self._module, (args, kwargs))
+        with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
+            self.seconds, gradients = self._run_isolated(forward, args, kwargs)
+        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
+        self.bytes = float(saved.bytes)
+        self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
+
+    def _run_isolated(
+        self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[float, list[Tensor | None]]:
+        """Run the block without side effects. Return its forward time and its input and parameter gradients."""
+        leaves, structure = tree_flatten((args, kwargs))
+        leaves = [_leaf(value) for value in leaves]
+        inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
+        inputs += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
+        device = next((value.device for value in inputs), torch.device("cpu"))
+        devices = [device] if device.type == "cuda" else []
+        with torch.random.fork_rng(devices=devices), ModuleState(self._module):
+            args, kwargs = tree_unflatten(leaves, structure)
+            synchronize(device)
+            began_s = time.perf_counter()
+            result = forward(*args, **kwargs)
+            synchronize(device)
+            seconds = time.perf_counter() - began_s
+            outputs = [value for value in tree_leaves(result) if isinstance(value, Tensor) and value.requires_grad]
+            if not outputs or not inputs:
+                return seconds, []
+            ones = [torch.ones_like(output) for output in outputs]
+            return seconds, list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
+
+
+class _SavedBytes:
+    """Counts the bytes saved for the backward pass, excluding inputs, parameters and buffers."""
+
+    def __init__(self, module: nn.Module, inputs: Any) -> None:
+        tensors = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
+        self._seen = {_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
+        self.bytes = 0
+
+    def note(self, tensor: Tensor) -> Tensor:
+        """Count a tensor. This is the pack hook of `saved_tensors_hooks`."""
+        if _address(tensor) not in self._seen:
+            self._seen.add(_address(tensor))
+            self.bytes += tensor.untyped_storage().nbytes()
+        return tensor
+
+
+def _address(tensor: Tensor) -> int:
+    return tensor.untyped_storage().data_ptr()
+
+
+def _leaf(value: Any) -> Any:
+    if not isinstance(value, Tensor):
+        return value
+    return value.detach().requires_grad_(value.requires_grad)
+
+
+def _tolerance(gradients: list[Tensor | None]) -> float:
+    """Allow one rounding error of a GPU's 16-bit format, because attention's backward is nondeterministic on GPUs."""
+    dtypes = {each.dtype for each in gradients if each is not None and each.is_cuda}
+    if dtypes and torch.is_autocast_enabled("cuda"):
+        dtypes.add(torch.get_autocast_dtype("cuda"))
+    return max([TOLERANCE, *(torch.finfo(dtype).eps for dtype in dtypes)])
+
+
+def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], tolerance: float) -> bool:
+    for first, second in zip(one, other, strict=True):
+        if (first is None) != (second is None):
+            return False
+        if first is not None and second is not None:
+            distance = (first.double() - second.double()).norm()
+            if not distance <= tolerance * first.double().norm():
+                return False
+    return True
+
+
+CELLS = 1000
+"""The free memory is divided into this many units. Sizes are rounded up, so the limit is never exceeded."""
+
+
+def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float) -> set[int]:
+    """Return the indices of the blocks that should keep their activations.
+
+    Args:
+        seconds: Recomputation time of each block.
+        sizes: Activation bytes of each block.
+        room: Total bytes available.
+    """
+    if sum(sizes) <= room:
+        return set(range(len(sizes)))
+    if room <= 0:
+        return {number for number, size in enumerate(sizes) if size <= 0}
+    cells = [math.ceil(min(size / room, 2.0) * CELLS) for size in sizes]
+    best = [0.0] * (CELLS + 1)
+    taken: list[list[bool]] = []
+    for gain, width in zip(seconds, cells, strict=True):
+        row = [False] * (CELLS + 1)
+        for cell in range(CELLS, width - 1, -1):
+            if best[cell - width] + gain > best[cell]:
+                best[cell], row[cell] = best[cell - width] + gain, True
+        taken.append(row)
+    chosen, cell = set(), CELLS
+    for number in reversed(range(len(cells))):
+        if taken[number][cell]:
+            chosen.add(number)
+            cell -= cells[number]
+    return chosen
+
 
 MEASURE_STEP, CHOOSE_STEP = 2, 3
 """The steps, counted from process start, in which blocks are measured and chosen."""
@@ -92,7 +245,7 @@ class MemoryBudget:
         self._device = device
         self._accounting = held
         self._steps = 0
-        self._blocks = [Block(module) for module in model_blocks(model, outline_model(model))]
+        self._blocks = [MeasuredBlock(module) for module in model_blocks(model, outline_model(model))]
         self._restore_kv_cache = disable_kv_cache(model)
 
     @property
@@ -166,14 +319,14 @@ class MemoryBudget:
         expected = least + sum(block.bytes for block in self._blocks if not block.checkpointed)
         return f"{self._describe()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
 
-    def _checkpoint_more_blocks(self, peak: int, retained: Sequence[Block]) -> str:
+    def _checkpoint_more_blocks(self, peak: int, retained: Sequence[MeasuredBlock]) -> str:
         """Checkpoint more blocks after a step that came too close to the budget."""
         excess = peak - USABLE_FRACTION * self._budget
         reset_peak(self._device)
         self._keep_activations(retained, sum(block.bytes for block in retained) - excess)
         return f"{self._describe()}: peak memory was {format_bytes(peak)} of {format_bytes(self._budget)}."
 
-    def _keep_activations(self, blocks: Sequence[Block], available_bytes: float) -> None:
+    def _keep_activations(self, blocks: Sequence[MeasuredBlock], available_bytes: float) -> None:
         chosen = blocks_to_keep(
             [block.seconds or 0.0 for block in blocks], [block.bytes for block in blocks], available_bytes
         )
@@ -239,3 +392,15 @@ def make_budget(
     else:
         reset_peak(device)
     return budget
+
+
+def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> None:
+    """Call `release` in every backward pass, just before it computes the gradient of a large embedding on a CPU."""
+    for module in model.modules():
+        if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= LARGEST_MMAP_THRESHOLD:
+            module.register_forward_hook(partial(_hook_output, release))
+
+
+def _hook_output(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
+    if output.requires_grad:
+        output.register_hook(lambda _gradient: release())

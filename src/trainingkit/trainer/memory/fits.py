@@ -11,9 +11,9 @@ from trainingkit.cluster.machine import available_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import parse_bytes
 from trainingkit.device import unreserved_bytes
+from trainingkit.trainer.memory.accounting import Remedy, find_remedies
 from trainingkit.trainer.memory.budget import BUDGET, USABLE_FRACTION
 from trainingkit.trainer.memory.predict import Prediction, predict
-from trainingkit.trainer.memory.remedies import Remedy, find_remedies
 
 GPU_SHARE = 0.9
 """Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""

@@ -1,8 +1,7 @@
 """Count a rank's batch-independent memory in each phase, on its device and on its host.
 
-This needs only the shapes of the model's parameters. The launch check uses this count directly, and
-`trainer.memory.predict`
-adds the activations.
+This needs only the shapes of the model's parameters, and the part of them that each pipeline position holds. The launch
+check uses this count directly, and `predict.py` adds the activations.
 """
 
 from __future__ import annotations
@@ -17,22 +16,80 @@ from torch import nn
 from trainingkit.cluster.machine import has_fast_bf16, staging_limit
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers
 from trainingkit.optim.small_states import SMALLEST
 from trainingkit.optim.state_bytes import room
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
+from trainingkit.parallel.stage_planning import plan_stages
+from trainingkit.planner.schedule import trained_schedules
+from trainingkit.planner.schedule.registry import Shape
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
+from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
-from trainingkit.trainer.memory.rank_share import RankShare, rank_shares
-from trainingkit.trainer.memory.remedies import EXCHANGE, GRADIENTS, PARAMETERS, STATES
-from trainingkit.trainer.setup.weight_dtypes import cast_for_prediction
+from trainingkit.trainer.setup.prepare_model import cast_for_prediction
+
+
+@dataclass(frozen=True)
+class RankShare:
+    """One rank's part of a model.
+
+    Args:
+        elements: The local elements of each parameter on this rank, by name.
+        blocks: The indices of its blocks.
+        in_flight: The number of micro-batches whose activations it holds at once.
+    """
+
+    degrees: Degrees
+    elements: Mapping[str, int]
+    blocks: frozenset[int]
+    in_flight: float = 1.0
+
+
+def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int) -> list[RankShare]:
+    """Return the share of each pipeline position, assuming equal speeds unless `balance` lists them."""
+    outline = outline_model(model)
+    blocks = model_blocks(model, outline)
+    unsplit = parameter_ids(embeddings(model)) - parameter_ids(head(model))  # tensor parallelism does not split these
+
+    def local(modules: list[nn.Module]) -> dict[str, int]:
+        own = {id(parameter) for module in modules for parameter in module.parameters()}
+        return {
+            name: -(-p.numel() // (degrees.shard * (degrees.tensor if p.dim() > 1 and id(p) not in unsplit else 1)))
+            for name, p in model.named_parameters()
+            if id(p) in own
+        }
+
+    if degrees.pipeline == 1:
+        return [RankShare(degrees, local([model]), frozenset(range(len(blocks))))]
+    section, balance = recipe.parallel, recipe.balance
+    speeds = None if isinstance(balance, str) or len(balance) != degrees.pipeline else balance
+    stages = plan_stages(
+        model,
+        outline,
+        section.schedule,
+        degrees.pipeline,
+        micro_batches=section.micro_batches,
+        tokens=tokens,
+        speeds=speeds,
+    )
+    assert outline is not None
+    shares = []
+    for place, numbers in enumerate(stages.by_rank):
+        own = frozenset(index for number in numbers for index in stages.ranges[number])
+        ends = [*(outline.before if 0 in own else ()), *(outline.after if len(blocks) - 1 in own else ())]
+        modules = [*(blocks[index] for index in own), *map(model.get_submodule, ends)]
+        shape = Shape(degrees.pipeline, section.micro_batches, len(numbers))
+        shares.append(RankShare(degrees, local(modules), own, trained_schedules()[section.schedule].held(shape, place)))
+    return shares
+
 
 PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
 FULL_MODEL, READING = "initial fp32 model", "weights being read"

@@ -37,16 +37,13 @@ from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.local_steps.build import DENSE_CODEC
 from trainingkit.sync.section import SyncSection
-from trainingkit.trainer.memory.allocations import AllocationTracer
+from trainingkit.trainer.memory.accounting import GRADIENTS, PROCESS
+from trainingkit.trainer.memory.allocations import AllocationTracer, NoHeap, worker_heap
 from trainingkit.trainer.memory.budget import retains_freed_memory
-from trainingkit.trainer.memory.fake_tensors import build_on_meta, fake_tensor_mode
 from trainingkit.trainer.memory.footprint import Footprint, Phases, footprints, initial_codec
-from trainingkit.trainer.memory.heap import NoHeap, worker_heap
-from trainingkit.trainer.memory.remedies import GRADIENTS, PROCESS
-from trainingkit.trainer.memory.traced_run import TracedRun
+from trainingkit.trainer.memory.traced_run import TracedRun, build_on_meta, fake_tensor_mode
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.prepare_model import has_large_compact_base
-from trainingkit.trainer.setup.weight_dtypes import cast_for_prediction, predicted_compute
+from trainingkit.trainer.setup.prepare_model import cast_for_prediction, has_large_compact_base, predicted_compute
 
 LIBRARIES, DATA = "libraries", "data"
 STEPS = 4

@@ -1,29 +1,124 @@
-"""Run a few steps and an evaluation the way the trainer does, to trace the allocations that depend on the batch."""
+"""Run a few steps and an evaluation the way the trainer does, to trace the allocations that depend on the batch.
+
+The model usually runs on fake tensors, which have a shape, dtype and device but no storage. If they are unavailable, or
+the model reads tensor values or calls code outside PyTorch, `predict.py` falls back to small real batches.
+
+The full model runs, and `MeshScale` scales its allocations to those of one model-parallel rank. A pipeline stage keeps
+the activations of its own blocks for each micro-batch in flight. Tensor parallelism is assumed to split every tensor
+that is not as wide as the hidden states or the vocabulary, which slightly overestimates attention. Experts are assumed
+to get equal numbers of tokens.
+"""
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.distributed import tree_leaves
 from trainingkit.config.recipe import Recipe
+from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers
+from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.precision.updates import make_updates
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.trainer.loop.loss import call_model, find_loss
+from trainingkit.trainer.loss import call_model, find_loss
+from trainingkit.trainer.memory.accounting import BATCHES, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.memory.allocations import AllocationTracer
-from trainingkit.trainer.memory.budget import EVALUATION, SNAPSHOT, STEP
-from trainingkit.trainer.memory.fake_tensors import materialize
+from trainingkit.trainer.memory.budget import EVALUATION, SNAPSHOT, STEP, before_large_gradients
 from trainingkit.trainer.memory.footprint import IN_FLIGHT, Footprint
-from trainingkit.trainer.memory.large_embeddings import before_large_gradients
-from trainingkit.trainer.memory.mesh_scale import MeshScale
-from trainingkit.trainer.memory.remedies import BATCHES, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.setup.packing_and_fusion import fuse_unchecked
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
+
+
+def fake_tensor_mode() -> contextlib.AbstractContextManager[Any]:
+    """Return a context in which new tensors are fake.
+
+    Raises:
+        ImportError, TypeError: If this PyTorch version has no compatible `FakeTensorMode`.
+    """
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    mode = FakeTensorMode(allow_non_fake_inputs=True)
+    with mode:  # trigger lazy imports now, so that they are not attributed to the model
+        nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
+    return mode
+
+
+def build_on_meta(build: Callable[[], nn.Module]) -> nn.Module:
+    """Build a model on the meta device; see `materialize`."""
+    with torch.device("meta"):
+        return build()
+
+
+def materialize(model: nn.Module, device: torch.device) -> None:
+    """Allocate parameters and buffers on `device`, keeping tied weights tied. In fake mode this uses no memory."""
+    new: dict[int, torch.Tensor] = {}
+
+    def on_device(tensor: torch.Tensor) -> torch.Tensor:
+        if id(tensor) not in new:
+            if tensor.is_meta:
+                allocated = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+            else:
+                allocated = tensor.detach().to(device)  # keeps the existing storage
+            is_parameter = isinstance(tensor, nn.Parameter)
+            new[id(tensor)] = nn.Parameter(allocated, tensor.requires_grad) if is_parameter else allocated
+        return new[id(tensor)]
+
+    for module in modules_of(model):
+        for tensors in (module._parameters, module._buffers):
+            for name, tensor in tensors.items():
+                if tensor is not None:
+                    tensors[name] = on_device(tensor)  # pyright: ignore[reportArgumentType]
+
+
+class MeshScale:
+    """Follows a model's forward and backward passes, and returns the rank's fraction of each new tensor."""
+
+    def __init__(self, model: nn.Module, footprint: Footprint) -> None:
+        self._share = share = footprint.share
+        self._factor = 1.0
+        embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+        self._unsplit_widths = {1, *(size for module in embeddings for size in module.weight.shape)}
+        self._casts = {
+            id(p): 0.0
+            if footprint.gathers_cast
+            else share.elements.get(name, 0) * share.degrees.shard / max(1, p.numel())
+            for name, p in model.named_parameters()
+        }
+        blocks = model_blocks(model, outline_model(model))
+        for index, block in enumerate(blocks):
+            block.register_forward_pre_hook(partial(self._enter, index))
+        if blocks:
+            model.register_forward_pre_hook(partial(self._enter, 0))
+            blocks[-1].register_forward_hook(self._leave_last)
+
+    def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
+        """Return the factor on the size of `tensor`, which `func(*args)` has created."""
+        if func is torch.ops.aten._to_copy.default and id(args[0]) in self._casts:
+            return self._casts[id(args[0])]
+        is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
+        return self._factor / (self._share.degrees.tensor if is_split else 1)
+
+    def _enter(self, index: int, _module: nn.Module, args: Any) -> None:
+        self._factor = (index in self._share.blocks) * (self._share.in_flight if torch.is_grad_enabled() else 1.0)
+        if args and isinstance(args[0], torch.Tensor):
+            self._unsplit_widths.update(args[0].shape[-1:])
+
+    def _leave_last(self, _module: nn.Module, _args: Any, output: Any) -> None:
+        for leaf in tree_leaves(output):
+            if isinstance(leaf, torch.Tensor) and leaf.requires_grad:
+                leaf.register_hook(self._begin_backward)
+
+    def _begin_backward(self, _gradient: torch.Tensor) -> None:
+        self._factor = 1.0
+
 
 GAPS, UPDATE = "gaps on the heap", "optimizer temporaries"
 

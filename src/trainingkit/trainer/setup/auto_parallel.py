@@ -1,37 +1,87 @@
 """Implement `parallel = "auto"`: measure the cluster, run the planner on rank 0, and use its best layout.
 
 The layout is saved in the run's recipe, so a resumed run keeps it.
+
+With GPUs, each host is described by its slowest GPU and its smallest memory, and the network by its slowest link. Links
+are measured over TCP, which underestimates InfiniBand. Links within a host come from the planner's catalog.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+import itertools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.messages import broadcast_json
+from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.messages import all_gather_json, broadcast_json
+from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, gather_links, measure_pair
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.worker_memory import worker_bytes
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.core import decisions
-from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.section import check
 from trainingkit.core.units import format_seconds
+from trainingkit.device import gpu_name, total_bytes
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.planner import Answer
-from trainingkit.planner.cluster import Cluster, probed_cluster
+from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, probed_cluster
+from trainingkit.planner.cluster.hosts import with_hosts
+from trainingkit.planner.cluster.spec import TCP_SHARE, Host
 from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.planfile import plan_table
 from trainingkit.planner.search import Plan
-from trainingkit.trainer.balance.stage_speeds import record_speeds
-from trainingkit.trainer.setup.gpu_cluster import describe_cluster, measure_gpus
+from trainingkit.trainer.balance.stages import record_speeds
+from trainingkit.trainer.session.session import Session, build_mesh
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.planning import plan_recipe
-from trainingkit.trainer.setup.session import Session, build_mesh
+
+GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
+
+
+class RankGpu(NamedTuple):
+    """The GPU of one rank."""
+
+    host: str
+    name: str
+    memory_bytes: int
+
+
+def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
+    """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
+    gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
+    one_per_host = {gpu.host: rank for rank, gpu in enumerate(gpus)}
+    pairs = list(itertools.pairwise(one_per_host.values()))
+    own: list[PairLink] = []
+    for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
+        if dist.get_rank(group) in pair:
+            own += measure_pair(group, *pair, GPU_PROBE_EFFORT)
+    return gpus, gather_links(group, own)
+
+
+def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:
+    """Return the planner's cluster, or None if a GPU is not in its catalogue."""
+    hosts = []
+    gbit = min((link.bandwidth_bps for link in links), default=0.0) / 1e9
+    for key, members in itertools.groupby(gpus, key=lambda gpu: gpu.host):
+        own = list(members)
+        try:
+            slowest = min(map(gpu_named, sorted({gpu.name for gpu in own})), key=lambda gpu: gpu.rate("bf16"))
+        except ConfigError:
+            return None
+        gpu = slowest.model_copy(update={"memory_gib": min(gpu.memory_bytes for gpu in own) / 2**30})
+        hosts.append(Host(name=key.partition(" ")[0], gpu=gpu, devices=len(own), gbit=gbit or gpu.far_gbit * len(own)))
+    table = {"gpu": hosts[0].gpu.name, "per_node": hosts[0].devices}
+    if links:
+        table["latency_us"] = max(link.latency_s for link in links) * 1e6
+    return with_hosts(cluster_of(table).model_copy(update={"far_share": TCP_SHARE}), hosts)
+
 
 LINK_PROBE_S = 10.0
 """Seconds spent measuring links between hosts. Links within a host are estimated from collectives."""

@@ -17,7 +17,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.session.session import Session
 
 BATCH_SIZES = "batch_sizes.json"
 

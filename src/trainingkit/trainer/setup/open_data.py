@@ -1,12 +1,22 @@
-"""Open a recipe's data, prepared for the recipe's model."""
+"""Open a recipe's data, prepared for the recipe's model.
+
+The tokenizer or image processor and the dataset's metadata are saved in the run folder, so that export needs no data.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import json
 from collections.abc import Iterator
 from contextvars import ContextVar
+from typing import Any
 
 from trainingkit.config.recipe import Recipe
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.files import write_atomic
+from trainingkit.core.logging import LOG
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.contract import Corpus
 from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
@@ -43,3 +53,44 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     if recipe.lora.adapter and hasattr(tokenizer, "get_vocab"):
         SavedAdapter.open(recipe.lora.adapter, recipe.lora.adapter_revision).check_tokenizer(tokenizer)
     return opened[key]
+
+
+FOLDER = "preprocessing"
+DATA_INFO = "data_info.json"
+"""Written last, so its presence means that the folder is complete."""
+
+
+def save_preprocessing(run: RunFolder, corpus: Corpus) -> None:
+    """Write `RUN/preprocessing`. A failure is only logged, because export can fall back to opening the data."""
+    folder = run.root / FOLDER
+    try:
+        folder.mkdir(exist_ok=True)
+        (folder / DATA_INFO).unlink(missing_ok=True)
+        if corpus.preprocessor is not None:
+            corpus.preprocessor.save_pretrained(folder)
+        write_atomic(folder / DATA_INFO, json.dumps(corpus.info.summary(), indent=1) + "\n")
+    except Exception as error:  # `tokenizers` reports I/O errors as a bare Exception.
+        LOG.warning("Could not write %s, so export will need the training data: %s", folder, error)
+
+
+def saved_data_info(run: RunFolder) -> DataInfo | None:
+    """Return the saved metadata, or None if it is missing or damaged."""
+    known = {field.name for field in dataclasses.fields(DataInfo)}
+    try:
+        values = json.loads((run.root / FOLDER / DATA_INFO).read_bytes())
+        values.update({key: tuple(value) for key, value in values.items() if isinstance(value, list)})
+        return DataInfo(**{key: values[key] for key in known & values.keys()})
+    except (OSError, ValueError, TypeError, AttributeError):
+        return None
+
+
+def load_preprocessor(run: RunFolder) -> Any:
+    """Return the saved tokenizer or image processor, or None if there is none."""
+    import transformers
+
+    folder = run.root / FOLDER
+    if (folder / "tokenizer_config.json").is_file():
+        return transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    if (folder / "preprocessor_config.json").is_file():
+        return transformers.AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    return None

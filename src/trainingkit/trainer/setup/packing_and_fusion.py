@@ -30,8 +30,8 @@ from trainingkit.models.fused.linear import GATED_MLP, LORA
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
-from trainingkit.trainer.loop.batch import to_device
-from trainingkit.trainer.setup.session import Session
+from trainingkit.trainer.batch import to_device
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.compiling import format_features, missing_compiler
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 from trainingkit.tuning.comparing import max_relative_error

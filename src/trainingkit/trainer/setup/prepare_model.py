@@ -1,4 +1,4 @@
-"""Prepare a model for training in one fixed order, with or without a mesh.
+"""Build a model and prepare it for training in one fixed order, with or without a mesh.
 
     1. precision                  Cast the weights to `precision.weights` and `precision.frozen`.
     2. model parallelism          Cut pipeline stages, then apply tensor and expert parallelism.
@@ -6,6 +6,8 @@
     4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
     5. FSDP                       Shard each block, then the rest of the model.
     6. replica sync               Added by the runtime, because it is rebuilt for each set of workers.
+
+Ranks compare, copy and gather each other's weights, so step 1 must choose the same dtypes on all of them.
 
 Pretrained weights arrive deferred (`models.deferred`). They are read after step 2, so that a rank reads only its own
 part, and under FSDP one block at a time in step 5. `model.quantization` is applied as they are read.
@@ -26,6 +28,7 @@ from torch import nn
 from trainingkit.cluster.allocator import return_freed_memory
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.transfer import combined_digest
 from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import Feature
@@ -33,11 +36,12 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.device import is_gpu
+from trainingkit.device import find_cuda, is_gpu
 from trainingkit.models.attention import set_gpu_attention
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.deferred import materialize
 from trainingkit.models.lora import TASK_MODULES
+from trainingkit.models.model_folder import read_config
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
 from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
@@ -47,23 +51,71 @@ from trainingkit.parallel.parallel_model import ParallelModel, shard_model
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
+from trainingkit.precision.frozen_base import bf16_base, cast_frozen_base, trains_on_bf16_base
+from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.pretrained import (
-    agreed_digests,
-    copy_pretrained_marks,
-    mark_pretrained,
-    pretrained_digests,
-)
-from trainingkit.trainer.balance.stage_speeds import max_blocks_per_stage, stage_speeds
-from trainingkit.trainer.loop.batch import count_targets
-from trainingkit.trainer.loop.loss import find_loss
-from trainingkit.trainer.loop.loss_weights import loss_weight
-from trainingkit.trainer.loop.rng import seed_all
+from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, mark_pretrained, pretrained_digests
+from trainingkit.trainer.balance.stages import max_blocks_per_stage, stage_speeds
+from trainingkit.trainer.batch import count_targets
+from trainingkit.trainer.loss import find_loss, loss_weight
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
-from trainingkit.trainer.setup.session import Session
-from trainingkit.trainer.setup.weight_dtypes import cast_for_evaluation, cast_for_training
+from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run
 from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
+
+
+def cast_for_training(model: nn.Module, config: KitConfig, session: Session) -> None:
+    """Cast the weights for a run. Every rank must call this."""
+    cast_weights(model, config.precision.weights)
+    if not _has_frozen_base(config):
+        return
+    base = combined_digest([*pretrained_digests(model).values(), str(len(list(bf16_base(model))))])
+    ranks = on_all_ranks(session.control_group, lambda: [session.compute, base], doing="choosing the weights' dtype")
+    computes, on_gpu = {compute for compute, _ in ranks}, is_gpu(session.device)
+    if session.is_elastic and not on_gpu:  # A CPU that joins later makes this choice alone, and may lack bf16.
+        computes = {"fp32"}
+    # Weights that differ between hosts are replaced by rank 0's, which need not be exact in bf16.
+    same_base = all(digest == base for _, digest in ranks)
+    if same_base and trains_on_bf16_base(config.precision, computes, on_gpu=on_gpu):
+        cast_frozen_base(model, config.precision, computes)
+
+
+def cast_for_evaluation(model: nn.Module, config: KitConfig, compute: str) -> None:
+    """Cast the weights for a single process. A bf16 base stays in bf16 on any device, to fit as it did on a GPU."""
+    cast_weights(model, config.precision.weights)
+    if _has_frozen_base(config):
+        cast_frozen_base(model, config.precision, [compute])
+
+
+def cast_for_prediction(model: nn.Module, recipe: Recipe, *, on_gpu: bool) -> None:
+    """Cast the weights as training would on CPUs like this one, or on GPUs that support bf16."""
+    compute = predicted_compute(recipe, on_gpu=on_gpu)
+    if trains_on_bf16_base(recipe.precision, [compute], on_gpu=on_gpu):
+        cast_for_evaluation(model, recipe, compute)
+    else:
+        cast_weights(model, recipe.precision.weights)
+
+
+def predicted_compute(recipe: Recipe, *, on_gpu: bool) -> str:
+    """Return the default compute format on CPUs like this one, or on GPUs that support bf16."""
+    return choose_compute(recipe.precision, torch.device("cpu"), cpu_has_bf16=on_gpu or has_fast_bf16())[0]
+
+
+def keeps_bf16_base(recipe: Recipe) -> bool:
+    """Return whether LoRA on this host holds its base in bf16 without `precision.weights`."""
+    on_gpu, section = recipe.run.device != "cpu" and find_cuda().count > 0, recipe.precision
+    if not recipe.lora.rank or section.weights is not None or not recipe.model_section().is_pretrained():
+        return False
+    folder = recipe.model_section().pretrained_folder()
+    is_bf16 = folder is not None and read_config(folder).dtype == torch.bfloat16
+    return is_bf16 and trains_on_bf16_base(section, [predicted_compute(recipe, on_gpu=on_gpu)], on_gpu=on_gpu)
+
+
+def _has_frozen_base(config: KitConfig) -> bool:
+    """Return whether snapshots omit the frozen weights, so that their dtype may change when the run resumes."""
+    return isinstance(config, Recipe) and config.freezes_weights
+
 
 LARGE_BASE_BYTES = 400_000_000
 SAMPLE_CANDIDATES = 4

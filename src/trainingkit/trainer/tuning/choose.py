@@ -1,4 +1,4 @@
-"""Tune the run-wide options on all ranks before the first step.
+"""Tune the run-wide options on all ranks before the first step. Each option is a `RunChoice` in `kinds/`.
 
 Cached results for this machine are reused. Other options are benchmarked on all ranks at once, as in training, if the
 run is long enough to repay that. The selection is stored in the run folder, so a resumed run computes identically.
@@ -11,7 +11,7 @@ import dataclasses
 import math
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import nn
@@ -22,19 +22,46 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import NO_TUNING, Feature
 from trainingkit.core import decisions
 from trainingkit.core.logging import LOG
+from trainingkit.core.registry import Registry
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.transport import first_rank_first
-from trainingkit.trainer.setup.session import Session
-from trainingkit.trainer.tuning.first_batch import FirstBatch
-from trainingkit.trainer.tuning.first_block import FirstBlock
-from trainingkit.trainer.tuning.run_choice import RUN_CHOICES, RunChoice
-from trainingkit.trainer.tuning.run_tuner import show
+from trainingkit.trainer.session.session import Session, print_notice
+from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
 from trainingkit.tuning.measuring import measure
 from trainingkit.tuning.surroundings import describe_environment
+
+
+class RunChoice(Protocol):
+    """A tunable option that affects speed and rounding. A resumed run keeps its original selection."""
+
+    def __init__(self, first: FirstBatch) -> None: ...
+
+    def obstacle(self) -> str | None:
+        """Return why this option cannot be tuned, or None. A reason on any rank disables it on all ranks."""
+        ...
+
+    def choice(self) -> Choice:
+        """Return the candidates to benchmark. Each one calls `FirstBatch.step`."""
+        ...
+
+    def is_worth_benchmarking(self, run_s: float) -> bool:
+        """Return whether a run of `run_s` seconds justifies benchmarking."""
+        ...
+
+    def pays(self, winner: Winner, run_s: float) -> bool:
+        """Return whether a cached winner repays its startup time in a run that otherwise takes `run_s` seconds."""
+        ...
+
+    def take(self, name: str) -> str:
+        """Apply the named candidate, falling back to the default if it fails. Return the name of the one applied."""
+        ...
+
+
+RUN_CHOICES: Registry[type[RunChoice]] = Registry("choice of a run", "trainingkit.trainer.tuning.kinds")
 
 MIN_MICRO_BATCHES = 200
 """Runs with fewer micro-batches are not tuned, since estimating their duration already costs two."""
@@ -137,7 +164,7 @@ class _RunTuner:
     def _benchmark(self, choice: Choice) -> Winner | None:
         """Benchmark on all ranks at once, as in training. One rank compiles first to fill the compiler cache."""
         if self._session.rank == 0 and self.first.recipe.run.log_every:
-            show(f"Measuring {choice.name} on the first batch ...")
+            print_notice(f"Measuring {choice.name} on the first batch ...")
         begin_s, compiled_s = time.perf_counter(), 0.0
         if self._session.group is not None:
 

@@ -12,10 +12,9 @@ from typing import Any
 import torch
 
 from trainingkit.core.logging import LOG
-from trainingkit.trainer.tuning.compiled_forward import CompiledForward
-from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle
+from trainingkit.trainer.tuning.choose import RUN_CHOICES
+from trainingkit.trainer.tuning.compiling import CompiledForward, compile_blocks, compile_obstacle
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
-from trainingkit.trainer.tuning.run_choice import RUN_CHOICES
 from trainingkit.tuning import Choice, Winner
 from trainingkit.tuning.comparing import max_relative_error
 

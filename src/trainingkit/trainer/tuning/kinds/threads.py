@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from trainingkit.cluster.machine import usable_cores
+from trainingkit.trainer.tuning.choose import RUN_CHOICES
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
-from trainingkit.trainer.tuning.run_choice import RUN_CHOICES
 from trainingkit.tuning import Choice, Winner
 
 MIN_RUN_S = 60.0

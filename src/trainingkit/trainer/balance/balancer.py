@@ -1,0 +1,421 @@
+"""The training loop's interface to load balancing: per-rank batch sizes, and the timings and memory behind them.
+
+Timings are exchanged in the step's control all-reduce. Each rank fills its own slots and leaves the others zero, so the
+sum contains every rank's values. They describe the previous step, and a new split applies from the next batch.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import resource
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Protocol, runtime_checkable
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.peak_memory import peak_bytes, process_bytes, reset_peak
+from trainingkit.config.sections import is_adaptive_split
+from trainingkit.core.errors import StepError
+from trainingkit.device import allocated_bytes, empty_cache, reserved_bytes, unreserved_bytes
+from trainingkit.sync.control import ControlSum, max_over_ranks
+from trainingkit.trainer.balance.batch_split import SCALING_PHASES, Speed, StepTiming, give_one_sample, split_batch
+from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
+from trainingkit.trainer.balance.split_policy import BatchSplitPolicy, SplitChange
+from trainingkit.trainer.balance.torch_loader import read_ahead, with_unequal_batches
+
+USABLE_FREE_FRACTION = 0.8
+"""The fraction of free memory that larger batches may use. The rest is a safety margin."""
+READ_INTERVAL_S = 4.0
+"""Seconds between memory readings, which take a few milliseconds. A larger batch triggers one immediately."""
+BUDGET_WARMUP_STEPS = 3
+"""Initial steps to ignore under `memory.budget`, because they keep fewer activations than later steps."""
+
+
+def free_memory(device: torch.device) -> None:
+    """Release the memory that a failed step left behind."""
+    gc.collect()
+    empty_cache(device)
+
+
+class MemoryHeadroom:
+    """Tracks the peak and free memory of one rank.
+
+    Args:
+        device: The training device.
+        sharing: The number of this job's processes that share the host's memory.
+        budget: The limit in bytes for this process or its GPU, or None for no limit.
+    """
+
+    def __init__(self, device: torch.device, *, sharing: int = 1, budget: int | None = None) -> None:
+        self._device = device
+        self._sharing = sharing
+        self._budget = budget
+        self._calls = 0
+        self._looked_s = 0.0
+        self._held = 0
+        self._highest = 0
+        self._most = math.inf
+        self._before: int | None = None
+
+    def begin(self) -> None:
+        """Record the baseline before the first step, ignoring the temporary peak from loading the model."""
+        if self._before is not None:
+            return
+        self._highest = 0
+        if self._device.type == "cuda":
+            self._before = allocated_bytes(self._device)
+            return
+        reset_peak(self._device)
+        self._before = process_bytes().get("VmRSS", 0)
+
+    def max_batch_size(self, samples: int) -> float:
+        """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
+        grown, self._held = samples > self._held, max(self._held, samples)
+        self._calls += 1
+        if self._budget is not None and self._calls <= BUDGET_WARMUP_STEPS:
+            return samples
+        due = grown or self._budget is not None or time.monotonic() - self._looked_s >= READ_INTERVAL_S
+        if self._before is not None and due:
+            self._looked_s = time.monotonic()
+            sample_bytes = max(1.0, (self._highest_bytes() - self._before) / self._held)
+            self._most = self._held + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) // sample_bytes
+        return max(self._most, samples)
+
+    def headroom_factor(self) -> float:
+        """Return the factor by which this process's peak memory could grow and still fit."""
+        return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._highest_bytes())
+
+    def _highest_bytes(self) -> int:
+        """Return the peak since the first step. It is tracked here because `memory.budget` resets the counter."""
+        self._highest = max(self._highest, peak_bytes(self._device))
+        return self._highest
+
+    def free_bytes(self) -> float:
+        """Return the bytes that remain free at the peak of a step."""
+        highest = self._highest_bytes()
+        free = [math.inf if self._budget is None else self._budget - highest]
+        if self._device.type == "cuda":
+            return min(*free, unreserved_bytes(self._device) + reserved_bytes(self._device) - highest)
+        status = process_bytes()
+        returned = highest - status.get("VmRSS", 0)  # The next step allocates this again.
+        free.append((available_memory() - returned) / self._sharing)
+        for kind, name in ((resource.RLIMIT_AS, "VmPeak"), (resource.RLIMIT_DATA, "VmData")):
+            limit, _ = resource.getrlimit(kind)
+            if limit != resource.RLIM_INFINITY:
+                free.append(limit - status.get(name, 0) - returned)
+        return min(free)
+
+
+STATE_KEY = "balance"
+"""Snapshot key of the per-rank micro-batch sizes. If it is absent, batches are split equally."""
+FIXED_PHASES = ("encode", "decode", "update", "other")
+"""Phases whose duration does not depend on the batch size. `wire` and `stall` are idle time and do not count."""
+UNSUPPORTED_LOADER = (
+    "Batches are split equally because this loader does not support load balancing. Use a DataLoader with a "
+    "DistributedSampler."
+)
+LOADERS_DIFFER = (
+    "Batches are split equally because the ranks' loaders differ. To balance by speed, give every rank the "
+    "same num_workers and prefetch_factor."
+)
+VALUES_PER_RANK = 3 + len(SCALING_PHASES)
+"""Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the largest batch that
+fits.
+"""
+
+
+@runtime_checkable
+class SplittableLoader(Protocol):
+    """A loader that can split each global batch unequally across ranks, such as `data.loader.Loader`."""
+
+    @property
+    def global_batch(self) -> int:
+        """The batch size summed over all ranks."""
+        ...
+
+    @property
+    def counts(self) -> Sequence[int]:
+        """The batch size of each rank."""
+        ...
+
+    def deal(self, counts: Sequence[int]) -> None:
+        """Set the per-rank batch sizes, starting with the next batch."""
+        ...
+
+
+@runtime_checkable
+class RewindableLoader(Protocol):
+    """A loader that can rewind and yield its latest batches again with a different split."""
+
+    def again(self, batches: int) -> None:
+        """Rewind by `batches` batches."""
+        ...
+
+
+class LoadBalancer:
+    """Manages the per-rank batch sizes of one training loop.
+
+    Args:
+        setting: The recipe's `balance`. A manual list has one share per rank.
+        rank, ranks: This rank's index in the data-parallel group, and the size of that group.
+        accumulate: Micro-batches per step.
+        memory: Estimates the largest batch that fits on this rank.
+        known: Speeds that are known before the first step.
+        earlier: The cache in which this rank stores speeds for later runs.
+        may_idle: The ranks that can take a step without samples. The loader must then yield empty batches.
+        name: Formats a rank for messages.
+        notify: Called with (event, text) to show a message.
+
+    Attributes:
+        accumulate: Micro-batches per step.
+        beginning_s: The loop's startup time in seconds, or None if it cannot restart itself.
+        begins_anew: Whether all ranks should now restart from a snapshot to repartition the pipeline.
+    """
+
+    def __init__(
+        self,
+        setting: str | Sequence[float],
+        *,
+        rank: int,
+        ranks: int,
+        accumulate: int = 1,
+        memory: MemoryHeadroom | None = None,
+        known: KnownSpeeds | None = None,
+        earlier: SpeedCache | None = None,
+        may_idle: Collection[int] = (),
+        name: Callable[[int], str] = "rank {}".format,
+        notify: Callable[[str, str], None] = lambda event, text: None,
+    ) -> None:
+        self.accumulate = accumulate
+        self.beginning_s: float | None = None
+        self.begins_anew = False
+        self._memory = memory
+        self._known = known
+        self._earlier = earlier
+        self._kept = (0,) * ranks if known is not None else None
+        self._name = name
+        self._notify = notify
+        self._own_limit = math.inf
+        self._limits = [math.inf] * ranks
+        self._rank = rank
+        self._ranks = ranks
+        self._manual_shares = None if isinstance(setting, str) else list(setting)
+        adapts = is_adaptive_split(setting) and ranks > 1
+        self._follower = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
+        self._loader: SplittableLoader | None = None
+        self._warned = False
+        self._counts: tuple[int, ...] | None = None
+        self._own = [0.0] * VALUES_PER_RANK
+
+    @property
+    def width(self) -> int:
+        """The number of values that `figures` returns."""
+        return 0 if self._follower is None else self._ranks * VALUES_PER_RANK
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this rank's current batch is empty, so that it skips forward and backward."""
+        return self._loader is not None and self._loader.counts[self._rank] == 0
+
+    @property
+    def can_repeat(self) -> bool:
+        """Whether a step that ran out of memory can be retried with a different split."""
+        return self._follower is not None and isinstance(self._loader, RewindableLoader)
+
+    def load(self, saved: Mapping[str, Any] | None) -> None:
+        """Restore the split from a snapshot if it was saved with the same number of ranks.
+
+        A rank that was idle gets one sample, because its speed must be measured again.
+        """
+        counts = (saved or {}).get(STATE_KEY) or ()
+        if self._follower is not None and len(counts) == self._ranks:
+            self._counts = give_one_sample([int(count) for count in counts], range(self._ranks))
+        if saved is not None:
+            self._known = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the current split, or an empty dict if it was never changed."""
+        return {STATE_KEY: list(self._counts)} if self._counts is not None else {}
+
+    def serve(
+        self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
+    ) -> tuple[Iterable[Any], SplitChange | None]:
+        """Start balancing the batches of `loader`. Every rank must call this.
+
+        Args:
+            group: The process group for control messages.
+
+        Returns:
+            The loader to iterate over, wrapped if necessary, and the initial split if one was chosen.
+        """
+        self._loader = None
+        if self._ranks == 1 or (self._manual_shares is None and self._follower is None):
+            return loader, None
+        dealt = (loader, loader) if isinstance(loader, SplittableLoader) else with_unequal_batches(loader, self._ranks)
+        alike = self._follower is None or _equal_on_all_ranks(read_ahead(loader) if dealt is not None else -1, group)
+        if dealt is None or not alike:  # A new split would start at a different batch on each rank.
+            if not self._warned:
+                self._notify("balance", UNSUPPORTED_LOADER if alike else LOADERS_DIFFER)
+            self._warned = True
+            return loader, None
+        loader, self._loader = dealt
+        if self._memory is not None:
+            self._memory.begin()
+        return loader, self._initial_split(self._loader)
+
+    def _initial_split(self, loader: SplittableLoader) -> SplitChange | None:
+        samples = loader.global_batch
+        if self._manual_shares is not None:
+            self._counts = split_batch(samples, [Speed(1.0 / share) for share in self._manual_shares])
+        if self._counts is not None and sum(self._counts) != samples:
+            self._counts = None  # batch.size has changed since the snapshot.
+        if self._counts is not None:
+            loader.deal(self._counts)
+        if self._follower is None:
+            return None
+        self._follower.register_split(self._counts or tuple(loader.counts))
+        if self._known is None or self._counts is not None:
+            return None
+        held = [max(held, count) for held, count in zip(self._known.held, loader.counts, strict=True)]
+        move = self._apply(self._follower.begin(self._known, loader.counts, held))
+        self._known = None if move is not None else self._known
+        return move
+
+    def figures(self) -> list[float]:
+        """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
+        if self._follower is None:
+            return []
+        values = [0.0] * self.width
+        values[self._rank * VALUES_PER_RANK : (self._rank + 1) * VALUES_PER_RANK] = self._own
+        return values
+
+    def record_step(
+        self,
+        step: int,
+        phases: Mapping[str, float],
+        agreed: Sequence[float],
+        *,
+        left: int | None,
+        ran_out: bool = False,
+    ) -> SplitChange | None:
+        """Record a finished step and return a new split, if any. All ranks reach the same decision.
+
+        Args:
+            phases: This rank's seconds in each phase of the step.
+            agreed: The result of `figures`, summed over ranks.
+            left: The number of remaining steps, if known.
+            ran_out: Whether this rank ran out of memory in a step that the other ranks completed.
+
+        Raises:
+            StepError: If the global batch does not fit in the ranks' combined memory.
+        """
+        if self._follower is None or self._loader is None:
+            return None
+        growing = [phases.get(kind, 0.0) for kind in SCALING_PHASES]
+        fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
+        count = self._loader.counts[self._rank]
+        if ran_out:
+            self._own_limit = count // 2
+        most = self._memory.max_batch_size(count) if self._memory is not None else math.inf
+        self._own = [float(count), *growing, fixed_s, min(most, self._own_limit, float(self._loader.global_batch))]
+        rows = [agreed[at : at + VALUES_PER_RANK] for at in range(0, self.width, VALUES_PER_RANK)]
+        if sum(row[0] for row in rows) != self._loader.global_batch:
+            return None  # This is the first step, or the short last batch of an epoch.
+        limits = [min(limit, row[-1]) for limit, row in zip(self._limits, rows, strict=True)]
+        counts = [int(row[0]) for row in rows]
+        short = [rank for rank, row in enumerate(rows) if row[-1] < row[0]]
+        if short:
+            new = self._split_within_limits(limits, counts, short)
+            return (
+                self._apply(SplitChange(new, self._out_of_memory_reason(short, "its gradients were discarded")))
+                if new != self._counts
+                else None
+            )
+        known, self._known = self._known, None
+        move = self._follower.begin(known, counts, limits) if known is not None else None
+        works = [_step_timing(step - 1, row) for row in rows]
+        move = move or self._follower.observe(works, left=left, most=limits)
+        self._cache_speeds(counts)
+        return self._apply(move)
+
+    def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
+        """After an aborted step, halve the batch of each rank that ran out of memory and rewind the loader.
+
+        Every rank must call this. Returns None if no rank ran out of memory.
+
+        Args:
+            ran_out: Whether this rank ran out of memory.
+            group: The process group for control messages.
+
+        Raises:
+            StepError: If the global batch does not fit in the ranks' combined memory.
+        """
+        if self._follower is None or self._loader is None or not isinstance(self._loader, RewindableLoader):
+            return None
+        control = ControlSum(group, width=self._ranks)
+        control.start([float(ran_out and rank == self._rank) for rank in range(self._ranks)])
+        ranks = [rank for rank, said in enumerate(control.finish()) if said]
+        if not ranks:
+            return None
+        counts = self._loader.counts
+        for rank in ranks:
+            self._limits[rank] = counts[rank] // 2
+        new = self._split_within_limits(self._limits, counts, ranks)
+        self._loader.again(self.accumulate)
+        return self._apply(SplitChange(new, self._out_of_memory_reason(ranks, "the step is repeated")))
+
+    def _split_within_limits(
+        self, limits: Sequence[float], counts: Sequence[int], short: Sequence[int]
+    ) -> tuple[int, ...]:
+        """Return a split that is proportional to `counts` and respects each rank's memory limit."""
+        assert self._follower is not None and self._loader is not None
+        samples = self._loader.global_batch
+        if sum(limits) < samples or min(limits) < 1:
+            raise StepError(
+                f"A batch does not fit into the memory of {self._names(short)}, and the other ranks cannot take more.",
+                field="batch.size",
+                found=f"{samples} samples over {self._ranks} ranks",
+                expected="a smaller batch",
+                next_step="Lower batch.size, and raise step.accumulate by the same factor.",
+            )
+        new = split_batch(samples, [Speed(1.0 / max(count, 1)) for count in counts], limits)
+        self._follower.register_split(new)
+        return new
+
+    def _out_of_memory_reason(self, short: Sequence[int], then: str) -> str:
+        return f"{self._names(short)} ran out of memory: its batch size is halved, and {then}"
+
+    def _names(self, ranks: Sequence[int]) -> str:
+        return " and ".join(self._name(rank) for rank in ranks)
+
+    def _cache_speeds(self, counts: Sequence[int]) -> None:
+        """Cache the speeds once per split. Equal speeds are stored only to replace an older entry."""
+        if self._earlier is None or self._follower is None or self._kept == tuple(counts):
+            return
+        if self._counts is None and self._kept is None:
+            return
+        speeds = self._follower.settled_speeds()
+        if speeds is not None:
+            self._earlier.keep(speeds, counts)
+            self._kept = tuple(counts)
+
+    def _apply(self, move: SplitChange | None) -> SplitChange | None:
+        if move is not None and self._loader is not None:
+            self._counts = move.counts
+            self._loader.deal(move.counts)
+        return move
+
+
+def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
+    """Return whether every rank passed the same value."""
+    most, least = max_over_ranks(group, [value, -value])
+    return most == -least
+
+
+def _step_timing(step: int, figures: Sequence[float]) -> StepTiming:
+    samples, *growing, fixed_s, _most = figures
+    return StepTiming(step, int(samples), tuple(growing), fixed_s)

@@ -1,0 +1,275 @@
+"""Decide when to change the batch split, from timings that every rank has.
+
+The split changes if the slowest rank would finish significantly earlier and the remaining steps repay the cost of the
+change. Brief slowdowns are ignored: a new speed must last about a second, or more than half of `MAX_WINDOW` steps.
+
+A rank that delays the step even with one sample gets none, but still exchanges and applies the gradients. If that work
+becomes much faster, its machine has probably recovered, and it gets a trial. Other causes, such as a slow disk, show
+only in a real step. The rank therefore also gets a trial whenever the time since the last one is long enough to make
+the trial's cost negligible.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from trainingkit.core.units import format_seconds
+from trainingkit.trainer.balance.batch_split import (
+    MIN_STEPS,
+    SCALING_PHASES,
+    Overhead,
+    Speed,
+    SpeedEstimate,
+    StepTiming,
+    give_one_sample,
+    ideal_step_seconds,
+    split_batch,
+    step_s,
+)
+from trainingkit.trainer.balance.known_speeds import KnownSpeeds
+
+TRIAL_BUDGET = 0.02
+"""The fraction of the training time that trials of a rank that is still slow may cost."""
+TRIAL_STEPS = MIN_STEPS + 1
+"""The length of a trial: enough steps for an estimate, whose timings arrive one step late."""
+RECOVERED = 0.5
+"""A trial starts early if the rank's update takes less than this fraction of its earlier time."""
+IDLE_WINDOW = 7
+
+
+class IdleRank:
+    """Tracks one rank from the step in which it lost its samples until it gets more than a trial.
+
+    Args:
+        speed: The rank's speed when it became idle.
+        change_s: The cost of changing the batch split.
+    """
+
+    def __init__(self, speed: Speed, change_s: float) -> None:
+        self._change_s = change_s
+        self._update_s: deque[float] = deque(maxlen=IDLE_WINDOW)
+        self._reference_s = speed.seconds(0)
+        self.restart(speed)
+
+    def restart(self, speed: Speed) -> None:
+        """Start an idle period. An update time that led to a failed trial does not lead to another one."""
+        self.speed = speed
+        self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
+        self._update_s.clear()
+        self._idle_s = 0.0
+        self._step_s = 0.0
+
+    def add(self, update_s: float, step_s: float) -> None:
+        """Record the rank's own time in an idle step, and the longest compute time of any rank."""
+        self._update_s.append(update_s)
+        self._idle_s += step_s
+        self._step_s = step_s
+
+    @property
+    def trial_due(self) -> bool:
+        """Whether the rank should get a sample now, to measure its speed."""
+        if len(self._update_s) < IDLE_WINDOW:
+            return False
+        cost_s = TRIAL_STEPS * max(0.0, self.speed.seconds(1) - self._step_s) + 2 * self._change_s
+        return (
+            TRIAL_BUDGET * self._idle_s >= cost_s or statistics.median(self._update_s) < RECOVERED * self._reference_s
+        )
+
+
+MIN_GAIN = 0.05
+"""The relative gain, on top of the measurement uncertainty, that is required to leave an equal split."""
+MIN_LATER_GAIN = 0.02
+"""The relative gain that is required to adjust a split that is already unequal."""
+ERROR_MARGIN = 2.0
+"""Standard errors of the slowest rank's speed that are added to the required gain."""
+IDLE_SLOWDOWN = 2.0
+"""A rank loses its last sample only if it is this many times slower than the fastest, which rules out noise."""
+COST_S = 0.5
+"""The cost of changing the split: prefetched batches are read again and buffers are reallocated."""
+HORIZON = 200
+"""The number of steps for which a measured speed is assumed to last."""
+WARMUP_STEPS = 2
+"""Initial steps that are ignored because they include one-time setup."""
+LASTING_S = 1.0
+INTERVAL_S = 0.05
+"""Training seconds per rank between two decisions. A decision takes about 0.1 ms per rank."""
+MIN_WINDOW, MAX_WINDOW = 7, 15
+"""The smallest and largest window, in steps, for detecting a change of speed."""
+
+
+@dataclass(frozen=True)
+class SplitChange:
+    """A change of the batch split.
+
+    Args:
+        counts: The new micro-batch size of each rank.
+        reason: An explanation with the measurements behind the change.
+    """
+
+    counts: tuple[int, ...]
+    reason: str
+
+
+class BatchSplitPolicy:
+    """Chooses the batch split. It is deterministic, so ranks that see the same timings agree.
+
+    Args:
+        name: Formats a rank for messages.
+        may_idle: The ranks that can take a step without samples.
+    """
+
+    def __init__(
+        self, ranks: int, *, name: Callable[[int], str] = "rank {}".format, may_idle: Collection[int] = ()
+    ) -> None:
+        self._overhead = Overhead()
+        self._estimates = [SpeedEstimate(self._overhead) for _ in range(ranks)]
+        self._may_idle = may_idle
+        self._idle: dict[int, IdleRank] = {}
+        self._name = name
+        self._seen = 0
+        self._pending: tuple[int, ...] | None = None
+
+    def observe(
+        self, works: Sequence[StepTiming], *, left: int | None, most: Sequence[float] | None = None
+    ) -> SplitChange | None:
+        """Record every rank's timing of one step, and return a new split if one is worthwhile.
+
+        Args:
+            works: The timings, in rank order.
+            left: The number of remaining steps, if known.
+            most: Each rank's memory limit in samples.
+        """
+        self._seen += 1
+        if self._seen <= WARMUP_STEPS:
+            return None
+        step_now_s = max(work.samples_s + work.fixed_s for work in works)
+        for rank, work in enumerate(works):
+            if work.samples:
+                self._estimates[rank].add(work)
+            elif rank in self._idle:
+                self._idle[rank].add(work.fixed_s, step_now_s)
+        counts = tuple(work.samples for work in works)
+        if self._pending not in (None, counts):
+            return None  # These timings predate the latest split.
+        self._pending = None
+        if self._seen % math.ceil(INTERVAL_S * len(works) / max(step_now_s, 1e-3)):
+            return None
+        self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
+        return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
+
+    def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
+        """Give one sample to each idle rank that is due for a trial, and discard its old timings."""
+        due = [rank for rank, idle in self._idle.items() if not counts[rank] and idle.trial_due]
+        if not due:
+            return None
+        for rank in due:
+            self._estimates[rank] = SpeedEstimate(self._overhead)
+        self._pending = give_one_sample(counts, due)
+        return SplitChange(self._pending, f"checking whether {' and '.join(map(self._name, due))} recovered")
+
+    def _better_split(
+        self, counts: tuple[int, ...], steps: int, left: int | None, most: Sequence[float] | None
+    ) -> SplitChange | None:
+        """Return a split that clearly beats `counts`, judged by at least the last `steps` steps."""
+        speeds = [speed for each in self._estimates if (speed := each.speed(steps)) is not None]
+        if len(speeds) < len(counts):
+            return None
+        samples = sum(counts)
+        now_s = step_s(counts, speeds)
+        worth = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
+        if now_s - ideal_step_seconds(samples, speeds) <= worth * now_s:
+            return None
+        new = self._deal(counts, speeds, most)
+        limits = most or [math.inf] * len(new)
+        fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
+        slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
+        gain_s = now_s - step_s(new, speeds)
+        clearly = gain_s > (worth + ERROR_MARGIN * speeds[slowest].error) * now_s
+        if not (fits and clearly and gain_s * min(left or HORIZON, HORIZON) > COST_S):
+            return None
+        self._pending = new
+        for rank in range(len(new)):
+            if counts[rank] and not new[rank]:
+                self._idle.setdefault(rank, IdleRank(speeds[rank], COST_S)).restart(speeds[rank])
+        return SplitChange(new, self._explain(speeds, steps, now_s, new))
+
+    def _deal(self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None) -> tuple[int, ...]:
+        """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
+        everyone = split_batch(sum(counts), speeds, most)
+        fastest_s = min(speed.seconds(1) for speed in speeds)
+        slow = [rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s]
+        without = split_batch(sum(counts), speeds, most, optional=slow) if slow else everyone
+        gain = MIN_GAIN if all(counts) else 0.0
+        return without if step_s(without, speeds) < (1 - gain) * step_s(everyone, speeds) else everyone
+
+    def begin(self, known: KnownSpeeds, counts: Sequence[int], most: Sequence[float]) -> SplitChange | None:
+        """Return a split based on cached or probed speeds, if it clearly beats the current one.
+
+        Args:
+            counts: The current batch size of each rank.
+            most: Each rank's memory limit in samples.
+        """
+        speeds = known.speeds
+        new = split_batch(sum(counts), speeds, most)
+        now_s = step_s(counts, speeds)
+        slowest = max(range(len(speeds)), key=lambda rank: speeds[rank].sample_s)
+        error = speeds[slowest].error
+        fits = all(count <= limit for count, limit in zip(new, most, strict=True))
+        if not fits or now_s - step_s(new, speeds) <= (MIN_GAIN + error) * now_s:
+            return None
+        usual_s = statistics.median([each.sample_s for rank, each in enumerate(speeds) if rank != slowest])
+        self._pending = new
+        times = f"{speeds[slowest].sample_s / usual_s:.1f}x slower (± {100 * error:.0f} %)"
+        return SplitChange(new, f"{self._name(slowest)}: {times} {known.source}")
+
+    def settled_speeds(self) -> list[Speed] | None:
+        """Return every rank's speed, or None until the current split has lasted `MAX_WINDOW` steps."""
+        if any(each.steps < MAX_WINDOW for rank, each in enumerate(self._estimates) if rank not in self._idle):
+            return None
+        speeds = [speed for each in self._estimates if (speed := each.speed(MAX_WINDOW)) is not None]
+        return speeds if len(speeds) == len(self._estimates) else None
+
+    def register_split(self, counts: tuple[int, ...]) -> None:
+        """Register a split that was chosen elsewhere, and make no decision until timings reflect it."""
+        self._pending = counts
+
+    def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, new: Sequence[int]) -> str:
+        then_s = step_s(new, speeds)
+        took = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
+        parts = [self.describe_slowest(speeds, steps), took]
+        if idle := [rank for rank, count in enumerate(new) if not count]:
+            names = " and ".join(map(self._name, idle))
+            parts.append(f"no samples go to {names}, where even one would delay the step")
+        last = max(range(len(new)), key=lambda rank: speeds[rank].seconds(new[rank]))
+        others = [speed for rank, speed in enumerate(speeds) if rank != last]
+        if new[last] <= 1 and step_s(split_batch(sum(new), others), others) < (1 - MIN_GAIN) * then_s:
+            parts.append(f"the run would be faster without {self._name(last)}")
+        return "; ".join(parts)
+
+    def describe_slowest(self, speeds: Sequence[Speed], steps: int) -> str:
+        """Describe the slowest rank, the phase in which it is slow, and when that began. For example:
+
+        "rank 3 (host b): 3.1x slower in backward since step 412"
+        """
+        rank = max(range(len(speeds)), key=lambda each: speeds[each].sample_s)
+        others = [each for each in range(len(speeds)) if each != rank]
+        usual_s = statistics.median([speeds[each].sample_s for each in others])
+        phases = [estimate.phases(steps) for estimate in self._estimates]
+        more = [
+            phases[rank][kind] - statistics.median([phases[o][kind] for o in others])
+            for kind in range(len(SCALING_PHASES))
+        ]
+        times = speeds[rank].sample_s / usual_s
+        since = self._estimates[rank].since(steps)
+        begun = "" if since is None else f" since step {since}"
+        return f"{self._name(rank)}: {times:.1f}x slower in {SCALING_PHASES[more.index(max(more))]}{begun}"
+
+
+def _window_length(seconds: float) -> int:
+    """Return a window length whose median ignores slowdowns shorter than `LASTING_S`."""
+    wanted = 2 * math.ceil(LASTING_S / max(seconds, 1e-3)) - 1
+    return min(max(wanted, MIN_WINDOW), MAX_WINDOW)

@@ -1,0 +1,173 @@
+"""Keep the most recent compressed messages in memory, so that a worker that is behind can replay them.
+
+An entry is one step of gradient exchange, in the journal's format, or one sync round of local steps. It is found by the
+`Cursor` of the state to which it applies, so a worker whose state has diverged finds none.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from trainingkit.recovery import detach_tensors
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, RoundMessages
+from trainingkit.trainer.checkpoint.journal import GradientCollector
+from trainingkit.trainer.checkpoint.optimizer_settings import PARAMETERS
+from trainingkit.trainer.state.step_result import StepResult
+from trainingkit.trainer.state.train_state import TrainState
+
+SAMPLE_ELEMENTS = 16
+RECENT_ENTRIES = 8
+ROUNDS = -1
+"""Replaces the step in the cursor of a global model, which rounds change and steps do not."""
+
+Cursor = tuple[int, int | None]
+"""A step, and a checksum of a sample of the weights after it."""
+Entry = dict[str, Any]
+
+
+class Backlog:
+    """The latest entries, up to `limit_bytes`. Only `since` and `bytes_per_s` may be called from another thread.
+
+    Attributes:
+        downloads: While this is not empty, the limit is its largest value if that is higher.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.downloads: dict[str, int] = {}
+        self._limit_bytes = limit_bytes
+        self._lock = threading.Lock()
+        self._entries: deque[tuple[Cursor, int, Entry]] = deque()
+        self._recent: deque[tuple[float, int]] = deque(maxlen=RECENT_ENTRIES)
+        self._bytes = 0
+        self._latest: Cursor | None = None
+        self._gradients: GradientCollector | None = None
+        self._rounds: RoundMessages | None = None
+        self._ranks = 0
+
+    def listen(self, sync: Sync, state: TrainState, ranks: int) -> bool:
+        """Collect the messages of a new synchronizer. Return whether steps must be probed for `add`."""
+        self._gradients, self._rounds, self._ranks = None, None, ranks
+        with self._lock:
+            self._recent.clear()
+        if not self._limit_bytes:
+            return False
+        if (rounds := sync.round_messages) is not None:
+            journal, self._rounds = rounds.tap, rounds
+            rounds.tap = lambda landed: _call_both(journal, self._add_round, landed)
+        elif (gradients := sync.gradient_messages) is not None:
+            clip_norm = state.clipper.limit if state.config.step.clip == "norm" else None
+            shared: Any = _SharedTap(gradients)
+            self._gradients = GradientCollector(shared, state.model, range(ranks), clip_norm)
+        return self._gradients is not None
+
+    def release(self) -> None:
+        """Stop referring to the synchronizer, and keep the entries."""
+        self._gradients = self._rounds = None
+
+    def add(self, step: int, result: StepResult) -> None:
+        """Record a finished step. If it cannot be replayed, earlier entries are useless and are dropped."""
+        if self._rounds is not None:
+            self._latest = self._latest or self._global_cursor()
+            return
+        taken = self._gradients.take(result) if self._gradients is not None else None
+        if taken is None or taken.gap is not None:
+            self.clear()
+            return
+        blobs = {name: torch.frombuffer(bytearray(blob), dtype=torch.uint8) for name, blob in taken.blobs.items()}
+        entry = {"step": step, "ranks": self._ranks, "numbers": taken.numbers, "shared": taken.shared, "blobs": blobs}
+        self._append((step - 1, taken.probe.get(PARAMETERS)), entry, latest=(step, None))
+
+    def discard_step(self) -> None:
+        """Discard the messages of a step that is about to be retried."""
+        if self._gradients is not None:
+            self._gradients.forget()
+
+    def clear(self) -> None:
+        """Drop all entries, because the state has changed in a way that they do not describe."""
+        with self._lock:
+            self._entries.clear()
+            self._bytes, self._latest = 0, None
+
+    def since(self, cursor: Sequence[Any], *, max_bytes: float) -> list[Entry] | None:
+        """Return the entries that lead from `cursor` to the present, or None if they are missing or too large."""
+        with self._lock:
+            entries, latest = list(self._entries), self._latest
+        first = next((index for index, (before, _, _) in enumerate(entries) if before == tuple(cursor)), None)
+        if first is None:
+            return [] if latest in (tuple(cursor), (cursor[0], None)) else None
+        fits = sum(size for _, size, _ in entries[first:]) <= max_bytes
+        return [entry for _, _, entry in entries[first:]] if fits else None
+
+    def bytes_per_s(self) -> float:
+        """Return the rate at which the current members have recently added entries, or 0 if it is unknown."""
+        with self._lock:
+            recent = list(self._recent)
+        seconds = time.monotonic() - recent[0][0] if recent else 0.0
+        return sum(size for _, size in recent[1:]) / seconds if seconds else 0.0
+
+    def _add_round(self, landed: FragmentMessages) -> None:
+        assert self._rounds is not None
+        rows = [each.to("cpu", copy=True) for each in landed.rows]
+        if landed.loaded_age is not None:  # a snapshot has its mean, but not its messages
+            self.clear()
+            return
+        entry = {"wire": self._rounds.wire_format, "fragment": landed.fragment, "rows": rows}
+        self._append(self._global_cursor(), entry, latest=None)
+
+    def _global_cursor(self) -> Cursor:
+        assert self._rounds is not None
+        buckets = (bucket for fragment in self._rounds.fragments for bucket in fragment.buckets)
+        return global_cursor({name: each.global_weights[span] for each in buckets for name, span in each.spans.items()})
+
+    def _append(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
+        size = tensor_bytes(entry.get("blobs") or entry.get("rows"))
+        with self._lock:
+            if before[0] != ROUNDS and self._latest != (before[0], None):  # an interrupted step left no entry
+                self._entries.clear()
+                self._bytes = 0
+            self._entries.append((before, size, entry))
+            self._recent.append((time.monotonic(), size))
+            self._bytes, self._latest = self._bytes + size, latest
+            limit_bytes = max([self._limit_bytes, *self.downloads.copy().values()])
+            while self._bytes > limit_bytes:
+                self._bytes -= self._entries.popleft()[1]
+
+
+def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
+    """Return the cursor of a global model, given as flat fp32 tensors."""
+    samples = [flat[:: max(1, flat.numel() // SAMPLE_ELEMENTS)] for _, flat in sorted(parameters.items())]
+    return ROUNDS, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
+
+
+class _SharedTap:
+    """Lets a collector listen to a synchronizer beside the journal's."""
+
+    def __init__(self, messages: GradientMessages) -> None:
+        self.tap: BucketTap | None = None
+        self._messages = weakref.proxy(messages)
+        self.progress = dict
+        journal = messages.tap
+        messages.tap = lambda bucket: _call_both(journal, self.tap, bucket)
+
+    @property
+    def wire_format(self) -> list[Any]:
+        return self._messages.wire_format
+
+
+def _call_both(first: Any, second: Any, messages: Any) -> None:
+    for tap in filter(None, (first, second)):
+        tap(messages)
+
+
+def tensor_bytes(value: Any) -> int:
+    """Return the size of the tensors in a nested value."""
+    return sum(tensor.nbytes for tensor in detach_tensors(value, "")[0].values())

@@ -1,0 +1,513 @@
+"""Save the full training state in snapshots, and restore it from them.
+
+Replicas that have drifted apart must not be saved as if they were one model. Before each snapshot, the ranks therefore
+compare a digest of some elements of every trainable parameter. Only if the digests differ do they exchange the
+elements, because different hardware may round an update differently.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import shutil
+import socket
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.cluster.machine import staging_limit
+from trainingkit.cluster.transfer import combined_digest, tensor_digest
+from trainingkit.config.sections import SnapshotSection
+from trainingkit.core import decisions, records
+from trainingkit.core.errors import CheckpointError, StepError
+from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
+from trainingkit.device import is_gpu
+from trainingkit.parallel.mesh_sync import MeshSync
+from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.recovery import (
+    Snapshots,
+    attach_tensors,
+    detach_tensors,
+    read_shared,
+    restore_training,
+    training_tensors,
+)
+from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.diskspace import NotWritten
+from trainingkit.recovery.dtensors import local_shard
+from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, rescue
+from trainingkit.recovery.locate import LocatedSnapshot, locate
+from trainingkit.recovery.mirror import mirror_records, reconcile_folders
+from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
+from trainingkit.recovery.reading import IMPROVEMENTS, VALIDATION, materialize
+from trainingkit.recovery.snapshots import between_failures_s
+from trainingkit.recovery.training_state import model_tensors, unwrap_model
+from trainingkit.recovery.writing import explained_write_errors
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
+from trainingkit.sync.script.drift import exceeds_rounding
+from trainingkit.trainer.checkpoint import rank_state
+from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
+from trainingkit.trainer.checkpoint.rank_state import (
+    MESH,
+    REFERENCE_WEIGHT,
+    read_rank,
+    seed_new_rank,
+    was_model_parallel,
+)
+from trainingkit.trainer.checkpoint.snapshot_interval import failure_history, make_schedule
+from trainingkit.trainer.resume_advice import no_snapshot_error
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.lr_schedule import LrSchedule
+from trainingkit.trainer.state.rng import random_state, set_random_state
+from trainingkit.trainer.state.train_state import TENSORS
+
+SAMPLE_ELEMENTS = 32
+_COMPARING = "comparing the replicas"
+
+
+class ReplicaCheck:
+    """Compares how each replica's weights have changed since `initial`, the weights at the start of this attempt."""
+
+    def __init__(self, session: Session, initial: Mapping[str, Tensor]) -> None:
+        self._session = session
+        self._initial = _sample(initial) if session.world_size > 1 else {}
+
+    def verify(self, step: int, weights: Mapping[str, Tensor]) -> None:
+        """Raise StepError on all ranks if the replicas' `weights` differ by more than rounding errors."""
+        session = self._session
+        if session.world_size == 1:
+            return
+        group = session.snapshot_group
+        sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample(weights).items()}
+        places = session.mesh.places() if session.mesh else {}
+        shard = [place for axis, place in places.items() if axis != "replicate"]
+        summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
+        shards, digests, hosts = zip(*on_all_ranks(group, lambda: summary, doing=_COMPARING), strict=True)
+        if all(digest == digests[shards.index(each)] for each, digest in zip(shards, digests, strict=True)):
+            return
+        first = shards.index(shard)
+        changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
+        published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
+        reference = on_all_ranks(group, lambda: published, doing=_COMPARING)[first]
+        drifted = (n for n in reference if n in sample and _differs(sample[n], changes[n], reference[n]))
+        for rank, name in enumerate(on_all_ranks(group, lambda: next(drifted, None), doing=_COMPARING)):
+            if name is not None:
+                other = shards.index(shards[rank])
+                raise StepError(
+                    f"The replicas have drifted apart, so step {step} was not saved.",
+                    found=f"{name} differs between rank {other} (host {hosts[other]}) and rank {rank} "
+                    f"(host {hosts[rank]})",
+                    expected="the same weights on all ranks",
+                    next_step="Use the same optimizer settings and learning rate on every host, then resume. "
+                    "Earlier snapshots are intact.",
+                )
+
+
+def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    parts = {name: local_shard(tensor) for name, tensor in weights.items()}
+    return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
+
+
+def _differs(weights: Tensor, change: Tensor, reference: list[float]) -> bool:
+    return exceeds_rounding(change, change.new_tensor(reference), weights)
+
+
+class StagingLimit:
+    """This rank's limit on staged bytes.
+
+    Args:
+        setting: The value of `snapshot.staging`.
+        budgeted: Whether `memory.budget` is set.
+        notify: Called with (event, text) for the notice.
+    """
+
+    def __init__(self, session: Session, setting: str, *, budgeted: bool, notify: Callable[[str, str], None]) -> None:
+        self._session = session
+        self._setting = setting
+        self._budgeted = budgeted
+        self._notify = notify
+        self._reported = False
+
+    @functools.cached_property
+    def bytes(self) -> int:
+        """The limit. Free memory is measured at first use, when training has allocated its own."""
+        on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
+        return staging_limit(self._setting, on_gpu=on_gpu, budgeted=self._budgeted, local_ranks=local_ranks)
+
+    def report(self, needed_bytes: int, blocked_s: float) -> None:
+        """Report the first snapshot that exceeded the limit."""
+        if self._reported or needed_bytes <= self.bytes:
+            return
+        self._reported = True
+        enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
+        self._notify(
+            "snapshot",
+            f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
+            f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self.bytes)} in memory. "
+            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
+        )
+
+
+class Checkpointer:
+    """Saves and restores the model, optimizer, LR schedule, sync state, RNG state and loop state.
+
+    Args:
+        seed: The run's seed, from which ranks that the snapshot does not include derive their RNG state.
+        placed: The model's placement on a device mesh, if it uses model parallelism.
+        notify: Called with (event, text) for notices to the user, for example about a damaged snapshot.
+        validation: Identifies the validation samples. If it changes on resume, earlier losses are not comparable.
+        budgeted: Whether `memory.budget` is set.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        section: SnapshotSection,
+        *,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        rate: LrSchedule | None,
+        sync: Sync,
+        seed: int,
+        notify: Callable[[str, str], None],
+        placed: ParallelModel | None = None,
+        validation: str = "",
+        budgeted: bool = False,
+    ) -> None:
+        self._staging = StagingLimit(session, section.staging, budgeted=budgeted, notify=notify)
+        self._validation = validation
+        self._session = session
+        self._seed = seed
+        self._model = placed.parts if placed else model
+        self._placed = placed
+        self._optimizer = optimizer
+        self._rate = rate
+        self._sync = sync
+        self._notify = notify
+        self.saved_step = 0
+        self._pretrained = pretrained_digests(model)
+        self._keep_best = section.keep_best
+        self._improvements: list[tuple[int, float]] = []
+        self._last_failure: str | None = None
+        self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
+        self._mirror_records = partial(mirror_records, session.run, session.disks, session.snapshot_group)
+        self._memory_every = section.memory_every
+        self._frees_memory = session.place.local_rank == 0 or session.disks.is_leader
+        self._memory: Path | None = None
+        self._schedule = make_schedule(
+            section.every,
+            between_failures_s=lambda: self._between_failures_s(section),
+            decides=session.rank == 0,
+            notify=self._report_interval,
+        )
+        self._snapshots = Snapshots(
+            session.run.snapshots,
+            keep=section.keep,
+            rank=session.rank,
+            world_size=session.world_size,
+            group=session.snapshot_group,
+            disks=session.disks,
+            after_write=self._after_write,
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what `restore` and evaluations have established, for a checkpointer that replaces this one."""
+        return {PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, "memory": self._memory}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Take over from the checkpointer of a runtime that was rebuilt in mid-run."""
+        self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
+        self._memory = state_dict.get("memory")
+        if "memory" not in state_dict and self._memory_every:
+            self._memory, _ = self._open_memory()
+
+    def abandon(self) -> None:
+        """Wait for the snapshot in progress, which a lost rank may have cut short, and free the staging buffers."""
+        with contextlib.suppress(CheckpointError):
+            self._snapshots.close()
+
+    def requests_snapshot(self) -> bool:
+        """Return whether this rank requests a snapshot after the current step."""
+        return self._schedule.requests_snapshot()
+
+    def due(self, step: int, step_s: float, *, agreed: bool) -> bool:
+        """Record the step time and return whether a snapshot is due. `agreed` means that some rank requested one."""
+        self._schedule.after_step(step_s, writing=self._snapshots.writing)
+        return self._schedule.due(step, agreed=agreed)
+
+    def due_in_memory(self, step: int) -> bool:
+        """Return whether an in-memory snapshot is due after this step."""
+        return self._memory is not None and step % self._memory_every == 0
+
+    def improves(self, step: int, loss: float) -> bool:
+        """Record a validation loss, and return whether `snapshot.keep_best` requires a snapshot of this step."""
+        best = self._improvements[0][1] if self._improvements else math.inf
+        if not (self._keep_best and step > 0 and loss < best):
+            # A lost rank may have interrupted this step's snapshot.
+            return self.saved_step == 0 and self._improvements[:1] == [(step, loss)]
+        self._improvements.insert(0, (step, loss))
+        return True
+
+    def save(self, step: int, extra: dict[str, Any], *, wait: bool = False, in_memory: bool = False) -> None:
+        """Take a snapshot after `step`. The model's buffers must already be equal on all ranks.
+
+        If the previous snapshot could not be written, this reports it and proceeds.
+
+        Args:
+            extra: This rank's loop state. It holds JSON values, and tensors under the key `extra_state.TENSORS`.
+
+        Raises:
+            CheckpointError: If `wait` is set and this save fails, or if an earlier save failed permanently.
+            StepError: If the replicas have drifted apart.
+        """
+        self.wait()
+        training, rest = training_tensors(self._model, self._optimizer)
+        dtypes = {name: tensor.dtype for name, tensor in training.items()}  # local steps keep the global model in fp32
+        if self._placed is None:
+            tensors, sync = rank_state.collect_rank_state(training, self._sync.state_views(), self._session.rank)
+        else:
+            tensors, sync = rank_state.collect_mesh_state(
+                self._placed, training, self._sync.state_views(), self._session
+            )
+            assert isinstance(self._sync, MeshSync)
+            extra = {**extra, MESH: str(self._placed.mesh.degrees), REFERENCE_WEIGHT: self._sync.reference_weight}
+        own, kept = detach_tensors(extra.get(TENSORS) or {}, f"rank-{self._session.rank}/kept")
+        state = {
+            "training": rest,
+            "rate": self._rate.state_dict() if self._rate else None,
+            "sync": sync,
+            "random": random_state(),
+            **extra,
+            TENSORS: kept,
+        }
+        self._replicas.verify(step, self._select_trainable(tensors))
+        omitted = {f"model/{name}" for name in self._pretrained}
+        save = partial(
+            self._snapshots.save,
+            step,
+            {name: tensor for name, tensor in tensors.items() if name not in omitted} | own,
+            state,
+            shared={PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, VALIDATION: self._validation},
+            frozen=list(self._select_frozen()),
+            best_steps=[best for best, _ in self._improvements],
+            dtypes=dtypes,
+            staging_bytes=0 if wait else self._staging.bytes,
+        )
+        if in_memory:
+            save(memory=self._memory)
+            return
+        started_s = time.perf_counter()
+        self._schedule.saved(save(wait=wait))
+        if not wait:
+            self._staging.report(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
+        self.saved_step = step
+
+    def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Select the parameters that the replicas train together from a snapshot's tensors."""
+        module = unwrap_model(self._model)
+        ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        names = [name for name, p in module.named_parameters() if p.requires_grad and name not in ignored]
+        return {name: tensors[f"model/{name}"] for name in names if f"model/{name}" in tensors}
+
+    def _select_frozen(self) -> dict[str, torch.Tensor]:
+        """Return the frozen parameters that snapshots must store, because the recipe cannot load them again."""
+        return {
+            f"model/{name}": tensor
+            for name, tensor in model_tensors(unwrap_model(self._model)).items()
+            if isinstance(tensor, nn.Parameter) and not tensor.requires_grad and name not in self._pretrained
+        }
+
+    def _after_write(self, in_memory: bool) -> None:
+        if not in_memory:
+            self._last_failure = None
+        self._mirror_records()
+
+    def check(self) -> None:
+        """Report a failed background write without blocking. Raise errors that a retry cannot fix."""
+        self._report_failed_save(self._snapshots.check)
+
+    def wait(self) -> None:
+        """Block until the pending snapshot is on disk or has failed."""
+        self._report_failed_save(self._snapshots.wait)
+
+    def _report_failed_save(self, ask: Callable[[], None]) -> None:
+        try:
+            ask()
+        except NotWritten as error:
+            if error.problem == self._last_failure:
+                return
+            self._last_failure = error.problem
+            self._notify(
+                "snapshot",
+                f"{error.problem} Found: {error.found}. Training continues, and the next snapshot tries again.",
+            )
+
+    def restore(self) -> tuple[int, dict[str, Any]] | None:
+        """Load the newest intact snapshot and return its step and this rank's loop state, or None for a new run.
+
+        Raises:
+            CheckpointError: If snapshots exist but all of them are damaged.
+        """
+        session = self._session
+        snapshot = self._find_newest()
+        if snapshot is None:
+            self._pretrained = agreed_digests(self._pretrained, session.snapshot_group)
+            return None
+        old = snapshot.world_size
+        self._restore_shared(snapshot)
+        if snapshot.lost_ranks:
+            self._notify("resume", rank_state.describe_lost(snapshot))
+        if self._placed is not None or was_model_parallel(snapshot):
+            restored, state, tensors, text = rank_state.read_mesh_state(
+                snapshot, session, self._placed, self._model, self._optimizer
+            )
+            if text:
+                self._notify("resume", text)
+        else:
+            tensors, state = read_rank(snapshot, session.rank % old)
+            restored = rank_state.restore_rank_state(tensors, state, session.rank % old)
+            restored = self._adapt_to_ranks(snapshot, old, restored)
+        restore = partial(
+            restore_training, self._model, self._optimizer, restored.training, restored.rest, omitted=self._pretrained
+        )
+        for note in on_all_ranks(session.snapshot_group, restore, doing="reading a snapshot")[session.rank]:
+            self._notify("resume", note)
+        self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
+        if self._rate is not None and state["rate"] is not None:
+            self._rate.load_state_dict(state["rate"])
+        self._sync.load_state_dict(_with_gradient_state_loaded(restored.sync))
+        if isinstance(self._sync, MeshSync):
+            self._sync.restore_reference_weight(state[REFERENCE_WEIGHT])
+        if session.rank < old:
+            set_random_state(state["random"])
+        else:
+            seed_new_rank(self._seed, session.rank, snapshot.step)
+        self.saved_step = snapshot.step
+        return snapshot.step, {**state, TENSORS: materialize(attach_tensors(state.get(TENSORS) or {}, tensors))}
+
+    def _find_newest(self) -> LocatedSnapshot | None:
+        """Find the newest usable snapshot in the hosts' memory or on their disks, and report those that are skipped."""
+        session = self._session
+        reconcile_folders(session.run, session.disks, session.snapshot_group)
+        self._recover_from_memory()
+        snapshot, damaged = locate(self._snapshots.target, self._notify)
+        for found in damaged:
+            how = "was not finished" if found.unfinished else "is damaged"
+            self._notify("damaged", f"Snapshot of step {found.step} {how} and is not used: {found.problem}")
+        if snapshot is None and any(not found.unfinished for found in damaged):
+            raise no_snapshot_error(session.run, damaged)
+        return snapshot
+
+    def _restore_shared(self, snapshot: LocatedSnapshot) -> None:
+        """Fetch the files that all ranks need, verify the pretrained weights, and restore the keep-best state."""
+        replicated = self._placed is None
+        if replicated:
+            own = snapshot.own_files(snapshot.surviving(self._session.rank % snapshot.world_size))
+            snapshot.fetch(snapshot.common_files() | own, self._select_frozen())
+        else:
+            snapshot.fetch(set())
+        shared = read_shared(snapshot.path, verify=False)
+        # Weights that the snapshot does store replace the loaded ones, so later snapshots must store them too.
+        loaded, self._pretrained = self._pretrained, shared.get(PRETRAINED, {})
+        verify = partial(check_pretrained, loaded, self._pretrained)
+        on_all_ranks(self._session.snapshot_group, verify, doing="verifying the pretrained weights")
+        self._improvements = shared.get(IMPROVEMENTS, []) if self._keep_best else []
+        validation = on_all_ranks(self._session.snapshot_group, lambda: self._validation, doing="resuming")[0]
+        if self._improvements and shared.get(VALIDATION) != validation:
+            # The previous best stays protected until the next evaluation replaces it.
+            self._improvements = [(self._improvements[0][0], math.inf)]
+            self._notify("resume", "The data or eval.samples has changed, so the best validation loss is reset.")
+        if (
+            self._improvements
+            and self._improvements[0][0] != snapshot.step
+            and replicated
+            and not self._session.disks.shared
+        ):
+            best, _ = locate(self._snapshots.target, self._notify, step=self._improvements[0][0])
+            if best is not None:
+                best.fetch(best.common_files() | best.own_files(best.surviving(0)) if not best.is_local else set())
+
+    def _adapt_to_ranks(
+        self, snapshot: LocatedSnapshot, old: int, restored: rank_state.RestoredState
+    ) -> rank_state.RestoredState:
+        """Convert the restored state if the number of ranks or the sync method has changed."""
+        rank, ranks = self._session.rank, self._session.world_size
+        if is_local_steps(restored.sync):
+            if old == ranks and self._sync.continues(restored.sync):
+                return restored
+            restored, text = rank_state.convert_local_steps(
+                partial(read_rank, snapshot), old, (rank, ranks), self._sync
+            )
+        elif old != ranks:
+            sync = rank_state.resize_sync_state(partial(read_rank, snapshot), old)
+            restored, text = replace(restored, sync=sync), rank_state.describe_resize(old, ranks)
+        else:
+            return restored
+        self._notify("resume", text)
+        return restored
+
+    def _recover_from_memory(self) -> None:
+        """Move a newer in-memory snapshot to disk, even if `snapshot.memory_every` has been turned off since."""
+        target = self._snapshots.target
+        wanted = on_all_ranks(target.group, lambda: has_memory(target.folder), doing="opening the memory")
+        if not (self._memory_every or any(wanted)):
+            return
+        memory, former = self._open_memory()
+        assert memory is not None
+        self._memory = memory if self._memory_every else None
+        try:
+            found = rescue(target, memory, sweeps=self._frees_memory, former=former)
+        except NotWritten as error:
+            self._notify("snapshot", f"{error.problem} Found: {error.found}. A snapshot in memory was not used.")
+            return
+        if found is not None:
+            step, on_disk = found
+            older = f"the newest on disk was from step {on_disk}" if on_disk else "there was none on disk"
+            self._notify("snapshot", f"Snapshot of step {step} was restored from the hosts' memory: {older}.")
+
+    def _open_memory(self) -> tuple[Path | None, list[Path]]:
+        group, leader = self._session.snapshot_group, self._session.disks.leader
+        return on_all_ranks(group, self._memory_folders, doing="opening the memory")[leader]
+
+    def _memory_folders(self) -> tuple[Path | None, list[Path]]:
+        """Return the run's in-memory folder and those from before rollbacks. Only a disk's leader looks them up."""
+        target = self._snapshots.target
+        if not target.disks.is_leader:
+            return None, []
+        with explained_write_errors(target.folder, 0):
+            target.folder.mkdir(parents=True, exist_ok=True)
+            return folder_of_run(target.folder), former_folders(target.folder)
+
+    def _between_failures_s(self, section: SnapshotSection) -> float:
+        """Estimate the mean time between failures from `snapshot.mtbf` and the run's records."""
+        found, _ = records.read_records(self._session.run.metrics(self._session.rank))
+        stated_s = parse_seconds(section.mtbf, field="snapshot.mtbf")
+        return between_failures_s(stated_s, *failure_history(found, attempt=self._session.attempt))
+
+    def _report_interval(self, interval_s: float, reason: str) -> None:
+        self._notify("snapshot", f"The snapshot interval is now {format_seconds(interval_s)}: {reason}.")
+        run, step = self._session.run, self.saved_step
+        with run.written():
+            decisions.record(run.decisions, step=step, choice="snapshot interval", value=interval_s, reason=reason)
+
+    def close(self) -> None:
+        """Wait for the last snapshot, update the records on all disks and free the memory. All ranks must call this."""
+        self._snapshots.wait()
+        self._snapshots.close()
+        self._mirror_records()
+        if self._memory is not None and self._frees_memory:
+            shutil.rmtree(self._memory, ignore_errors=True)
+
+
+def _with_gradient_state_loaded(sync_state: dict[str, Any]) -> dict[str, Any]:
+    """Load the tensors that a gradient synchronizer keeps. Local steps copy theirs straight from the files."""
+    lazy = set(sync_state) - {GRADIENTS} if is_local_steps(sync_state) else ()
+    return {key: value if key in lazy else materialize(value) for key, value in sync_state.items()}

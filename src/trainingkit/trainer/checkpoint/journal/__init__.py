@@ -1,1 +1,0 @@
-"""The journal of a running loop: every step is recorded, and replayed after a crash."""

@@ -1,0 +1,347 @@
+"""What each rank stores in a snapshot, and how a run with other ranks, another mesh or a lost disk reads it.
+
+**Replicas.** The model, optimizer and schedule are the same on all ranks. When their number changes, the error-feedback
+residuals are divided among the new ranks so that their mean, which is what reaches the model, is preserved.
+
+**Local steps.** `model/` is the global model. Each rank stores its own parameters, optimizer state and residuals:
+
+    model/..., sync/agreed/...                            equal on all ranks
+    rank-R/sync/..., rank-R/optim/..., rank-R/group/...   specific to rank R
+
+**Model parallelism.** Tensors are stored under their names in the full model, so any mesh, plain replicas or a single
+process can resume from them. The replica sync state belongs to one mesh and is reset on a different one. With local
+steps, `optim/` is the first replica's optimizer state, and the other replicas store theirs under their ranks' names.
+On separate disks every replica stores both, so that any one is enough to resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.core.units import format_bytes
+from trainingkit.parallel.local_shards import LocalShards
+from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.parallel.sharded_state import ShardedState
+from trainingkit.recovery import attach_tensors, detach_tensors, read_states
+from trainingkit.recovery.locate import LocatedSnapshot
+from trainingkit.recovery.reading import read_state
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
+from trainingkit.sync.local_steps.state import final_model, gradient_state, is_local_steps, redistribute
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.rng import seed_all
+from trainingkit.trainer.state.train_state import TENSORS
+
+OPTIMIZER = ("optim/", "group/")
+AGREED = "agreed"
+
+Tensors = dict[str, Tensor]
+
+
+@dataclass(frozen=True)
+class RestoredState:
+    """The training state from which one rank resumes.
+
+    Args:
+        training, rest: The tensors and JSON values for `recovery.restore_training`.
+        sync: The synchronizer's state.
+    """
+
+    training: Tensors
+    rest: Any
+    sync: dict[str, Any]
+
+
+def settle(sync: Sync, notify: Callable[[str, str], object]) -> bool:
+    """Merge the replicas into one model, and return whether that changed it. All ranks must call this.
+
+    Args:
+        notify: Called with (event, text) to report the bytes sent, which no step's record includes.
+    """
+    before = _sent_bytes(sync)
+    with detect_lost_peers():
+        moved = sync.settle()
+    sent = _sent_bytes(sync) - before
+    if sent:
+        notify(
+            "sync",
+            f"Final synchronisation: all ranks have the same model now. This rank sent {format_bytes(sent)} for it.",
+        )
+    return moved
+
+
+def short_run_notice(sync: Sync, total: int | None) -> str | None:
+    """Return a notice if the run's `total` steps end before the first synchronization, otherwise None."""
+    steps, _ = sync.sync_period()
+    if not sync.local_steps or total is None or total >= steps:
+        return None
+    return (
+        f"Ranks synchronise every {steps} steps, and run.steps is {total}: they train separately and synchronise once, "
+        "at the end."
+    )
+
+
+def _sent_bytes(sync: Sync) -> int:
+    return int(sync.stats().get("sent_bytes", 0))
+
+
+def collect_rank_state(training: Mapping[str, Tensor], sync_state: dict[str, Any], rank: int) -> tuple[Tensors, Any]:
+    """Return the named tensors and the JSON sync state that this rank saves.
+
+    Args:
+        training: The tensors from `recovery.training_tensors`.
+    """
+    if not is_local_steps(sync_state):
+        own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
+        return dict(training) | own, plain
+    agreed = sync_state[AGREED]
+    tensors = prefix_optimizer_state(with_global_model(training, sync_state), rank)
+    shared, plain_agreed = detach_tensors(agreed, f"sync/{AGREED}")
+    own, plain = detach_tensors({k: v for k, v in sync_state.items() if k != AGREED}, f"rank-{rank}/sync")
+    return tensors | shared | own, {**plain, AGREED: plain_agreed}
+
+
+def restore_rank_state(tensors: Mapping[str, Tensor], state: Mapping[str, Any], rank: int) -> RestoredState:
+    """Rebuild the training state from the tensors and JSON state that `rank` saved with `collect_rank_state`."""
+    prefix = f"rank-{rank}/"
+    training = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+    return RestoredState(training, state["training"], attach_tensors(state["sync"], tensors))
+
+
+def convert_local_steps(
+    read: Callable[[int], tuple[Tensors, dict[str, Any]]], old: int, now: tuple[int, int], sync: Sync
+) -> tuple[RestoredState, str]:
+    """Convert a snapshot with local steps for a different number of ranks, or for a run without local steps.
+
+    Args:
+        read: Returns an old rank's tensors and state. All ranks call it for all old ranks, in order.
+        old: The previous number of ranks.
+        now: This rank and the current number of ranks.
+        sync: The current synchronizer.
+
+    Returns:
+        This rank's training state, and a notice for the user.
+    """
+    rank, ranks = now
+    found = [restore_rank_state(*read(each), each) for each in range(old)]
+    states = [each.sync for each in found]
+    local_steps = sync.continues(states[0])
+    own = found[rank % old if local_steps else 0]
+    if local_steps:
+        return RestoredState(own.training, own.rest, redistribute(states, alone=ranks == 1)), (
+            f"The snapshot was taken by {old} ranks: all start from its global model and its residuals, and rank r has "
+            f"the optimizer state of rank (r mod {old})."
+        )
+    training = dict(own.training)
+    for name, values in final_model(states).items():
+        live = training[f"model/{name}"]
+        training[f"model/{name}"] = values.view(live.shape).to(live.dtype)
+    waiting = gradient_state(states, rank if ranks == old else None)
+    return RestoredState(training, own.rest, {name: value for name, value in waiting.items() if name != "pilot"}), (
+        "The snapshot was taken with local steps: all ranks start from its global model and its residuals, with the "
+        "optimizer state of rank 0."
+    )
+
+
+def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, Any]) -> Tensors:
+    """Return the tensors with the local parameters replaced by fp32 views of the global model."""
+    tensors = dict(training)
+    for name, values in sync_state[AGREED]["parameters"].items():
+        tensors[f"model/{name}"] = values.view(training[f"model/{name}"].shape)
+    return tensors
+
+
+def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:
+    """Return the tensors with the optimizer's names prefixed by the rank."""
+    return {f"rank-{rank}/{name}" if name.startswith(OPTIMIZER) else name: each for name, each in tensors.items()}
+
+
+STEP_STRIDE = 0x9E3779B97F4A7C15
+"""An odd number, so that no two steps give a new rank the same seed."""
+BY_LAYOUT = "values"
+"""Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
+
+ReadOwn = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
+
+
+def resize_sync_state(read_own: ReadOwn, old: int) -> dict[str, Any]:
+    """Return the sync state for a new number of ranks. It is the same on all of them.
+
+    Every new rank reads the residuals of all old ranks, one parameter at a time.
+
+    Args:
+        read_own: Returns the per-rank tensors and the state of an old rank.
+        old: The previous number of ranks.
+    """
+    found: list[dict[str, Any]] = []
+    for rank in range(old):
+        tensors, state = read_own(rank)
+        found.append(attach_tensors(state["sync"], tensors))
+    if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in found):
+        return {name: value for name, value in found[0].items() if name != BY_LAYOUT}
+    residual = _mean_residuals([extract_residuals(each) for each in found])
+    restored = {name: value for name, value in found[0].items() if name not in (BY_LAYOUT, "own", "answer", "moment")}
+    return {**restored, **residual}
+
+
+def _mean_residuals(states: list[ResidualState]) -> ResidualState:
+    own: dict[str, Tensor] = {}
+    for name in dict.fromkeys(name for state in states for name in state["own"]):
+        own |= redistribute_residuals([residuals_of(state, name) for state in states], 1)[0]["own"]
+    return extract_residuals({"own": own, "moment": moments(states[0])})
+
+
+def residuals_of(state: Mapping[str, Any], name: str) -> ResidualState:
+    """Select one parameter's residuals, so that converting them needs no model-sized temporaries."""
+    return extract_residuals({kind: {name: values[name]} for kind, values in state.items() if name in values})
+
+
+def without_residuals(sync_state: Any) -> Any:
+    """Return a sync state with zero error-feedback residuals, for a rank that borrows it from another."""
+    if not isinstance(sync_state, Mapping):
+        return sync_state
+    if "own" in sync_state and "answer" in sync_state:
+        zeros = {name: torch.zeros((), dtype=t.dtype).expand(t.shape) for name, t in sync_state["own"].items()}
+        return {**sync_state, "own": zeros, "answer": {}}
+    return {key: without_residuals(item) for key, item in sync_state.items()}
+
+
+def read_rank(snapshot: LocatedSnapshot, rank: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Open the tensors and state that `rank` saved, from a peer if necessary. All ranks must call this, for any rank.
+
+    If the disk of `rank` is lost, it keeps its own data position and RNG state, which every disk stores. It borrows
+    everything with tensors from a surviving rank, except for the residuals, which start from zero.
+    """
+    source = snapshot.surviving(rank)
+    snapshot.fetch(snapshot.own_files(source))
+    tensors, state = snapshot.open(source), read_state(snapshot.path, source)
+    if source == rank:
+        return tensors, state
+    borrowed = {
+        "sync": without_residuals(attach_tensors(state["sync"], tensors)),
+        TENSORS: attach_tensors(state.get(TENSORS) or {}, tensors),
+        "training": state["training"],
+    }
+    renamed = {name.replace(f"rank-{source}/", f"rank-{rank}/", 1): tensor for name, tensor in tensors.items()}
+    return renamed, {**read_state(snapshot.path, rank), **borrowed}
+
+
+def describe_lost(snapshot: LocatedSnapshot) -> str:
+    """Return the notice about ranks whose per-rank tensors are on no disk."""
+    ranks = ", ".join(map(str, snapshot.lost_ranks))
+    return (
+        f"No disk has the per-rank tensors of rank {ranks} for step {snapshot.step}. The model is complete. Any "
+        "error-feedback residuals or unsynchronized local steps of that rank are lost. Its other tensors come from "
+        f"rank {snapshot.surviving(snapshot.lost_ranks[0])}."
+    )
+
+
+def seed_new_rank(seed: int, rank: int, step: int) -> None:
+    """Seed a rank that the snapshot does not include, with a seed that no rank has used before."""
+    seed_all((seed + 1 + rank + (step + 1) * STEP_STRIDE) % 2**63)
+
+
+def describe_resize(old: int, ranks: int) -> str:
+    """Return the notice about a changed number of ranks."""
+    more = ranks - old
+    drawn = f"; {more} new rank{'s' if more > 1 else ''} with a new random seed" if more > 0 else ""
+    return (
+        f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and {ranks} continue: error-feedback residuals "
+        f"are divided among them{drawn}. A step now has {ranks}/{old} of its former samples."
+    )
+
+
+MESH = "mesh"
+"""Key of the parallel degrees in a rank's state. It is absent if every rank held the full model."""
+REFERENCE_WEIGHT = "reference_weight"
+"""Key of `MeshSync.reference_weight` in a rank's state. It applies only to the same mesh."""
+
+
+def was_model_parallel(found: LocatedSnapshot) -> bool:
+    """Return whether the snapshot was taken with model parallelism."""
+    return bool(read_states(found.path, 1)[0].get(MESH))
+
+
+def as_local_shards(model: nn.Module) -> LocalShards:
+    """Wrap an unsharded model in the interface of a sharded one."""
+    restored = model.state_dict()
+    buffers = {name: buffer for name, buffer in model.named_buffers() if name in restored}
+    return LocalShards(dict(model.named_parameters()), buffers)
+
+
+def collect_mesh_state(
+    placed: ParallelModel, training: Mapping[str, torch.Tensor], sync_state: dict[str, Any], session: Session
+) -> tuple[dict[str, torch.Tensor], Any]:
+    """Return the named tensors and the JSON sync state that a model-parallel rank saves."""
+    tensors, rank = dict(training), session.rank
+    if is_local_steps(sync_state):
+        tensors = with_global_model(tensors, sync_state)
+        if not session.disks.shared:
+            tensors |= prefix_optimizer_state(tensors, rank)
+        elif placed.mesh.place("replicate"):
+            tensors = prefix_optimizer_state(tensors, rank)
+    own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
+    return ShardedState(placed.parts).to_snapshot(tensors) | own, plain
+
+
+def read_mesh_state(
+    found: LocatedSnapshot,
+    session: Session,
+    placed: ParallelModel | None,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+) -> tuple[RestoredState, dict[str, Any], dict[str, torch.Tensor], str]:
+    """Open this rank's shards lazily. All ranks must call this.
+
+    Returns:
+        The training state, the loop state, its tensors, and a notice if the parallel layout has changed.
+
+    Raises:
+        CheckpointError: If the snapshot belongs to a different model.
+    """
+    old = found.world_size
+    of = session.rank % old
+    parts = placed.parts if placed else as_local_shards(model)
+    spread, states = ShardedState(parts), read_states(found.path, old)
+    state = states[of]
+    rest = spread.settings(optimizer, [each["training"] for each in states])
+    now = str(placed.mesh.degrees) if placed else ""
+    same = state.get(MESH, "") == now and old == session.world_size
+    recut = (
+        same
+        and placed is not None
+        and not placed.all_agree(_parameter_names(rest) == _parameter_names(state["training"]))
+    )
+    same = same and not recut
+    continues = same and not found.lost_ranks
+    uses_own = continues or not state.get(MESH)  # otherwise the saved per-rank tensors belong to other shards
+    # Optimizer states differ after local steps. All ranks take the same one, or replicated parameters would diverge.
+    source = found.surviving(0 if is_local_steps(state["sync"]) and not state.get(MESH) else of)
+    found.fetch(
+        found.common_files(of if same else None)
+        | (found.own_files(source) if uses_own or state.get(TENSORS) else set())
+    )
+    tensors = found.open(source, spread.load_target)
+    own = spread.from_snapshot(tensors)
+    before, after = state.get(MESH) or f"{old} x replicate", now or f"{session.world_size} x replicate"
+    common = ", starting from the last global model" if is_local_steps(state["sync"]) else ""
+    text = "" if same else f"The snapshot was taken with {before}: this run resumes with {after}{common}."
+    if recut:
+        text = f"The pipeline is partitioned differently than in the snapshot{common}."
+    if uses_own:
+        prefix = f"rank-{source}/"
+        own |= {name.removeprefix(prefix): tensor for name, tensor in own.items() if name.startswith(prefix)}
+    sync = attach_tensors(state["sync"], tensors) if continues else {}
+    state = {**state, REFERENCE_WEIGHT: state.get(REFERENCE_WEIGHT, 0.0) if continues else 0.0}
+    return RestoredState(own, rest, sync), {**state, TENSORS: states[source].get(TENSORS)}, own, text
+
+
+def _parameter_names(rest: Mapping[str, Any]) -> set[str]:
+    """Return the parameter names in a rank's saved optimizer state."""
+    return {name for group in rest["optimizer"]["groups"] for name in group["params"]}

@@ -1,0 +1,483 @@
+"""Replay the journal on top of a snapshot, without forward or backward passes.
+
+Each step's messages are decoded into gradients, clipped with the recorded norm and applied by the optimizer.
+Parameters, buffers, optimizer, LR schedule, data position and RNG state end up bitwise equal to those after the last
+complete step. Error-feedback residuals remain those of the snapshot, and the user is told so.
+
+With local steps, the sync rounds are applied to the global model instead. All ranks resume from it with the snapshot's
+optimizer state, and repeat the steps after the last round.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+import warnings
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from trainingkit.core.errors import CheckpointError
+from trainingkit.precision.updates import OptimizerStepper
+from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.journal import MARK, Base, Coverage, Entry, Scan, Step, cover, row_name, until
+from trainingkit.recovery.journal.survey import JournalScan
+from trainingkit.recovery.training_state import unwrap_model
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.gradients.residuals import extract_residuals, to_gradient_units
+from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.protocols import BucketMessages, FragmentMessages
+from trainingkit.trainer.checkpoint.journal import unsupported_feature
+from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
+from trainingkit.trainer.checkpoint.rank_state import residuals_of
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.lr_schedule import LrSchedule
+from trainingkit.trainer.state.rng import random_state, set_random_state
+from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.update import apply_update, repeat_clipping
+
+NORM_TOLERANCE = 1e-4
+"""Relative tolerance of the gradient norm, whose summation order depends on the number of threads."""
+
+Decode = Callable[[list[BucketMessages]], dict[str, torch.Tensor]]
+
+
+@dataclass(frozen=True)
+class ReplayTarget:
+    """The objects that a replay updates."""
+
+    sync: Sync
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    rate: LrSchedule | None
+    buffers: ModelBuffers
+    updates: OptimizerStepper
+
+
+def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
+    """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
+    messages = loop.sync.gradient_messages
+    assert messages is not None
+    apply_recorded(loop, step, session.world_size, messages.mean_again)
+
+
+def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, decode: Decode) -> None:
+    """Decode and clip one step's gradients, then step the optimizer and the LR schedule.
+
+    Raises:
+        CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
+    """
+    if step.numbers["committed"]:
+        _put_gradients(loop.model, step, decode(_recorded_messages(step, ranks)))
+        _clip(loop.model, step)
+        for group, lr in zip(loop.optimizer.param_groups, step.numbers["lrs"], strict=True):
+            _set_rate(group, float.fromhex(lr))
+        other = set_hyperparameters(loop.optimizer, list(step.shared["groups"].values()))
+        if other is not None:
+            raise _changed_setting_error(step.step, other)
+        apply_update(loop.updates, loop.rate)
+    loop.optimizer.zero_grad(set_to_none=True)
+
+
+def state_mismatch(loop: ReplayTarget, step: Step, rank: int) -> str | None:
+    """Describe how the current state differs from the one recorded before `step`, or return None if it matches.
+
+    Args:
+        rank: This rank. If its record is lost, only the parameters are compared, using another rank's record.
+    """
+    own = step.entries.get(rank)
+    entry = own or next(iter(step.entries.values()))
+    told = entry.head.get("probe") or {}
+    found = probe(loop.optimizer) if told else {}
+    for part in (PARAMETERS, OPTIMIZER) if own is not None else (PARAMETERS,):
+        if told.get(part) != found.get(part):
+            return (
+                f"before step {step.step} the loop itself changed {part}, which the journal does not keep (checksum of "
+                f"a sample: found {found[part]:08x}, expected {told[part]:08x})"
+            )
+    return None
+
+
+def _changed_setting_error(step: int, name: str) -> CheckpointError:
+    return CheckpointError(
+        f"Step {step} used a different optimizer setting, which the journal cannot restore.",
+        field=name,
+        found="another value",
+        expected="the value of that step",
+        next_step="Set it before the loop begins, or continue before that step: "
+        f"trainingkit recover RUN --to-step {step - 1}",
+    )
+
+
+def _put_gradients(model: nn.Module, step: Step, found: dict[str, torch.Tensor]) -> None:
+    absent = set(step.shared["absent"])
+    for parameter, name in parameter_names(unwrap_model(model)).items():
+        if name in found and name not in absent:
+            gradient = torch.empty_like(parameter)
+            gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(found.pop(name))
+            parameter.grad = gradient.detach()
+
+
+def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
+    kept: list[BucketMessages] = []
+    for index, (names, way) in enumerate(zip(step.shared["buckets"], step.shared["ways"], strict=True)):
+        codec, rung, normalise, _ = way  # gradients are wanted without the loss scale
+        messages = [step.blob(row_name(index, row)) for row in range(ranks)]
+        rows = torch.frombuffer(bytearray(b"".join(each or b"" for each in messages)), dtype=torch.uint8)
+        kept.append(BucketMessages(tuple(names), Level(rung, normalise), codec, 1.0, rows.view(ranks, -1)))
+    return kept
+
+
+def _clip(model: nn.Module, step: Step) -> None:
+    gradients = [p.grad for p in model.parameters() if p.grad is not None]
+    found = torch.nn.utils.get_total_norm(gradients)
+    recorded = float.fromhex(step.numbers["norm"])
+    if not abs(float(found) - recorded) <= NORM_TOLERANCE * recorded:
+        raise CheckpointError(
+            f"The journal's gradient of step {step.step} is not the one that was applied.",
+            field="journal",
+            found=f"a norm of {float(found):.6g}",
+            expected=f"{recorded:.6g}",
+            next_step=f"Resume with the recipe that wrote it, or roll back: trainingkit recover RUN --to-step "
+            f"{step.step - 1}",
+        )
+    factors = step.numbers.get("factors")
+    repeat_clipping(
+        unwrap_model(model),
+        found.new_tensor(recorded),
+        limit=step.shared["clip_norm"],
+        factors=None if factors is None else {name: float.fromhex(factor) for name, factor in factors.items()},
+        scale=next((scale for *_, scale in step.shared["ways"]), 1.0),
+    )
+
+
+def _set_rate(group: dict[str, Any], lr: float) -> None:
+    if isinstance(group["lr"], torch.Tensor):
+        group["lr"].fill_(lr)
+    else:
+        group["lr"] = lr
+
+
+def replay_rounds(loop: ReplayTarget, step: Step, session: Session) -> None:
+    """Apply a step's sync rounds to the global model and step the LR schedule. The local optimizer is unchanged.
+
+    Raises:
+        CheckpointError: If the result differs from the recorded global model.
+    """
+    messages = loop.sync.round_messages
+    assert messages is not None
+    fragments = step.shared["buckets"]
+    start = 0
+    while start < len(fragments):
+        count = len(messages.fragments[fragments[start]].buckets)
+        rows = tuple(_rows(step, index, session.world_size) for index in range(start, start + count))
+        messages.apply_again(FragmentMessages(fragments[start], rows))
+        start += count
+    if loop.rate is not None:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message=r"Detected call of `lr_scheduler\.step\(\)` before")
+            loop.rate.step()
+    found = messages.global_crc32()
+    if step.ends and found != step.numbers["agreed"]:
+        raise CheckpointError(
+            f"Replaying step {step.step} does not reproduce the recorded global model.",
+            field="journal",
+            found=f"{found:08x}, the checksum of a sample",
+            expected=f"{step.numbers['agreed']:08x}",
+            next_step="Resume with the recipe that wrote it, or roll back to an earlier step: "
+            "trainingkit recover RUN --inspect",
+        )
+
+
+def _rows(step: Step, index: int, ranks: int) -> torch.Tensor:
+    messages = [step.blob(row_name(index, row)) or b"" for row in range(ranks)]
+    return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(ranks, -1)
+
+
+@dataclass(frozen=True)
+class ReplayResult:
+    """The result of a replay.
+
+    Args:
+        step: The last replayed step.
+        attempt: The attempt that originally ran that step.
+        state: This rank's loop state after that step.
+        seconds: The duration of the replay, including reading.
+        text: A summary for the user.
+    """
+
+    step: int
+    attempt: int
+    state: dict[str, Any]
+    steps: int
+    seconds: float
+    text: str
+
+
+def replay(
+    session: Session, loop: ReplayTarget, step: int, state: Mapping[str, Any], notify: Callable[[str, str], None]
+) -> ReplayResult | None:
+    """Apply the journal's steps to the snapshot that has just been restored. All ranks must call this.
+
+    Args:
+        step: The snapshot's step.
+        state: This rank's loop state in the snapshot.
+        notify: Called with (event, text) for notices to the user.
+
+    Returns:
+        The result, or None if there is nothing to replay.
+
+    Raises:
+        CheckpointError: If the decoded gradients differ from those that were originally applied.
+    """
+    began = time.perf_counter()
+    base = journal_base(step, state, session.world_size)
+    if base is None:
+        return None
+    journal = JournalScan(session.run.journal, session.disks, session.snapshot_group, base.attempt)
+    scans = journal.scans
+    for found in scans:
+        if found.problem is not None and not found.cut:
+            notify(
+                "damaged", f"The journal of rank {found.slot.rank}, {found.slot.path.name}, is damaged {found.problem}"
+            )
+    covered = cover(base, scans)
+    _report_other_attempts(scans, base, notify)
+    if not any(found.origin is not None and found.origin.run == base.run for found in scans):
+        notify("journal", f"The journal has no steps after this snapshot: training continues after step {step}.")
+    if covered.why is not None:
+        notify("journal", f"The journal ends at step {covered.end or step}: {covered.why}.")
+    if not covered.steps:
+        return None
+    reasons = on_all_ranks(
+        session.snapshot_group, lambda: _incompatibility(loop, covered), doing="replaying the journal"
+    )
+    why = next((each for each in reasons if each is not None), None)
+    if why is not None:
+        notify("journal", f"{len(covered.steps)} steps of the journal were not replayed: {why}.")
+        return None
+    covered = journal.fetch(covered)
+    residual = _sum_of_residuals(session, loop.sync)
+    taken, why = _replay_steps(session, loop, covered)
+    if why is not None:
+        notify("journal", f"The replay ends at step {step + taken}: {why}.")
+    covered = until(covered, step + taken)
+    if not covered.steps:
+        return None
+    common = find_common_state(session, covered, state)
+    final = _restore_final_state(session, loop, covered, state, common)
+    seconds = time.perf_counter() - began
+    count = len(covered.steps)
+    global_model = ""
+    if loop.sync.round_messages is not None:
+        global_model = (
+            f"All ranks continue from the global model of the last sync, with the optimizer state of step {step}. "
+        )
+    text = (
+        f"Snapshot of step {step}, then {count} step{'s' if count > 1 else ''} replayed from the journal in "
+        f"{seconds:.1f} s. {global_model}Error-feedback residuals are those of step {step}; what later steps added to "
+        f"them is lost (the snapshot's sum of |residual| is {residual:.4g})."
+    )
+    last = covered.steps[-1]
+    return ReplayResult(
+        last.step, last.attempt, final.state, count, seconds, text + _describe_lost_records(covered, step, common)
+    )
+
+
+def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tuple[int, str | None]:
+    """Replay steps until a state checksum differs. Return their number, and the reason for stopping early.
+
+    Raises:
+        CheckpointError: If a step cannot be applied, or the ranks stop at different steps.
+    """
+
+    replay_step = replay_rounds if loop.sync.round_messages is not None else replay_gradients
+
+    def mine() -> tuple[int, str | None]:
+        for index, each in enumerate(covered.steps):
+            why = state_mismatch(loop, each, session.rank)
+            if why is not None:
+                return index, why
+            replay_step(loop, each, session)
+        return len(covered.steps), None
+
+    ends = on_all_ranks(session.snapshot_group, mine, doing="replaying the journal")
+    taken, why = min(ends, key=lambda end: end[0])
+    if any(end != taken for end, _ in ends):
+        last = covered.steps[0].step + taken - 1
+        raise CheckpointError(
+            "The ranks could not replay the journal to the same step.",
+            field="journal",
+            found=f"{why} on one of them, and not on all",
+            expected="the same state on every rank",
+            next_step=f"Continue before that step: trainingkit recover RUN --to-step {last}",
+        )
+    return taken, why
+
+
+def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base | None:
+    """Identify the snapshot that journal segments must follow. Return None if it was taken with the journal off."""
+    mark = state.get(MARK)
+    return Base(mark["run"], mark["attempt"], step, world_size) if mark else None
+
+
+def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str, str], None]) -> None:
+    """Report steps that cannot be decoded because a different number of ranks recorded them."""
+    others = [
+        (found.entries[-1].step, found.origin.world_size)
+        for found in scans
+        if found.origin is not None and found.entries and found.origin.run == base.run
+    ]
+    last, ranks = max((each for each in others if each[1] != base.world_size), default=(base.step, 0))
+    if last > base.step:
+        count = last - base.step
+        steps = f"{count} step{'s' if count > 1 else ''} after {base.step}"
+        text = f"The journal was written by {ranks} ranks, and {base.world_size} continue: {steps} were not replayed."
+        notify("journal", f"{text} To keep them, resume with {ranks} workers first.")
+
+
+def _incompatibility(loop: ReplayTarget, covered: Coverage) -> str | None:
+    """Return why the recorded steps do not fit the current configuration, or None if they do."""
+    rounds = loop.sync.round_messages
+    messages = rounds or loop.sync.gradient_messages
+    if messages is None:
+        return f"it does not cover {unsupported_feature(loop.sync)}"
+    if any(step.shared["wire"] != messages.wire_format for step in covered.steps):
+        what = "model changes" if rounds is not None else "gradients"
+        return f"{what} are now compressed or exchanged differently than when it was written"
+    if rounds is not None:
+        return None
+    groups = len(loop.optimizer.param_groups)
+    if any("groups" not in step.shared for step in covered.steps):
+        return "an earlier version wrote it without the optimizer's hyperparameters"
+    if any(len(step.numbers["lrs"]) != groups for step in covered.steps):
+        return f"it was not written for an optimizer with {groups} group{'s' if groups > 1 else ''}"
+    return None
+
+
+@dataclass(frozen=True)
+class _FinalState:
+    """This rank's loop state after the last replayed step, and the RNG states that have changed."""
+
+    state: dict[str, Any]
+    random: dict[str, Any]
+
+
+def _restore_final_state(
+    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
+) -> _FinalState:
+    """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this."""
+    final: list[_FinalState] = []
+
+    def mine() -> None:
+        final.append(_restore_local_state(session, loop, covered, state, common))
+
+    on_all_ranks(session.snapshot_group, mine, doing="replaying the journal")
+    loop.sync.begin()
+    set_random_state({**random_state(), **final[0].random})
+    return final[0]
+
+
+def _restore_local_state(
+    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
+) -> _FinalState:
+    """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank."""
+    last, messages = covered.steps[-1], loop.sync.round_messages or loop.sync.gradient_messages
+    assert messages is not None
+    messages.catch_up(last.shared["sync"])
+    aligned = (0,) if 0 in last.entries and session.disks.leader == 0 else range(session.world_size)
+    for name, data in _latest_blobs(covered, "buffer/", aligned).items():
+        buffer = loop.buffers.persistent()[name]
+        if not data:
+            continue
+        values = torch.frombuffer(bytearray(data), dtype=torch.uint8).view(buffer.dtype)
+        with torch.no_grad():
+            buffer.copy_(values.view(buffer.shape))
+    if session.rank not in last.own:
+        return _FinalState(reconstruct_state(state, next(iter(last.own.values()))["extra"], common), {})
+    drawn = _latest_blobs(covered, "random/", (session.rank,))
+    return _FinalState({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in drawn.items()})
+
+
+def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
+    """Return the latest blob of each name that starts with `prefix`, keyed by the rest of the name."""
+    found: dict[str, Entry] = {}
+    for step in covered.steps:
+        for entry in (entry for rank, entry in step.entries.items() if rank in ranks):
+            found |= {name: entry for name in entry.blobs if name.startswith(prefix)}
+    return {name.removeprefix(prefix): entry.blob(name) for name, entry in found.items()}
+
+
+def _sum_of_residuals(session: Session, sync: Sync) -> float:
+    """Return the sum of absolute residuals over all ranks, in gradient units."""
+
+    def mine() -> float:
+        state = sync.state_views()
+        residuals = extract_residuals(state.get("update", state))
+        own = (to_gradient_units(residuals_of(residuals, name))["own"][name] for name in residuals["own"])
+        return sum(float(values.abs().sum()) for values in own)
+
+    return sum(on_all_ranks(session.snapshot_group, mine, doing="replaying the journal"))
+
+
+def _describe_lost_records(covered: Coverage, step: int, common: CommonState) -> str:
+    if not covered.lost:
+        return ""
+    ranks = ", ".join(str(rank) for rank in covered.lost)
+    begun = f" The records of rank {ranks} are lost: it resumes with its RNG state from step {step} and "
+    return begun + ("another rank's data position." if common.place else f"repeats its batches since step {step}.")
+
+
+@dataclass(frozen=True)
+class CommonState:
+    """The parts of the loop state that are equal on all ranks, so that a rank with a lost journal can copy them.
+
+    Args:
+        place: Whether all ranks have the same data position. This package's loaders do; per-rank loaders may not.
+        kept: The names of the `kit.keep` states that are equal on all ranks.
+    """
+
+    place: bool = True
+    kept: frozenset[str] = frozenset()
+
+
+def find_common_state(session: Session, covered: Coverage, state: Mapping[str, Any]) -> CommonState:
+    """Compare the ranks' states in the snapshot and in their last records. All ranks must call this."""
+    if not covered.lost:
+        return CommonState()
+    before = on_all_ranks(session.snapshot_group, lambda: _extract_common_state(state), doing="replaying the journal")
+    after = [_extract_common_state(own["extra"]) for own in covered.steps[-1].own.values()]
+    names = {name for each in after for name in each["kept"]}
+
+    def same(name: str, *, of: str | None = None) -> bool:
+        groups = [[each[of].get(name) if of else each[name] for each in some] for some in (before, after)]
+        return all(value == values[0] for values in groups for value in values)
+
+    return CommonState(same("feed") and same("epoch"), frozenset(name for name in names if same(name, of="kept")))
+
+
+def _extract_common_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    feed = {name: value for name, value in (state.get("feed") or {}).items() if name != "pass_random"}
+    return {"feed": feed, "epoch": state.get("epoch"), "kept": state.get("kept") or {}}
+
+
+def reconstruct_state(state: Mapping[str, Any], others: Mapping[str, Any], common: CommonState) -> dict[str, Any]:
+    """Reconstruct the loop state of a rank whose journal is lost.
+
+    Args:
+        state: The rank's state in the snapshot, used for the parts that differ between ranks.
+        others: Another rank's state after the last step, used for the remaining parts.
+    """
+    taken = {name: value for name, value in (others.get("kept") or {}).items() if name in common.kept}
+    kept = {**(state.get("kept") or {}), **taken}
+    if not common.place:
+        return {**state, "kept": kept}
+    feed = dict(others.get("feed") or {})
+    if "pass_random" in feed:
+        feed["pass_random"] = (state.get("feed") or {}).get("pass_random")
+    return {**state, **others, "feed": feed or None, "kept": kept}

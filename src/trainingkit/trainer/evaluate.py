@@ -1,0 +1,220 @@
+"""Compute the mean validation loss and the metrics derived from it.
+
+Each rank evaluates its own batches, and one float64 all-reduce combines the sums. A batch is weighted by the
+denominator of its mean loss, so the result does not depend on the batch size or the number of ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import operator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from trainingkit.cluster.default_device import script_default_device
+from trainingkit.config.recipe import Recipe
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.models.chunked_loss import LazyLogits
+from trainingkit.models.masking import mask_padded_batch, masks_inputs
+from trainingkit.models.summary import describe_model
+from trainingkit.parallel.fsdp import repeat_last_batch
+from trainingkit.parallel.mesh import Mesh
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.trainer.batch import (
+    IGNORED,
+    count_samples,
+    count_targets,
+    count_tokens,
+    fields,
+    find_labels,
+    to_device,
+)
+from trainingkit.trainer.loss import call_model, find_loss
+
+AUTO_SHARE, AUTO_MAX_SAMPLES = 0.05, 128
+"""With `eval.samples = "auto"`: the share of a run's time for evaluation, and the most samples."""
+NEGLIGIBLE_FLOPS = 10**11
+"""An evaluation of this size takes about a second on one CPU core, so "auto" allows it in a run of any length."""
+FORWARD_COST = 0.5
+"""The time to evaluate a sample, relative to training on it with LoRA. With all weights it is a third."""
+
+_END = object()
+
+
+class _Sums(NamedTuple):
+    """Totals over batches, which one all-reduce adds up over the ranks.
+
+    The loss is summed with two weights, because a causal model never predicts the first label of a row. Each rank votes
+    for the one that matches its logits.
+    """
+
+    loss: float = 0.0
+    weight: float = 0.0
+    shifted_loss: float = 0.0
+    shifted_weight: float = 0.0
+    shifted_votes: float = 0.0
+    unshifted_votes: float = 0.0
+    samples: float = 0.0
+    correct: float = 0.0
+    classified: float = 0.0
+    correct_tokens: float = 0.0
+    shifted_correct_tokens: float = 0.0
+    scored: float = 0.0
+
+
+def eval_limit(recipe: Recipe, info: DataInfo, model: nn.Module) -> int | None:
+    """Return the number of samples that each evaluation of a run uses, or None for all.
+
+    "auto" is worked out for one worker, so the samples do not change with the workers. More workers only lower the
+    share of the time.
+    """
+    if recipe.eval.samples != "auto":
+        return recipe.eval.samples or None
+    steps = recipe.total_steps(info, 1)
+    evaluations = 2 + (steps // recipe.eval.every if recipe.eval.every else 0)
+    affordable = int(AUTO_SHARE * steps * recipe.batch.size * recipe.step.accumulate / (FORWARD_COST * evaluations))
+    sample_flops = 2 * describe_model(model)["parameters"] * (info.seq_len or 256)
+    return min(max(affordable, NEGLIGIBLE_FLOPS // max(1, sample_flops), 1), AUTO_MAX_SAMPLES)
+
+
+def evaluate(
+    model: nn.Module,
+    batches: Iterable[Any],
+    *,
+    loss_fn: Callable[[Any, Any], Any] = call_model,
+    info: DataInfo | None,
+    group: dist.ProcessGroup | None,
+    compute: ComputePrecision,
+    device: torch.device,
+    mesh: Mesh | None = None,
+) -> tuple[dict[str, float], int]:
+    """Return the metrics over the batches of all ranks, and the number of samples.
+
+    Args:
+        batches: This rank's batches. Their number may differ between ranks.
+        loss_fn: The training loss function. Its output may also contain `logits`.
+        mesh: The device mesh of a sharded, tensor-parallel or pipeline-parallel model.
+
+    Returns:
+        `loss` in nats; `bits_per_byte` (loss / ln 2 / bytes per token) if the bytes per token are known; and
+        `accuracy` if the output has `logits` of shape [batch, classes] and the labels have shape [batch].
+        A pretrained model's language task also has `token_accuracy`, the share of targets that have the top logit.
+    """
+    sums, counts_hits = _Sums(), info is not None and info.task == "language" and info.objective is not None
+    with _eval_mode(model), torch.no_grad(), compute.forward():
+        for batch, counts in _synchronized_batches(_on_user_default_device(batches), mesh):
+            voted = bool(sums.shifted_votes or sums.unshifted_votes)
+            masked = mask_padded_batch(model, to_device(batch, device))
+            added = _batch_sums(loss_fn, model, masked, voted=voted, counts_hits=counts_hits)
+            if counts:
+                sums = _Sums(*map(operator.add, sums, added))
+    if group is not None:
+        reduced = torch.tensor(sums, dtype=torch.float64, device="cpu")
+        with detect_lost_peers():
+            dist.all_reduce(reduced, group=group)
+        sums = _Sums(*reduced.tolist())
+    shifted = sums.shifted_votes > sums.unshifted_votes
+    loss_sum, weight = (sums.shifted_loss, sums.shifted_weight) if shifted else (sums.loss, sums.weight)
+    metrics = {"loss": loss_sum / weight if weight else math.nan}
+    if info is not None and info.task == "language" and info.bytes_per_token and not masks_inputs(model):
+        metrics["bits_per_byte"] = metrics["loss"] / math.log(2) / info.bytes_per_token
+    if sums.classified:
+        metrics["accuracy"] = sums.correct / sums.classified
+    elif counts_hits and weight and sums.scored:
+        metrics["token_accuracy"] = (sums.shifted_correct_tokens if shifted else sums.correct_tokens) / weight
+    return metrics, round(sums.samples)
+
+
+def _synchronized_batches(batches: Iterable[Any], mesh: Mesh | None) -> Iterator[tuple[Any, bool]]:
+    """Yield (batch, whether it counts). Shards repeat batches so that all run the same collectives."""
+    if mesh is None:
+        yield from ((batch, True) for batch in batches)
+        return
+    for batch, own in repeat_last_batch(batches, mesh.group("shard")):
+        yield batch, own and mesh.place("tensor") == 0
+
+
+@contextlib.contextmanager
+def _eval_mode(model: nn.Module) -> Iterator[None]:
+    """Switch the model to eval mode, and afterwards restore the previous mode of each submodule."""
+    training = [module for module in model.modules() if module.training]
+    model.eval()
+    try:
+        yield
+    finally:
+        for module in training:
+            module.training = True
+
+
+def _on_user_default_device(batches: Iterable[Any]) -> Iterator[Any]:
+    """Yield the batches, running the loader under the default device that the user's script set."""
+    with script_default_device():
+        iterator = iter(batches)
+    while True:
+        with script_default_device():
+            batch = next(iterator, _END)
+        if batch is _END:
+            return
+        yield batch
+
+
+def _batch_sums(
+    loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, voted: bool, counts_hits: bool
+) -> _Sums:
+    """Evaluate one batch. `voted` skips the test for shifted labels, which is needed only once."""
+    tokens, samples, labels = count_tokens(batch), count_samples(batch), find_labels(batch)
+    with script_default_device():
+        output = loss_fn(model, batch)
+    if output is None:  # In a pipeline, only the last stage has an output.
+        return _Sums()
+    loss = float(find_loss(output))
+    logits = (fields(output) or {}).get("logits", getattr(output, "logits", None))
+    if isinstance(logits, LazyLogits) and logits.call.counted is None:
+        logits = logits.materialize()
+    hits = 0, 0, False
+    if isinstance(logits, LazyLogits) and logits.call.counted is not None and logits.call.correct is not None:
+        tokens, correct = int(logits.call.counted.sum()), int(logits.call.correct)
+        hits = correct, correct, True
+    elif not isinstance(logits, torch.Tensor):
+        tokens = count_targets(batch)
+    shifted, votes, accuracy = tokens, (False, False), (0, 0)
+    if labels is not None and isinstance(logits, torch.Tensor) and not labels.is_floating_point():
+        if labels.dim() == 2:
+            shifted = int((labels[:, 1:] != IGNORED).sum())
+            votes = (False, False) if voted else _vote_on_shift(logits, labels, loss)
+            if counts_hits and logits.shape[:-1] == labels.shape:
+                best = logits.argmax(-1)
+                hits = int((best == labels).sum()), int((best[:, :-1] == labels[:, 1:]).sum()), True
+        elif labels.dim() == 1 and logits.dim() == 2:
+            counted = labels != IGNORED
+            accuracy = int((logits.argmax(-1) == labels)[counted].sum()), int(counted.sum())
+    means = (loss * tokens if tokens else 0.0, tokens, loss * shifted if shifted else 0.0, shifted)
+    return _Sums(*means, *votes, samples, *accuracy, *hits)
+
+
+def _vote_on_shift(logits: torch.Tensor, labels: torch.Tensor, loss: float) -> tuple[bool, bool]:
+    """Determine whether the model shifts its labels, by recomputing the loss both ways.
+
+    Args:
+        logits: [rows, tokens, classes].
+        labels: [rows, tokens].
+
+    Returns:
+        (shifted, unshifted). Both are False if the shapes do not allow the comparison.
+    """
+    if logits.dim() != 3 or logits.shape[:2] != labels.shape:
+        return False, False
+    outside = (labels < 0) | (labels >= logits.shape[-1])  # A custom model may use another ignore index.
+    labels = labels.long().masked_fill(outside, IGNORED)
+    errors: list[float] = []
+    for scores, targets in ((logits[:, :-1], labels[:, 1:]), (logits, labels)):
+        rows = [cross_entropy(a.float(), b, reduction="sum") for a, b in zip(scores, targets, strict=True)]
+        errors.append(abs(float(sum(rows)) / max(1, int((targets != IGNORED).sum())) - loss))
+    return errors[0] < errors[1], errors[1] <= errors[0]

@@ -1,0 +1,265 @@
+"""Build the components of a loop from its settings: the training state, the built-in callbacks and the synchronizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from trainingkit.cluster.islands import FEWEST_RANKS
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.config.recipe import KitConfig
+from trainingkit.core import decisions
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.records import StartRecord
+from trainingkit.device import device_clock
+from trainingkit.optim import muon_form
+from trainingkit.optim.muon_adamw import MuonAdamW
+from trainingkit.parallel.mesh_sync import MeshSync
+from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.precision.build import build_compute
+from trainingkit.precision.scaler import LossScaler
+from trainingkit.precision.updates import make_updates
+from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import takes_local_steps
+from trainingkit.sync.gradients.plain import SingleProcess, bucket_size_mb, trainable_elements, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.local_steps.bucket import AllAgree, decide_alone
+from trainingkit.sync.local_steps.build import build_local_steps
+from trainingkit.sync.parameters import parameter_names
+from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
+from trainingkit.trainer.callbacks.base import Callback
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.control import Collectives
+from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.lr_schedule import LrSchedule, wrap_scheduler
+from trainingkit.trainer.state.phases import PhaseClock
+from trainingkit.trainer.state.spikes import SpikeDetector
+from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.update import CLIPPERS
+from trainingkit.tuning import Tuner
+
+
+def build_state(
+    session: Session,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    config: KitConfig,
+    collectives: Collectives,
+    events: Dispatcher,
+    *,
+    rate: LrSchedule | None,
+    data: DataInfo | None,
+    parallel: ParallelModel | None,
+) -> TrainState:
+    """Build the state of a run before its first step. All ranks call it."""
+    local_model, stages = (parallel.parts, parallel.stages) if parallel else (model, None)
+    clock = PhaseClock(device_clock(session.device))
+    compute = build_compute(
+        config.precision,
+        session.compute,
+        session.device,
+        model,
+        worst=collectives.max,
+        gather=partial(collectives.gather, doing="choosing number formats"),
+        resumed=session.attempt > 1,
+    )
+    replicas = 0 if parallel else session.world_size
+    may_idle = ranks_that_may_idle(model, replicas, is_script=data is None, policy=compute.policy)
+    balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
+    updates = make_updates(
+        optimizer,
+        parameter_names(local_model),
+        weights=config.precision.weights,
+        seed=config.run.seed,
+        notify=partial(events.defer, "precision"),
+    )
+    position = DataPosition(
+        endless=config.run.steps is not None,
+        any_rank=collectives.any,
+        clock=clock,
+        ranks=session.data_ranks,
+        notify=events.notify,
+    )
+    return TrainState(
+        config=config,
+        model=model,
+        local_model=local_model,
+        parallel=parallel,
+        optimizer=optimizer,
+        rate=wrap_scheduler(rate, optimizer, events.defer, collectives.mean),
+        compute=compute,
+        scaler=_make_scaler(model) if compute.needs_scaling else None,
+        clipper=CLIPPERS[config.step.clip](config.step.clip_norm or None),
+        updates=updates,
+        spikes=SpikeDetector() if config.step.spikes == "undo" else None,
+        data=data,
+        position=position,
+        balance=balance,
+        clock=clock,
+    )
+
+
+def _make_scaler(model: nn.Module) -> LossScaler:
+    """Create the loss scaler. Refuse fp16 parameters, whose gradients would underflow when they are unscaled."""
+    found = next((name for name, parameter in model.named_parameters() if parameter.dtype == torch.float16), None)
+    if found is not None:
+        raise ConfigError(
+            "Parameters in fp16 cannot be trained: small gradients and updates are lost.",
+            field="precision.compute",
+            found=f"'fp16', and {found} in fp16",
+            expected="parameters in fp32",
+            next_step="Remove `.half()`: precision.compute = 'fp16' already runs the model in mixed precision.",
+        )
+    return LossScaler()
+
+
+def builtin_callbacks(
+    state: TrainState, session: Session, events: Dispatcher, describe: Callable[[], StartRecord]
+) -> list[Callback]:
+    """Return the callbacks that record every run. `describe` returns the current attempt's start record."""
+    return [
+        Recorder(session.run, describe, events.warn_unwritable),
+        Timelines(state, session.run, session.device, events.warn_unwritable),
+        *([Tracking()] if state.config.trackers else []),
+    ]
+
+
+def make_replica_sync(
+    state: TrainState, session: Session, *, islands: str | None = None
+) -> tuple[Sync, dist.ProcessGroup | None]:
+    """Return the synchronizer between replicas, and the group of ranks that hold the same buffers as this one.
+
+    Args:
+        islands: Replaces `sync.islands`.
+    """
+    model, optimizer, config, parallel = state.local_model, state.optimizer, state.config, state.parallel
+    if islands is not None:
+        config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
+    if parallel is None:
+        is_script = state.data is None  # `attach` has no dataset of its own
+        sync = make_sync(model, optimizer, session, config, group=session.group, bucket_views=not is_script)
+        buffer_group = session.group
+    else:
+        group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
+        replicas = make_sync(model, optimizer, session, config, group=group, all_agree=parallel.all_agree)
+        sync = MeshSync(parallel, replicas, embeddings=config.sync.embeddings is True)
+        buffer_group = parallel.mesh.same_part()
+    sync.scaler = state.scaler
+    return sync, buffer_group
+
+
+def make_sync(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    session: Session,
+    config: KitConfig,
+    *,
+    group: dist.ProcessGroup | None,
+    all_agree: AllAgree | None = None,
+    bucket_views: bool = True,
+) -> Sync:
+    """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
+
+    Args:
+        all_agree: With model parallelism, reaches agreement among the ranks of one replica; `model` is then this
+            rank's part. Codec "auto" does not use local steps in that case, as these ranks would have to switch
+            together.
+        bucket_views: Keep the gradients in DDP's buckets. This saves a copy, but each step overwrites the previous
+            step's `.grad` tensors, which a script may still use.
+    """
+    if takes_local_steps(config.sync.codec):
+        local_steps = _make_local_steps(model, optimizer, group, config, all_agree or decide_alone, session.tuner)
+        _record_islands(local_steps, session)
+        return local_steps
+    if group is None or dist.get_world_size(group) == 1 or (all_agree is not None and not trainable_elements(model)):
+        return SingleProcess(model)  # also for a part of a model that has nothing to train
+    with detect_lost_peers():
+        ddp = wrap(model, group, bucket_mb=config.sync.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
+        section = config.sync
+        sync = build_sync(
+            ddp,
+            section.codec,
+            warmup_steps=section.warmup_steps,
+            timeout_s=section.timeout_s,
+            normalise=section.normalise,
+            embeddings=section.embeddings,
+            residuals=_residual_place(config),
+            adaptive=section.adaptive,
+            islands=section.islands,
+            optimizer=optimizer if all_agree is None else None,
+            auto=AutoSettings(
+                max_ratio=section.max_ratio,
+                min_density=section.min_density,
+                max_every=section.max_every,
+                replay=Path(section.replay) if section.replay else None,
+            ),
+            tuner=session.tuner,
+        )
+    _record_islands(sync, session)
+    return sync
+
+
+def _make_local_steps(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    group: dist.ProcessGroup | None,
+    config: KitConfig,
+    all_agree: AllAgree,
+    tuner: Tuner | None,
+) -> Sync:
+    section = config.sync
+    with detect_lost_peers():
+        return build_local_steps(
+            model,
+            optimizer,
+            section.codec,
+            group=group,
+            warmup_steps=section.warmup_steps,
+            normalise=section.normalise,
+            embeddings=section.compresses_embeddings,
+            residuals=_residual_place(config),
+            adaptive=section.adaptive,
+            timeout_s=section.timeout_s,
+            islands=section.islands,
+            bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
+            all_agree=all_agree,
+            tuner=tuner,
+        )
+
+
+def _residual_place(config: KitConfig) -> str:
+    """Resolve `sync.residuals`. Under a memory budget, the GPU's free memory is not available for residuals."""
+    return "host" if config.sync.residuals == "auto" and config.memory.budget is not None else config.sync.residuals
+
+
+def _record_islands(sync: Sync, session: Session) -> None:
+    """Record which ranks were grouped into islands of fast links, if there were enough ranks to choose."""
+    facts = sync.describe()
+    if session.place.rank == 0 and session.world_size >= FEWEST_RANKS and "islands" in facts:
+        value, reason = facts["islands"], facts["islands_reason"]
+        with session.run.written():
+            decisions.record(session.run.decisions, step=0, choice="islands", value=value, reason=reason)
+
+
+def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, events: Dispatcher) -> None:
+    """Resolve `ns_form = "auto"`, unless a snapshot has done so. All ranks must call this after restoring."""
+    if not isinstance(optimizer, MuonAdamW):
+        return
+    with detect_lost_peers():
+        native = all_gather_json(muon_form.has_native_bf16(session.device), session.control_group)
+    if all(native):
+        form, reason = "iterated", "all devices support bf16 natively"
+    else:
+        form, reason = "gram", f"the device of rank {native.index(False)} would only emulate bf16"
+    if optimizer.resolve_form(lambda _device: form):
+        events.record_decision(0, "optimizer.ns_form", form, reason)

@@ -1,0 +1,347 @@
+"""Guards decide whether a step is committed, skipped, retried or rolled back."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+from torch.distributed import ProcessGroup
+
+from trainingkit.core.errors import is_out_of_memory
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.overflow import OverflowSearch
+from trainingkit.precision.scaler import LossScaler
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.gradients.step_ddp import StepDDP, spoil
+from trainingkit.trainer.balance.balancer import LoadBalancer, free_memory
+from trainingkit.trainer.balance.split_policy import SplitChange
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.state.control import Collectives
+from trainingkit.trainer.state.spikes import IN_A_ROW, SpikeDetector
+from trainingkit.trainer.state.step_result import Attempt, MicroBatch
+
+
+@dataclass(frozen=True)
+class Commit:
+    """Apply the update."""
+
+    reason: None = None
+
+
+@dataclass(frozen=True)
+class Skip:
+    """Discard the gradients and continue with the next batch."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Retry:
+    """Discard the gradients and compute the same step again.
+
+    Attributes:
+        micro_batches: The inputs to recompute at once. If empty, the loader delivers the samples again.
+        context: Returns the context in which the recomputation and its update run.
+        is_final: If false, the guards treat the recomputed micro-batches as a first attempt.
+    """
+
+    reason: str
+    micro_batches: Sequence[MicroBatch] = ()
+    context: Callable[[], AbstractContextManager[object]] = nullcontext
+    is_final: bool = True
+
+
+@dataclass(frozen=True)
+class Rollback:
+    """Discard the gradients and end the loop, so that the run resumes from an earlier step."""
+
+    reason: str
+
+
+Verdict = Commit | Skip | Retry | Rollback
+COMMIT = Commit()
+
+
+class StepGuard:
+    """Checks a step before its update.
+
+    All ranks must reach the same verdict, so a guard decides on reduced values only. It may run collectives, except
+    in a local step, where the verdict applies to this rank alone and must be `Commit` or `Skip`.
+    """
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Return `verdict`, which is that of the preceding guards, or a replacement."""
+        raise NotImplementedError
+
+    def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
+        """React to a step's last attempt, after its verdict was carried out."""
+
+
+class NonFiniteGuard(StepGuard):
+    """Skips a step whose gradient is NaN or Inf. The reduced norm is equal on all ranks, so no message is needed."""
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Skip the step unless its gradient norm is finite."""
+        if math.isfinite(attempt.grad_norm):
+            return verdict
+        return Skip("out of memory" if attempt.out_of_memory else "the gradient is not finite")
+
+
+class SpikeGuard(StepGuard):
+    """Skips a step that is a spike.
+
+    Args:
+        mean_loss: Returns the step's loss over all ranks.
+    """
+
+    def __init__(self, detector: SpikeDetector, collectives: Collectives, mean_loss: Callable[[], float]) -> None:
+        self._detector = detector
+        self._collectives = collectives
+        self._mean_loss = mean_loss
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Turn a commit into a skip if the loss or the gradient norm is a spike."""
+        if not isinstance(verdict, Commit):
+            return verdict
+        if attempt.is_local:
+            spike = self._detector.observe(attempt.loss, attempt.grad_norm)
+        else:  # the norm is averaged because different CPUs may round it differently
+            spike = self._detector.observe(self._mean_loss(), self._collectives.mean(attempt.grad_norm))
+        return verdict if spike is None else Skip(spike)
+
+
+class RepeatedSpikeGuard(StepGuard):
+    """Rolls the run back after `IN_A_ROW` consecutive spikes. It runs last, so it counts only final skips.
+
+    Args:
+        plan_rollback: Looks for a step to roll back to, and returns whether there is one.
+    """
+
+    def __init__(self, detector: SpikeDetector, events: Dispatcher, plan_rollback: Callable[[], bool]) -> None:
+        self._detector = detector
+        self._events = events
+        self._plan_rollback = plan_rollback
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Record a skipped spike, and turn the last of a series into a rollback if one is possible."""
+        if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
+            return verdict
+        self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
+        if self._detector.count_skip() == IN_A_ROW and self._plan_rollback():
+            return Rollback(verdict.reason)
+        return verdict
+
+
+WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
+
+
+class DenominatorGuard(StepGuard):
+    """Turns the skip of such a step into a retry. It stays a skip in a local step, or if the inputs were not kept."""
+
+    def __init__(self, collectives: Collectives) -> None:
+        self._collectives = collectives
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Ask all ranks whether a wrong prediction is why the gradient is NaN."""
+        if not isinstance(verdict, Skip) or attempt.is_retry:
+            return verdict
+        if attempt.is_local:
+            return Skip(WRONG_DENOMINATOR) if attempt.mispredicted else verdict
+        mispredicted, without_inputs = self._collectives.sum(attempt.mispredicted, not attempt.micro_batches)
+        if not mispredicted:
+            return verdict
+        return (
+            Skip(WRONG_DENOMINATOR)
+            if without_inputs
+            else Retry(WRONG_DENOMINATOR, attempt.micro_batches, is_final=False)
+        )
+
+
+T = TypeVar("T")
+
+
+class OutOfMemoryCatcher:
+    """Runs forward and backward, and remembers whether they ran out of memory.
+
+    Args:
+        recoverable: Returns whether the step can be retried or skipped. If not, the error propagates.
+    """
+
+    def __init__(self, device: torch.device, recoverable: Callable[[], bool]) -> None:
+        self.caught = False
+        self._device = device
+        self._recoverable = recoverable
+
+    def reset(self) -> None:
+        """Start a new step."""
+        self.caught = False
+
+    def run(self, function: Callable[..., T], *args: Any) -> T | None:
+        """Return `function(*args)`, or None if this or an earlier call in the step ran out of memory."""
+        if self.caught:
+            return None
+        try:
+            return function(*args)
+        except Exception as error:
+            if not is_out_of_memory(error) or not self._recoverable():
+                raise
+            self.caught = True
+        free_memory(self._device)  # outside the handler, because the traceback holds the activations
+        return None
+
+
+def poison_gradients(sync: Sync, model: nn.Module, *, is_local: bool) -> None:
+    """Put NaN into the step's gradient, so that all ranks skip it (in a local step, only this rank)."""
+    if isinstance(sync.module, StepDDP) and not is_local:
+        spoil(sync.module)
+        return
+    parameter = min((each for each in model.parameters() if each.requires_grad), key=torch.numel)
+    parameter.grad = torch.full_like(parameter, math.nan)
+
+
+class OutOfMemoryGuard(StepGuard):
+    """Retries a step after halving the batch share of the ranks that ran out of memory.
+
+    Args:
+        on_rebalance: Called with the new shares.
+    """
+
+    def __init__(
+        self, balance: LoadBalancer, group: ProcessGroup | None, on_rebalance: Callable[[SplitChange], None]
+    ) -> None:
+        self._balance = balance
+        self._group = group
+        self._on_rebalance = on_rebalance
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Turn a skip into a retry if any rank ran out of memory and the loader can repeat the samples."""
+        if not isinstance(verdict, Skip) or attempt.is_local or attempt.is_retry:
+            return verdict
+        move = self._balance.shrink_after_out_of_memory(attempt.out_of_memory, self._group)
+        if move is None:
+            return verdict
+        self._on_rebalance(move)
+        return Retry(verdict.reason)
+
+
+EVENT = "precision"
+
+
+@dataclass(frozen=True)
+class Overflows:
+    """The modules whose fp32 outputs or gradients exceed the low-precision range, each with its largest magnitude."""
+
+    outputs: dict[str, float]
+    gradients: dict[str, float]
+    largest_gradient: float
+
+
+class Fp32Retry(StepGuard):
+    """Retries skipped steps in fp32, and adjusts the loss scale after every step."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        compute: ComputePrecision,
+        scaler: LossScaler | None,
+        collectives: Collectives,
+        events: Dispatcher,
+    ) -> None:
+        self._model = model
+        self._compute = compute
+        self._scaler = scaler
+        self._collectives = collectives
+        self._events = events
+        self._loss_was_finite = True
+        self._spike: str | None = None
+        self._overflows = Overflows({}, {}, 0.0)
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Turn a first skip into a retry if every rank still has the step's micro-batches."""
+        if not isinstance(verdict, Skip) or attempt.is_retry:
+            return verdict
+        self._loss_was_finite = math.isfinite(attempt.loss)
+        if attempt.is_local:
+            return verdict
+        without_inputs, bad_losses = self._collectives.sum(not attempt.micro_batches, not self._loss_was_finite)
+        self._loss_was_finite = not bad_losses
+        self._spike = verdict.reason if math.isfinite(attempt.grad_norm) else None
+        return verdict if without_inputs else Retry(verdict.reason, attempt.micro_batches, self._in_fp32)
+
+    def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
+        """Adjust the loss scale, or act on what the retry has shown."""
+        committed = isinstance(verdict, Commit)
+        if attempt.is_retry:
+            self._after_retry(attempt, committed=committed)
+        elif self._scaler is not None and committed:
+            self._scaler.record_finite_step()
+        elif self._scaler is not None and self._loss_was_finite and not math.isfinite(attempt.grad_norm):
+            self._scaler.record_overflow()
+
+    @contextlib.contextmanager
+    def _in_fp32(self) -> Iterator[None]:
+        """Run in fp32, then gather the overflows of all ranks."""
+        with OverflowSearch(self._model, self._compute.largest) as search, self._compute.force_fp32():
+            yield
+        own = (search.innermost(search.values), search.innermost(search.gradients), search.largest)
+        outputs, gradients, largest = zip(*self._collectives.gather(own, doing="comparing overflows"), strict=True)
+        self._overflows = Overflows(
+            dict(pair for rank in outputs for pair in rank),
+            dict(pair for rank in gradients for pair in rank),
+            max(largest),
+        )
+
+    def _after_retry(self, attempt: Attempt, *, committed: bool) -> None:
+        step = attempt.step
+        if committed and self._spike is not None:
+            text = f"Step {step} was recomputed in fp32, where it is not a spike. First attempt: {self._spike}."
+        elif committed:
+            text = f"Step {step} was recomputed in fp32: {self._adapt(step)}"
+        elif math.isfinite(attempt.grad_norm):
+            return
+        elif self._collectives.any(attempt.out_of_memory):
+            text = f"Step {step} ran out of memory in fp32, so it is skipped."
+        else:
+            outputs = self._overflows.outputs
+            where = f", first in {_format_module_name(next(iter(outputs)))}" if outputs else ""
+            text = f"Step {step} also produces NaN or Inf in fp32{where}."
+        self._events.notify(EVENT, text)
+
+    def _adapt(self, step: int) -> str:
+        """Lower the loss scale or keep the overflowing modules in fp32, and return a description of the change."""
+        found, scaler = self._overflows, self._scaler
+        in_backward = self._loss_was_finite and (found.gradients or not found.outputs)
+        if in_backward and scaler is not None and not scaler.at_minimum:
+            where = f" in {_format_module_name(next(iter(found.gradients)))}" if found.gradients else ""
+            before = scaler.get_scale()
+            fell = scaler.record_overflow(found.largest_gradient if found.gradients else None)
+            scale = f"falls from {before:g} to {scaler.get_scale():g}" if fell else f"stays at {before:g}"
+            return f"a gradient was too large for fp16{where}. The loss scale {scale}."
+        modules = found.gradients if in_backward else found.outputs
+        if not modules:
+            return "a value was NaN or Inf, but no module's output shows where."
+        names = list(dict.fromkeys(map(self._nearest_low_precision, modules)))
+        what = "gradient" if in_backward else "output"
+        reason = (
+            f"the {what} of {_format_module_name(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
+        )
+        self._compute.pin_to_fp32(names)
+        self._events.record_decision(step, EVENT, dict.fromkeys(names, "fp32"), reason)
+        return f"{reason}. From now on, {' and '.join(map(_format_module_name, names))} will run in fp32."
+
+    def _nearest_low_precision(self, name: str) -> str:
+        """Return the module, or its nearest ancestor, that is not yet kept in fp32."""
+        kept = self._compute.state_dict().get("high", ())
+        while name and name in kept:
+            name = name.rpartition(".")[0]
+        return name
+
+
+def _format_module_name(name: str) -> str:
+    return f"`{name}`" if name else "the whole model"

@@ -1,0 +1,119 @@
+"""Record the decisions of the synchronizer and the precision policy as events and in `decisions.jsonl`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from torch import nn
+
+from trainingkit.core import decisions
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.device import is_gpu
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.policy_file import write_formats
+from trainingkit.precision.rules import FormatChange
+from trainingkit.sync.auto.levels import (
+    FormatChoice,
+    LevelChange,
+    has_changes,
+    write_change,
+    write_format_choice,
+    write_resume,
+)
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.parameters import TINY_ELEMENTS, compressed_names, parameter_names
+from trainingkit.sync.transport import model_device
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.rank_state import short_run_notice
+from trainingkit.trainer.state.train_state import TrainState
+
+NOTHING_COMPRESSED = (
+    "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
+    f"trainable matrix of {TINY_ELEMENTS} elements or more."
+)
+CODEC_ON_HOST = (
+    "With memory.budget, compression runs on the CPU, which is slower. "
+    'Set sync.residuals = "device" to use the GPU anyway.'
+)
+LARGE_EMBEDDINGS = 1_000_000
+"""Embeddings with fewer trainable elements than this are not worth a notice."""
+
+
+def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
+    """Return a notice if the codec applies to no trainable parameter, or skips large embeddings."""
+    if not sync.compresses:
+        return None
+    sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items() if parameter.requires_grad}
+
+    def compressed_elements(embeddings: bool) -> int:
+        return sum(sizes.get(name, 0) for name in compressed_names(model, with_embeddings=embeddings))
+
+    compressed = compressed_elements(sync.describe().get("embeddings", False))
+    exempt = compressed_elements(True) - compressed
+    if exempt >= max(LARGE_EMBEDDINGS, compressed / 4):  # With a 4-bit codec, they are half of the traffic.
+        return (
+            f"Codecs leave embeddings and the output head ({exempt / sum(sizes.values()):.0%} of the trainable "
+            "parameters) in bf16. "
+            "To compress them too, set sync.embeddings = true, or pass embeddings=True to compress()."
+        )
+    return None if compressed else NOTHING_COMPRESSED
+
+
+def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
+    """Report the events of the setup, a resume, and settings that will have no effect."""
+    events.flush()
+    total = state.config.run.steps
+    if resumed and state.all_done:
+        text = f"Nothing left to do: step {state.step} is done, and run.steps is {total}. Raise it to train further."
+        events.notify("resume", text)
+    elif resumed:
+        events.notify("resume", f"Continuing after step {state.step}.")
+    watch_compression(sync, events, resumed=resumed)
+    if text := unused_codec_notice(sync, state.model):
+        events.notify("codec", text)
+    budget_decides = state.config.memory.budget is not None and state.config.sync.residuals == "auto"
+    if budget_decides and sync.compresses and is_gpu(model_device(state.local_model)):
+        events.notify("codec", CODEC_ON_HOST)
+    if text := short_run_notice(sync, total):
+        events.notify("sync", text)
+
+
+def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
+    """Record the initial compression level, and report every later change of level or bucket format."""
+
+    def on_format(choice: FormatChoice) -> None:
+        events.write_shared(lambda run: write_format_choice(run.decisions, choice))
+        events.event(choice.step, "values", f"The number format is chosen per bucket: {choice.reason}.")
+
+    def on_change(change: LevelChange) -> None:
+        events.write_shared(lambda run: write_change(run.decisions, change))
+        events.event(change.step, "rung", f"{change.level.description}: {change.reason}.")
+
+    sync.listen(on_change=on_change, on_format=on_format)
+    policy = sync.policy
+    if policy is None or not policy.watches:
+        return
+    first = policy.first_change(sync.exchanges)
+    if first.slow_link and not resumed:
+        events.event(first.step, "rung", f"{first.level.description}: {first.reason}.")
+
+    def write_first(run: RunFolder) -> None:
+        if resumed and has_changes(run.decisions):
+            write_resume(run.decisions, sync.exchanges)
+        else:
+            write_change(run.decisions, first)
+
+    events.write_shared(write_first)
+
+
+def report_formats(changes: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
+    """Report layers that change their number format, and update `precision.json`, from which another run can start."""
+    for move in changes:
+        events.record_decision(step, decisions.FORMAT_OF + (move.module or "the model"), move.new, move.reason)
+    events.write_shared(lambda run: write_formats(run.formats, compute.formats()))
+    for (old, new), count in Counter((move.old, move.new) for move in changes).items():
+        first = next(move for move in changes if (move.old, move.new) == (old, new))
+        subject = f"{count} layers switch" if count > 1 else f"{first.module or 'The model'} switches"
+        example = ". For example" if count > 1 else ""
+        events.event(step, "precision", f"{subject} from {old} to {new}{example}: {first.reason}.")

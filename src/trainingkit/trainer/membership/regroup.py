@@ -1,0 +1,305 @@
+"""The stages of a change of members, once they have agreed on a new roster.
+
+    reopen_session   opens the roster's process groups, in a process that is already training
+    merge            gives all members the state of the most advanced one
+    resize_state     adapts the run's length, the batch split and the sync state to the number of workers
+    report_change    describes the change on the console and in the records
+
+In a merge, members that are at the same step only compare a digest. One that is behind replays the messages that it has
+missed, if the source still has them. Whatever differs after that is sent, so the result never depends on the replay.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch.distributed import ProcessGroup
+
+from trainingkit.cluster import groups
+from trainingkit.cluster.disks import detect_disks
+from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.membership.membership import Membership, describe, host_names
+from trainingkit.cluster.membership.roster import Member, Roster
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.compat.distributed import PrefixStore, TCPStore
+from trainingkit.config.recipe import Recipe
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.logging import LOG, restore_stdout
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.device import is_gpu
+from trainingkit.recovery.mirror import reconcile_folders
+from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
+from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
+from trainingkit.trainer.loop.runtime import Handover
+from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
+from trainingkit.trainer.membership.transfer import send_value
+from trainingkit.trainer.session.session import Session, backend_for, clear_outcomes
+from trainingkit.trainer.setup.epochs import with_total_steps
+from trainingkit.trainer.state.rng import random_state
+from trainingkit.trainer.state.train_state import PLAIN, TENSORS
+
+CONNECT_S = 10.0
+"""How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
+
+
+def reopen_session(old: Session, membership: Membership, *, timeout_s: float) -> Session:
+    """Return the session of the roster that was just adopted, as a new attempt. All its members must call this."""
+    roster, own = membership.roster, membership.member
+    first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
+    with GROUP_SOCKETS.recording():
+        client = TCPStore(first.ip, first.store_port, timeout=datetime.timedelta(seconds=CONNECT_S))
+    client.set_timeout(datetime.timedelta(seconds=timeout_s))
+    store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
+    group = groups.open_default(store, rank, ranks, timeout_s, backend=backend_for(old.device))
+    attempt = 1 + max(all_gather_json(0 if old.joins else old.attempt, group))
+    membership.confirm()
+    run = old.joins or old.run
+    with run.written():
+        disks = detect_disks(run.root, store, rank, ranks)
+    reconcile_folders(run, disks, group)
+    with contextlib.suppress(OSError):
+        clear_outcomes(run, disks)
+    here = [member for member in roster.members if member.host_id == own.host_id]
+    if here[0] == own:
+        restore_stdout()
+    place = dataclasses.replace(
+        old.place,
+        rank=rank,
+        world_size=ranks,
+        local_rank=here.index(own),
+        local_world_size=len(here),
+        launcher="trainingkit" if old.place.alone else old.place.launcher,
+        master_addr=first.ip,
+        master_port=first.store_port,
+        agent_store=True,
+    )
+    return dataclasses.replace(
+        old,
+        place=place,
+        group=group,
+        control_group=groups.new_group(range(ranks), timeout_s),
+        snapshot_group=groups.new_group(range(ranks), timeout_s),
+        loss_group=groups.new_group(range(ranks), timeout_s) if is_gpu(old.device) else None,
+        run=run,
+        disks=disks,
+        attempt=attempt,
+        joins=None,
+    )
+
+
+LABEL = "Copying the training state"
+
+
+class _MemberProgress(NamedTuple):
+    is_current: bool
+    step: int
+    operations: int
+    takes_local_steps: bool
+    landed: int
+    cursor: Sequence[Any]
+    is_new: bool
+
+
+@dataclass(frozen=True)
+class MergeResult:
+    """The result of a merge.
+
+    Args:
+        lead: The most advanced member's `LoopProgress.describe`, with its `extras`.
+        steps_ahead: See `Replica.sync_state`.
+        digest: Identifies this worker's shared state.
+        skipped: The ranks that were a local step behind, and now skip that batch.
+    """
+
+    lead: Mapping[str, Any]
+    steps_ahead: int
+    digest: str
+    skipped: list[int]
+
+
+def merge(
+    replica: Replica, progress: LoopProgress, backlog: Backlog, group: ProcessGroup, extras: Any, *, is_new: bool
+) -> MergeResult:
+    """Bring this worker up to date. All members must call this. If it is interrupted, it can be called again.
+
+    Args:
+        extras: JSON values that all members take from the most advanced one.
+        is_new: Whether this worker has never been a member, and therefore lacks the state of callbacks and `kit.keep`.
+
+    Raises:
+        ClusterError: If no member has the training state.
+        PeerLost: If a member is lost.
+    """
+    state, rank = replica.state, group.rank()
+    own = _MemberProgress(
+        progress.is_current,
+        progress.step,
+        len(progress.results),
+        replica.takes_local_steps,
+        replica.landed,
+        replica.cursor(),
+        is_new,
+    )
+    standings = [_MemberProgress(*each) for each in all_gather_json(own, group)]
+    leader, source = _choose(standings)
+    lead = send_value(progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader)
+    for receiver, standing in enumerate(standings):
+        if receiver != source and list(standing.cursor) != list(standings[source].cursor):
+            state_bytes = tensor_bytes(replica.shared().tensors) if rank == source else 0
+            entries = backlog.since(standing.cursor, max_bytes=state_bytes) if rank == source else None
+            entries = send_value(entries, group, source=source, receivers=[receiver], label=LABEL)
+            if rank == receiver and entries and catch_up(replica, entries) and state.step == lead["step"]:
+                progress.follow(state, lead)  # the source may be lost before the rest is compared
+    if not own.is_current or (own.step != lead["step"] and not own.takes_local_steps):
+        replica.forget_own_work()
+    digest = _copy_differences(replica, group, source)
+    progress.follow(state, lead)
+    if own.cursor != replica.cursor():
+        backlog.clear()
+    for receiver in (each for each, standing in enumerate(standings) if standing.is_new or not standing.is_current):
+        kept = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=LABEL)
+        if rank == receiver:
+            state.kept.load({PLAIN: lead["kept"], TENSORS: kept})
+    progress.is_current, replica.landed = True, standings[source].landed
+    behind = [index for index, each in enumerate(standings) if each.is_current and each.step < lead["step"]]
+    skipped = behind if replica.takes_local_steps else []
+    return MergeResult(lead, lead["step"] - standings[source].step, digest, skipped)
+
+
+def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
+    """Replay received entries, and return whether that worked. If not, the tensors will be sent instead."""
+    replica.received_bytes += sum(tensor_bytes(entry.get("blobs") or entry.get("rows")) for entry in entries)
+    try:
+        replica.replay(entries)
+    except Exception:
+        LOG.warning("the missed messages could not be replayed, so the state is copied instead", exc_info=True)
+        return False
+    return True
+
+
+def _choose(standings: Sequence[_MemberProgress]) -> tuple[int, int]:
+    """Return the rank whose loop is furthest, and the rank with the newest shared state."""
+    current = {rank: each for rank, each in enumerate(standings) if each.is_current}
+    if not current:
+        raise ClusterError(
+            "All workers that had the training state were lost while this one was joining.",
+            next_step="Continue with `trainingkit resume` on one of the other hosts.",
+        )
+    leader = max(current, key=lambda rank: (current[rank].step, current[rank].operations))
+    if all(each.takes_local_steps for each in current.values()):
+        return leader, max(current, key=lambda rank: (current[rank].landed, current[rank].step))
+    return leader, max(current, key=lambda rank: (current[rank].step, not current[rank].takes_local_steps))
+
+
+def _copy_differences(replica: Replica, group: ProcessGroup, source: int) -> str:
+    """Load the source's shared state, receiving only the tensors that differ. Return the digest of the result."""
+    rank, request = group.rank(), replica.request()
+    summaries = all_gather_json([state_digest(request["digests"]), replica.has_optimizer], group)
+    shared = replica.shared()
+    outline = send_value(shared.outline, group, source=source)
+    received: Any = {}
+    for receiver in (each for each, summary in enumerate(summaries) if summary != summaries[source]):
+        wanted = send_value(request, group, source=receiver, receivers=[source])
+        missing = shared.missing_from(wanted, request["digests"]) if rank == source else None
+        missing = send_value(missing, group, source=source, receivers=[receiver], label=LABEL)
+        received = missing if rank == receiver else received
+    replica.load(outline, received)
+    replica.received_bytes += tensor_bytes(received)
+    return state_digest((request if summaries[rank] == summaries[source] else replica.request())["digests"])
+
+
+def resize_state(
+    replica: Replica, merged: MergeResult, session: Session, events: Dispatcher, *, was_current: bool
+) -> Handover:
+    """Recount the run's steps, restart load balancing, and return what the new runtime takes over.
+
+    All members must call this after `merge`.
+
+    Args:
+        was_current: Whether this worker was training with the others before the change.
+    """
+    state, extras, ranks = replica.state, merged.lead["extras"], session.world_size
+    if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
+        state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
+    may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.data is None, policy=state.compute.policy)
+    balance = make_balance(session, state.config, events.defer, may_idle=may_idle)
+    as_local_steps = _loads_local_steps(state.config.sync.codec, ranks)
+    sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
+    balance.beginning_s, state.balance = state.balance.beginning_s, balance
+    probes = state.config.sync.islands != NO_ISLANDS and (extras["has_islands"] or ranks > extras["world_size"])
+    return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS)
+
+
+def _loads_local_steps(codec: str, ranks: int) -> bool:
+    """Return whether the new synchronizer can load a state of local steps. One rank needs it only for an outer step."""
+    return ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
+
+
+def report_change(
+    events: Dispatcher,
+    membership: Membership,
+    before: Roster | None,
+    replica: Replica,
+    merged: MergeResult,
+    progress: LoopProgress,
+    seconds: float,
+    *,
+    data_per_host: bool,
+) -> None:
+    """Report the events "leave", "join" or "regroup". `before` is None on a worker that has just joined.
+
+    The text is the same on all members, so that the HTML report shows it once.
+    """
+    now = membership.roster
+    old = before.members if before else [each for each in now.members if each != membership.member]
+    left, joined = [each for each in old if each not in now.members], [each for each in now.members if each not in old]
+    count, step = len(now.members), progress.step
+    ending = f"{count} worker{'s continue' if count > 1 else ' continues'} after step {step}."
+    if merged.skipped:
+        ending += f" Rank {', '.join(map(str, merged.skipped))} was one local step behind and skips that batch."
+    if data_per_host and (resized := resized_hosts(old, now.members)):
+        ending += f" With data.per_host, {', '.join(resized)} now repeats or skips some samples."
+    detail: dict[str, Any] = {
+        "world_size": count,
+        "members": [member.host for member in now.members],
+        "recovery_s": seconds,
+        "received_bytes": replica.received_bytes,
+        "replayed_steps": replica.replayed_steps,
+        "samples": _samples(progress),
+        "digest": merged.digest,
+    }
+    changes: list[tuple[str, str, dict[str, Any]]] = []
+    if left and before:
+        reason = "exited" if all(map(membership.has_exited, left)) else "silent"
+        how = "has exited" if reason == "exited" else "does not answer and was dropped"
+        changes.append(("leave", f"{describe(left, before)} {how}.", {"hosts": host_names(left), "reason": reason}))
+    if joined:
+        changes.append(("join", f"{describe(joined, now)} has joined.", {"hosts": host_names(joined)}))
+    for event, text, more in changes or [("regroup", "The workers have reconnected.", {"hosts": []})]:
+        events.defer(event, f"{text} {ending}", detail=detail | more)
+    if replica.received_bytes:
+        replayed = f", and replayed {replica.replayed_steps} updates" if replica.replayed_steps else ""
+        received = format_bytes(replica.received_bytes)
+        text = f"Rank {now.members.index(membership.member)} received {received} to catch up{replayed}."
+        events.defer("catch_up", f"{text} The last part took {format_seconds(seconds)}.")
+
+
+def resized_hosts(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
+    """Return the hosts that are members before and after a change, but with another number of workers."""
+    before, after = Counter(each.host_id for each in old), Counter(each.host_id for each in new)
+    return sorted({each.host for each in new if before[each.host_id] not in (0, after[each.host_id])})
+
+
+def _samples(progress: LoopProgress) -> int | None:
+    """Return the position of TrainingKit's loader, which counts the samples of all ranks."""
+    loader = (progress.position.get("feed") or {}).get("loader")
+    return loader.get("samples") if isinstance(loader, dict) else None

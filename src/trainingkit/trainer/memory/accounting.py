@@ -1,0 +1,298 @@
+"""Break down a rank's memory use, and suggest settings that reduce it, with their savings and costs.
+
+`trainingkit memory`, the error for an exceeded budget and the out-of-memory error all use these suggestions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.cluster.machine import staging_limit
+from trainingkit.cluster.peak_memory import peak_bytes, process_bytes
+from trainingkit.config.compatibility import allows_layout
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.sections import NO_BALANCE
+from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_memory
+from trainingkit.core.units import format_bytes, parse_bytes
+from trainingkit.optim.small_states import can_be_small
+from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.recovery.dtensors import local_bytes
+from trainingkit.trainer.memory.allocations import ACTIVATIONS
+from trainingkit.trainer.setup.prepare_model import keeps_bf16_base
+
+PARAMETERS, GRADIENTS, STATES, BATCHES = "parameters", "gradients", "optimizer states", "batches"
+EXCHANGE = "exchange buffers"
+PROCESS = "the process itself"
+MAX_REMEDIES = 3
+MIN_SAVING = 0.03
+"""Remedies that save less than this fraction of all memory are listed last."""
+QUANTIZABLE_OPTIMIZERS = ("adamw", "sgd")
+"""Optimizers that support 8-bit states."""
+QUANTIZED_STATE_RATIO = 0.26
+"""Size of an 8-bit state, including its scales, relative to fp32."""
+
+
+@dataclass(frozen=True)
+class Remedy:
+    """One change that reduces memory use.
+
+    Args:
+        settings: Recipe overrides as `section.key=value`; empty if it applies to scripts only.
+        saves: Approximate bytes saved.
+        costs: A description of the trade-off.
+        in_script: The equivalent change in a user's own script.
+    """
+
+    settings: tuple[str, ...]
+    saves: int
+    costs: str
+    in_script: str = ""
+
+    @property
+    def sentence(self) -> str:
+        """The suggestion as shown to the user."""
+        change = self.in_script or " ".join(f"--set {setting}" for setting in self.settings)
+        return f"{change} saves about {format_bytes(self.saves)}: {self.costs}."
+
+
+def find_remedies(
+    held: Mapping[str, int],
+    config: KitConfig,
+    *,
+    ranks: int,
+    blocks: int,
+    missing: int = 0,
+    limit: int | None = None,
+    small_states: bool = True,
+) -> list[Remedy]:
+    """Return the three cheapest remedies.
+
+    Args:
+        held: Current bytes per category.
+        blocks: Number of blocks that could still be checkpointed.
+        missing: Bytes that must be saved. Remedies that save enough come first.
+        limit: The value to suggest for `memory.budget`. None suggests somewhat less than the current use.
+        small_states: Whether the optimizer of a user's own loop supports 8-bit states.
+    """
+    if isinstance(config, Recipe) and config.parallel.spreads:
+        candidates = _model_parallel_remedies(held, config, ranks, blocks)
+    else:
+        candidates = _replicated_remedies(held, config, ranks, blocks, limit, small_states)
+    useful = [remedy for remedy in candidates if remedy.saves > 0]
+    significant = [remedy for remedy in useful if remedy.saves >= MIN_SAVING * sum(held.values())]
+    sufficient = [remedy for remedy in significant if remedy.saves >= missing]
+    ordered = [*sufficient, *significant, *useful]
+    shown = list(dict.fromkeys(ordered))[:MAX_REMEDIES]
+    largest = max(useful, key=lambda remedy: remedy.saves, default=None)
+    if not missing and largest is not None and largest not in shown:
+        shown[-1] = largest  # the shortfall is unknown, so the cheap remedies may all be too small
+    return shown
+
+
+def format_remedies(remedies: Sequence[Remedy]) -> str:
+    """Format remedies as the "next step" of an error message."""
+    if not remedies:
+        return "Choose a smaller model, or a machine with more memory."
+    return "\n             ".join(remedy.sentence for remedy in remedies)
+
+
+def _model_parallel_remedies(held: Mapping[str, int], recipe: Recipe, ranks: int, blocks: int) -> Iterator[Remedy]:
+    """Yield the remedies that work with model parallelism, cheapest first."""
+    parallel, degrees = recipe.parallel, recipe.parallel.degrees(ranks)
+    if degrees.pipeline == 1 or recipe.batch.size // 2 % parallel.micro_batches == 0:
+        yield from _half_batch(held, recipe)
+    if blocks > 1 and parallel.recompute != "full" and recipe.memory.budget is None:
+        saved = round(held.get(ACTIVATIONS, 0) * (1 - 1 / blocks))
+        costs = "activation checkpointing, about a third more time per step"
+        yield Remedy(("parallel.recompute=full",), saved, costs)
+    if degrees.replicate > 1 and _can_be_sharded(recipe):
+        settings = (f"parallel.shard={degrees.shard * degrees.replicate}",)
+        settings += ("parallel.replicate=1",) if parallel.replicate else ()
+        yield _sharding_remedy(held, settings, degrees.replicate)
+    if _can_quantize_states(recipe):
+        yield _quantized_states(held)
+    if recipe.precision.weights != "bf16" and not keeps_bf16_base(recipe):
+        yield _bf16_weights(held)
+
+
+def _replicated_remedies(
+    held: Mapping[str, int], config: KitConfig, ranks: int, blocks: int, limit: int | None, small_states: bool
+) -> Iterator[Remedy]:
+    """Yield the remedies for a fully replicated model, cheapest first."""
+    activations = held.get(ACTIVATIONS, 0)
+    recipe = config if isinstance(config, Recipe) else None
+    if recipe is None:
+        saved = (activations + held.get(BATCHES, 0)) // 2
+        yield Remedy(
+            (),
+            saved,
+            "the same number of samples per step (in a recipe: batch.size)",
+            "Halving the batch and doubling step.accumulate",
+        )
+    else:
+        yield from _half_batch(held, recipe)
+        small_states = _can_quantize_states(recipe)
+    if small_states:
+        yield _quantized_states(held, "" if recipe else "trainingkit.small_states(optimizer)")
+    current_budget = config.memory.budget
+    too_large = (
+        current_budget is not None and limit is not None and limit < parse_bytes(current_budget, field="memory.budget")
+    )
+    if blocks > 1 and (current_budget is None or too_large):
+        saved = round(activations * (1 - 1 / blocks))
+        budget = limit if limit is not None else sum(held.values()) - saved // 2
+        yield Remedy(
+            (f"memory.budget={max(1, int(budget / 1e6))}MB",),
+            saved if limit is not None else saved // 2,
+            "activation checkpointing where needed, at most a third more time per step",
+            "" if recipe else f"memory.budget = '{max(1, int(budget / 1e6))}MB'",
+        )
+    if config.precision.weights != "bf16":
+        yield _bf16_weights(held, "" if recipe else "model.bfloat16() and precision.weights = 'bf16'")
+    if ranks > 1 and recipe is not None and _can_be_sharded(recipe):
+        yield _sharding_remedy(held, (f"parallel.shard={ranks}",), ranks)
+
+
+def _half_batch(held: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
+    size, half = recipe.batch.size, recipe.batch.size // 2
+    if half:
+        settings = (f"batch.size={half}", f"step.accumulate={-(-size * recipe.step.accumulate // half)}")
+        saved = round((held.get(ACTIVATIONS, 0) + held.get(BATCHES, 0)) * (1 - half / size))
+        yield Remedy(settings, saved, "smaller micro-batches, the same number of samples per step")
+
+
+def _can_quantize_states(recipe: Recipe) -> bool:
+    return recipe.optimizer.get("kind") in QUANTIZABLE_OPTIMIZERS and recipe.optimizer.get("states") != "8bit"
+
+
+def _quantized_states(held: Mapping[str, int], in_script: str = "") -> Remedy:
+    saved = round((1 - QUANTIZED_STATE_RATIO) * held.get(STATES, 0))
+    costs = "8-bit optimizer states, with almost no effect on the loss"
+    return Remedy(("optimizer.states=8bit",), saved, costs, in_script)
+
+
+def _bf16_weights(held: Mapping[str, int], in_script: str = "") -> Remedy:
+    saved = (held.get(PARAMETERS, 0) + held.get(GRADIENTS, 0)) // 2
+    return Remedy(("precision.weights=bf16",), saved, "bf16 weights with stochastic rounding", in_script)
+
+
+def _can_be_sharded(recipe: Recipe) -> bool:
+    return allows_layout(recipe, {"shard": 2})
+
+
+def _sharding_remedy(held: Mapping[str, int], settings: tuple[str, ...], parts: int) -> Remedy:
+    sharded_bytes = sum(held.get(name, 0) for name in (PARAMETERS, GRADIENTS, STATES, EXCHANGE))
+    return Remedy(
+        settings,
+        round(sharded_bytes * (1 - 1 / parts)),
+        "each worker holds one shard, at the cost of more communication",
+    )
+
+
+BALANCE_ADVICE = (
+    "If other ranks have free memory, balance = 'auto' gives this rank a smaller part of each batch. This needs "
+    "trainingkit's Loader, or a DataLoader with a DistributedSampler."
+)
+
+
+class MemoryAccounting:
+    """Attributes a loop's memory to categories. Create it before the first step, to get a clean baseline.
+
+    Args:
+        ranks: The world size.
+        held: The module that holds this rank's parameter shards. Defaults to `model`.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        device: torch.device,
+        config: KitConfig,
+        *,
+        ranks: int,
+        held: nn.Module | None = None,
+    ) -> None:
+        self._model = model
+        self._parameters = list((model if held is None else held).parameters())  # FSDP swaps them during a step
+        self._optimizer = optimizer
+        self._device = device
+        self._config = config
+        self._ranks = ranks
+        on_host = device.type == "cpu"
+        if on_host:
+            return_free_pages()  # exclude memory freed by an earlier loop
+        self._process = max(0, process_bytes().get("VmRSS", 0) - sum(self._tensors().values())) if on_host else 0
+
+    def parts(self, peak: int) -> dict[str, int]:
+        """Return bytes per category, largest first. Unexplained memory counts as activations."""
+        sizes = self._tensors() | {PROCESS: self._process}
+        if self._config.frees_gradients_early and sizes[STATES] and not sizes[GRADIENTS]:
+            sizes[GRADIENTS] = local_bytes(each for each in self._parameters if each.requires_grad)
+        sizes[ACTIVATIONS] = max(0, peak - sum(sizes.values()))
+        return dict(sorted(sizes.items(), key=lambda part: -part[1]))
+
+    def _tensors(self) -> dict[str, int]:
+        """Return the bytes of parameters, gradients and optimizer states."""
+        states = [value for state in self._optimizer.state.values() for value in state.values()]
+        return {
+            PARAMETERS: local_bytes(self._parameters),
+            GRADIENTS: local_bytes(each.grad for each in self._parameters if each.grad is not None),
+            STATES: local_bytes(value for value in states if isinstance(value, torch.Tensor)),
+        }
+
+    def staging_bytes(self) -> int:
+        """Return an upper bound on the device memory that snapshots will keep for staging."""
+        if self._device.type != "cpu":
+            return 0
+        config, tensors = self._config, self._tensors()
+        limit = staging_limit(config.snapshot.staging, on_gpu=False, budgeted=config.memory.budget is not None)
+        return min(limit, tensors[PARAMETERS] + tensors[STATES])
+
+    def format_breakdown(self, peak: int) -> str:
+        """Format the breakdown as one line."""
+        return ", ".join(f"{name} {format_bytes(size)}" for name, size in self.parts(peak).items() if size)
+
+    def advice(self, peak: int, *, missing: int = 0) -> str:
+        """Describe the three cheapest remedies."""
+        parts = self.parts(peak)
+        parts[GRADIENTS] = parts[GRADIENTS] or parts[PARAMETERS]  # The first step may have failed before backward.
+        if not parts[STATES] and type(self._optimizer).__name__ in ("AdamW", "Adam"):
+            parts[STATES] = 2 * parts[PARAMETERS]
+        blocks = len(model_blocks(self._model, outline_model(self._model)))
+        small = can_be_small(self._optimizer)
+        return format_remedies(
+            find_remedies(parts, self._config, ranks=self._ranks, blocks=blocks, missing=missing, small_states=small)
+        )
+
+    def explain_error(self, error: BaseException) -> BaseException:
+        """Convert an allocation failure to `OutOfMemory` with a breakdown and remedies.
+
+        Other errors are returned unchanged. The explanation is also added as a note to the original error, for scripts
+        that catch it.
+        """
+        if isinstance(error, TrainingKitError) or not is_out_of_memory(error):
+            return error
+        peak = peak_bytes(self._device)
+        first_line = (str(error).strip() or "no memory left").splitlines()[0]
+        explanation = OutOfMemory(
+            "A worker ran out of memory.",
+            field="memory",
+            found=f"{format_bytes(peak)} in use: {self.format_breakdown(peak)} ({first_line})",
+            expected="enough memory for these and for the next operation",
+            next_step=self.advice(peak) + (f"\n             {BALANCE_ADVICE}" if self._may_be_balanced() else ""),
+        )
+        error.add_note(str(explanation))
+        explanation.__cause__ = error  # Keep the original traceback for the log.
+        return explanation
+
+    def _may_be_balanced(self) -> bool:
+        """Return whether enabling `balance` could move samples from this rank to others."""
+        is_model_parallel = isinstance(self._config, Recipe) and self._config.parallel.spreads
+        return self._ranks > 1 and self._config.balance == NO_BALANCE and not is_model_parallel

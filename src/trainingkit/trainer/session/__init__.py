@@ -1,0 +1,1 @@
+"""One process's place in a run: its rank, process groups, device and run folder."""

@@ -1,0 +1,148 @@
+"""Notice lost workers: decide whether a run is elastic, start its heartbeats, and unblock a GPU rank."""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster.channel import parse_body
+from trainingkit.cluster.groups import abort_collectives
+from trainingkit.cluster.interface import GLOO_VARIABLE, interface_variables, own_address
+from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.membership.liveness import lost_rank_error
+from trainingkit.cluster.membership.membership import JOIN, Elastic, Membership, Notify
+from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.network import DEFAULT_PORT, parse_address
+from trainingkit.cluster.rank import OWN_LAUNCH, Place, find_place
+from trainingkit.cluster.rendezvous import Rendezvous
+from trainingkit.compat.distributed import master_address
+from trainingkit.config.compatibility import continues_in_process
+from trainingkit.config.recipe import KitConfig
+from trainingkit.core import outcome
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import LOG
+from trainingkit.core.runfolder import RunFolder
+
+MAX_FIXED_RANKS = 32
+"""Larger runs of a fixed size have no heartbeats, whose cost grows with the square of the number of ranks."""
+
+
+def find_elastic(config: KitConfig) -> Elastic | None:
+    """Return the limits of the run if its members may change: from TrainingKit's launcher, or from the settings.
+
+    Raises:
+        ConfigError: If a script asks for something that a change of members cannot serve.
+    """
+    if OWN_LAUNCH in os.environ:
+        return Elastic.from_environment()
+    join = (parse_address(os.environ[JOIN], field=JOIN),) if os.environ.get(JOIN) else ()
+    if not (config.membership.min_hosts and continues_in_process(config)):
+        if join:
+            raise ConfigError(
+                f"{JOIN} is set, but the members of this run are fixed.",
+                field="membership.min_hosts",
+                next_step="Set membership.min_hosts on all hosts, and use whole replicas.",
+            )
+        return None
+    if dist.is_initialized():
+        raise ConfigError(
+            "An elastic run replaces the default process group, so the script must not create it.",
+            field="membership.min_hosts",
+            next_step="Remove the call of init_process_group: attach creates the group.",
+        )
+    return Elastic(min_hosts=config.membership.min_hosts, join=join) if join or not find_place().alone else None
+
+
+def start_membership(
+    config: KitConfig, elastic: Elastic | None, found: Rendezvous, device: torch.device
+) -> Membership | None:
+    """Exchange heartbeats if the run is elastic or spans several hosts. All ranks must call this."""
+    if elastic is None and found.place.world_size > MAX_FIXED_RANKS:
+        return None
+    if elastic is None and len(set(found.collect("heartbeats/host", host_key()))) == 1:
+        return None
+    membership = _create_membership(config, elastic, found.place, master_address(found.store), device)
+    members = found.collect("heartbeats/member", json.dumps(asdict(membership.member)))
+    membership.begin(parse_body(list[Member], [json.loads(each) for each in members]))
+    return membership
+
+
+def joining_place() -> Place:
+    """Return the place of a worker that has not joined yet: alone, but aware of the other workers on its host."""
+    local_rank, local_size = (int(os.environ.get(name) or 0) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE"))
+    return Place(0, 1, local_rank, max(local_size, local_rank + 1), "none")
+
+
+def joining_membership(config: KitConfig, elastic: Elastic, place: Place, device: torch.device) -> Membership:
+    """Start the heartbeats of a worker that is about to join."""
+    return _create_membership(config, elastic, place, elastic.join[0].host, device)
+
+
+def _create_membership(
+    config: KitConfig, elastic: Elastic | None, place: Place, peer: str, device: torch.device
+) -> Membership:
+    ip = own_address(peer)
+    if elastic is not None and GLOO_VARIABLE not in os.environ:  # later groups meet at other hosts, or at this one
+        os.environ[GLOO_VARIABLE] = interface_variables(ip)[GLOO_VARIABLE]
+    is_joined_directly = elastic is not None and not elastic.host_id
+    return Membership(
+        ip,
+        elastic,
+        grace_s=config.membership.grace_s,
+        notify=_printer(shown=place.local_rank == 0 and config.run.log_every > 0),
+        device=device,
+        port=DEFAULT_PORT if is_joined_directly else 0,
+    )
+
+
+def _printer(*, shown: bool) -> Notify:
+    """Return the `notify` of a loop whose progress display has not started yet."""
+
+    def notify(text: str, _hosts: Sequence[str]) -> None:
+        LOG.info("%s", text)
+        if shown:
+            sys.stdout.write(text + "\n")
+            sys.stdout.flush()
+
+    return notify
+
+
+STDERR = 2
+
+
+class LostRankHandler:
+    """The `on_lost` callback of a `PeerWatch`.
+
+    Args:
+        deadline_s: Seconds after which a process that has not called `close` prints its stacks and exits with 1.
+            None never ends the process, which is right for a user's script.
+    """
+
+    def __init__(self, run: RunFolder, rank: int, device: torch.device, *, deadline_s: float | None) -> None:
+        self._run = run
+        self._rank = rank
+        self._device = device
+        self._deadline_s = deadline_s
+        self._armed = False
+
+    def __call__(self, lost: int) -> None:
+        """Record the failure, then unblock the training thread, which replaces the outcome with its own."""
+        outcome.leave_provisional_failure(self._run, self._rank, lost_rank_error(lost))
+        if self._deadline_s is not None:
+            # Unlike a Python timer, this also fires if the blocked call holds the GIL.
+            faulthandler.dump_traceback_later(self._deadline_s, exit=True, file=STDERR)
+            self._armed = True
+        abort_collectives(self._device)
+
+    def close(self) -> None:
+        """Cancel the deadline."""
+        if self._armed:
+            faulthandler.cancel_dump_traceback_later()
+            self._armed = False

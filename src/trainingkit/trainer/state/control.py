@@ -1,0 +1,246 @@
+"""How ranks agree on anything other than gradients, such as the loss and requests to stop.
+
+There is one small all-reduce per step (`ControlChannel`), and occasional blocking ones (`Collectives`).
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch.distributed import ProcessGroup
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.device import HostCopy
+from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.sync.control import ControlSum, max_over_ranks
+from trainingkit.trainer.loss import mean_loss
+
+
+class StepReadback:
+    """Starts copying the losses of a step's micro-batches and their total number of tokens."""
+
+    def __init__(self, losses: Sequence[torch.Tensor], weights: Sequence[float], tokens: int | torch.Tensor) -> None:
+        self._losses = [_start_copy(loss) for loss in losses]
+        self._weights = list(weights)
+        self._tokens = _start_copy(tokens)
+
+    def wait(self) -> tuple[float, int]:
+        """Return the weighted mean loss and the number of tokens. Any thread may call this."""
+        return mean_loss([loss.wait() for loss in self._losses], self._weights), int(self._tokens.wait())
+
+
+def _start_copy(value: int | torch.Tensor) -> HostCopy:
+    """Copy a scalar. A tensor subclass, such as DTensor, is read at once, because it may need a collective."""
+    if type(value) is torch.Tensor:
+        return HostCopy(value)
+    return HostCopy(torch.tensor(float(value), dtype=torch.float64, device="cpu"))
+
+
+T = TypeVar("T")
+
+
+class Control(NamedTuple):
+    """The slots of the per-step control all-reduce. To add a slot, add a field before `speeds`.
+
+    Each rank fills in its own values and receives the sums, so a flag is nonzero if any rank has set it.
+
+    Attributes:
+        stop: A signal or the stop file asks to interrupt the run.
+        finish: `kit.request_stop` was called.
+        save: `kit.request_save` was called.
+        snapshot_due: The time between snapshots has elapsed.
+        defer_snapshot: `kit.keep` holds tensors that the script may update after `kit.step`.
+        admit: A worker is ready to join.
+        has_gradient: The loss requires a gradient.
+        weight: The denominator of the mean loss.
+        weighted_loss: The mean loss times `weight`.
+        tokens: The number of tokens in the step.
+        speeds: Measurements for load balancing. Each rank fills its own part and leaves the rest zero.
+    """
+
+    stop: float = 0.0
+    finish: float = 0.0
+    save: float = 0.0
+    snapshot_due: float = 0.0
+    defer_snapshot: float = 0.0
+    admit: float = 0.0
+    has_gradient: float = 0.0
+    weight: float = 0.0
+    weighted_loss: float = 0.0
+    tokens: float = 0.0
+    speeds: Sequence[float] = ()
+
+
+_SCALARS = Control._fields.index("speeds")
+
+
+class ControlChannel:
+    """Sums a `Control` over ranks asynchronously, so that the latency overlaps with backward.
+
+    On a GPU, the loss and the token count are not yet known when backward is queued. A helper thread waits for them and
+    sums them in a second all-reduce, which also overlaps with backward.
+
+    Args:
+        group: A Gloo group that only the training thread uses, or None in a single process.
+        speeds: The length of `Control.speeds`.
+        loss_group: A Gloo group for the helper thread. Without it, several ranks wait for the GPU in `start`.
+    """
+
+    def __init__(self, group: ProcessGroup | None, *, speeds: int = 0, loss_group: ProcessGroup | None = None) -> None:
+        self.single_process = group is None
+        self._sum = ControlSum(group, width=_SCALARS + speeds)
+        self._no_speeds = (0.0,) * speeds
+        self._result: Control | None = Control(speeds=self._no_speeds)
+        self._loss_sum = ControlSum(loss_group, width=2)
+        self._helper = None if loss_group is None else ThreadPoolExecutor(1, thread_name_prefix="loss-sum")
+        self._late_sums: Callable[[], list[float]] | None = None
+
+    def start(self, values: Control, readback: StepReadback | None = None) -> None:
+        """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`."""
+        self._late_sums = None
+        if readback is not None:
+            values = self._start_late_sums(values, partial(_read_loss_and_tokens, readback, values.weight))
+        if self.single_process:
+            self._result = values
+            return
+        *scalars, speeds = values
+        self._result = None
+        self._sum.start([*scalars, *(speeds or self._no_speeds)])
+
+    def wait(self, *, with_loss: bool = True) -> Control:
+        """Return the sums of the latest all-reduce, or zeros before the first one.
+
+        Args:
+            with_loss: If false, no GPU is waited for, and `weighted_loss` and `tokens` may be missing.
+        """
+        if self._result is None:
+            sums = self._sum.finish()
+            self._result = Control._make([*sums[:_SCALARS], sums[_SCALARS:]])
+        if with_loss and self._late_sums is not None:
+            weighted_loss, tokens = self._late_sums()
+            self._result, self._late_sums = self._result._replace(weighted_loss=weighted_loss, tokens=tokens), None
+        return self._result
+
+    def close(self) -> None:
+        """End the helper thread."""
+        if self._helper is not None:
+            self._helper.shutdown()
+
+    def _start_late_sums(self, values: Control, read: Callable[[], list[float]]) -> Control:
+        if self.single_process:
+            self._late_sums = read
+        elif self._helper is not None:
+            started = self._helper.submit(lambda: self._loss_sum.start(read()))
+            self._late_sums = partial(self._finish_loss_sum, started)
+        else:
+            weighted_loss, tokens = read()
+            return values._replace(weighted_loss=weighted_loss, tokens=tokens)
+        return values
+
+    def _finish_loss_sum(self, started: Future[None]) -> list[float]:
+        started.result()
+        return self._loss_sum.finish()
+
+
+def _read_loss_and_tokens(readback: StepReadback, weight: float) -> list[float]:
+    loss, tokens = readback.wait()
+    return [loss * weight if weight else 0.0, tokens]
+
+
+class Collectives:
+    """Blocking collectives over the current workers, for objects that outlive a process group.
+
+    Args:
+        group: Returns the current control group, or None in a single process.
+    """
+
+    def __init__(self, group: Callable[[], ProcessGroup | None]) -> None:
+        self._group = group
+
+    @cpu_default_device()
+    def sum(self, *values: float) -> list[float]:
+        """Sum each value over all ranks."""
+        control = ControlSum(self._group(), width=len(values))
+        control.start(list(values))
+        return control.finish()
+
+    def mean(self, value: float) -> float:
+        """Average a value over all ranks."""
+        total, ranks = self.sum(value, 1.0)
+        return total / ranks
+
+    def any(self, flag: bool) -> bool:
+        """Return whether any rank has set the flag."""
+        return self.sum(flag)[0] > 0
+
+    def max(self, values: Sequence[float]) -> list[float]:
+        """Return the maximum of each value over all ranks."""
+        return max_over_ranks(self._group(), values)
+
+    def gather(self, value: T, *, doing: str) -> list[T]:
+        """Return the values of all ranks in rank order. `doing` names the operation in error messages."""
+        return on_all_ranks(self._group(), lambda: value, doing=doing)
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        self.sum(0.0)
+
+
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
+POLL_S = 0.25
+"""Seconds between checks for the stop file, which can be slow on a network file system."""
+BY_FILE = "the file stop"
+
+
+class StopRequest:
+    """Catches the stop signals and polls the stop file.
+
+    Attributes:
+        requested: The name of the signal, `BY_FILE`, the reason given to `request`, or None.
+    """
+
+    def __init__(self) -> None:
+        self.requested: str | None = None
+        self._file: Path | None = None
+        self._looked_s = -POLL_S
+        self._before: dict[int, Any] = {}
+
+    def install(self, file: Path | None = None) -> None:
+        """Start watching `file`. On the main thread, also install the signal handlers, once."""
+        self._file = file
+        if self._before or threading.current_thread() is not threading.main_thread():
+            return
+        for number in SIGNALS:
+            self._before[number] = signal.signal(number, self._on_signal)
+
+    def request(self, reason: str) -> None:
+        """Ask for a stop from within this process."""
+        self.requested = self.requested or reason
+
+    def asked(self) -> bool:
+        """Return whether a stop has been requested."""
+        if self.requested is None and self._file is not None and time.monotonic() - self._looked_s >= POLL_S:
+            self._looked_s = time.monotonic()
+            if self._file.exists():
+                self.requested = BY_FILE
+        return self.requested is not None
+
+    def restore(self) -> None:
+        """Restore the previous signal handlers."""
+        for number, handler in self._before.items():
+            signal.signal(number, handler)
+        self._before = {}
+
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        if number == signal.SIGINT and self.requested == signal.Signals.SIGINT.name:
+            raise KeyboardInterrupt
+        self.requested = signal.Signals(number).name

@@ -1,0 +1,223 @@
+"""Save, restore and seed random generators: the global ones, and those inside a DataLoader.
+
+A loader, sampler or dataset with its own generator (PyTorch, NumPy or Python) does not draw from the global ones, so
+its order can be reproduced only if that generator is restored too.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import random
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from trainingkit.device import gpu_rng_state, set_gpu_rng_state
+from trainingkit.trainer.state.plainstate import decode_arrays, encode_arrays
+
+
+def generator_states() -> dict[str, Any]:
+    """Return the raw states of the Python, NumPy, PyTorch and (if initialized) CUDA generators.
+
+    The states can be compared with `==`. `rng_state_to_json` converts them to JSON.
+    """
+    name, keys, *rest = np.random.get_state(legacy=True)
+    found: dict[str, Any] = {
+        "python": random.getstate(),
+        "numpy": (name, np.asarray(keys).tobytes(), *rest),
+        "torch": torch.get_rng_state().numpy().tobytes(),
+    }
+    if (on_gpu := gpu_rng_state()) is not None:
+        found["cuda"] = on_gpu.numpy().tobytes()
+    return found
+
+
+def rng_state_to_json(part: str, value: Any) -> Any:
+    """Convert one state from `generator_states` to JSON. This is much slower than reading the state."""
+    return _PACK[part](value)
+
+
+def random_state() -> dict[str, Any]:
+    """Return the states of all global generators as JSON."""
+    return {part: rng_state_to_json(part, value) for part, value in generator_states().items()}
+
+
+def set_random_state(state: dict[str, Any]) -> None:
+    """Restore the global generators from a result of `random_state`."""
+    version, words, gauss = state["python"]
+    random.setstate((version, tuple(words), gauss))
+    name, keys, position, has_gauss, cached = state["numpy"]
+    np.random.set_state((name, np.array(keys, dtype=np.uint32), position, has_gauss, cached))
+    torch.set_rng_state(_unpack(state["torch"]))
+    if "cuda" in state:
+        set_gpu_rng_state(_unpack(state["cuda"]))
+
+
+def seed_all(seed: int) -> None:
+    """Seed all global generators."""
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+    torch.manual_seed(seed)
+
+
+def _pack_python(value: Any) -> list[Any]:
+    version, words, gauss = value
+    return [version, list(words), gauss]
+
+
+def _pack_numpy(value: Any) -> list[Any]:
+    name, keys, position, has_gauss, gauss = value
+    return [name, np.frombuffer(keys, dtype=np.uint32).tolist(), int(position), int(has_gauss), float(gauss)]
+
+
+def _pack(state: bytes) -> str:
+    return base64.b64encode(state).decode()
+
+
+def _unpack(text: str) -> torch.Tensor:
+    return torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
+
+
+_PACK = {"python": _pack_python, "numpy": _pack_numpy, "torch": _pack, "cuda": _pack}
+
+SEARCHED_SUFFIXES = ("sampler", "dataset")
+"""Attributes whose names end like this are searched, whatever their type."""
+MAX_LIST_LENGTH = 64
+"""The longest list that is searched, such as the datasets of a ConcatDataset."""
+
+
+class _StateAccessors(NamedTuple):
+    get: Callable[[Any], Any]
+    put: Callable[[Any, Any], object]
+
+
+GENERATOR_KINDS: dict[type, _StateAccessors] = {
+    torch.Generator: _StateAccessors(
+        lambda own: base64.b64encode(own.get_state().numpy().tobytes()).decode(),
+        lambda own, state: own.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)),
+    ),
+    np.random.Generator: _StateAccessors(
+        lambda own: encode_arrays(own.bit_generator.state),
+        lambda own, state: setattr(own.bit_generator, "state", decode_arrays(state)),
+    ),
+    np.random.RandomState: _StateAccessors(
+        lambda own: encode_arrays(own.get_state(legacy=False)), lambda own, state: own.set_state(decode_arrays(state))
+    ),
+    random.Random: _StateAccessors(
+        lambda own: encode_arrays(own.getstate()),
+        lambda own, state: own.setstate((state[0], tuple(state[1]), state[2])),
+    ),
+}
+"""The getter and setter of the JSON state for each generator type."""
+
+
+def find_generators(loader: Any) -> dict[str, Any]:
+    """Return the generators of a loader, its samplers and its dataset, keyed by attribute path."""
+    found: dict[str, Any] = {}
+    seen: set[int] = set()
+
+    def search(thing: Any, name: str) -> None:
+        if id(thing) in seen:
+            return
+        seen.add(id(thing))
+        if isinstance(thing, tuple(GENERATOR_KINDS)):
+            found[name] = thing
+        elif isinstance(thing, (list, tuple)) and len(thing) <= MAX_LIST_LENGTH:
+            for index, part in enumerate(thing):
+                search(part, f"{name}.{index}")
+        elif thing is loader or isinstance(thing, (DataLoader, Dataset, Sampler)) or name.endswith(SEARCHED_SUFFIXES):
+            for own, value in getattr(thing, "__dict__", {}).items():
+                search(value, f"{name}.{own}".lstrip("."))
+
+    search(loader, "")
+    return found
+
+
+def get_states(generators: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the JSON state of each generator."""
+    return {name: _kind(own).get(own) for name, own in generators.items()}
+
+
+def set_states(generators: Mapping[str, Any], kept: Mapping[str, Any]) -> list[str]:
+    """Restore the generators, and return the names of those that have no saved state."""
+    for name in generators.keys() & kept.keys():
+        _kind(generators[name]).put(generators[name], kept[name])
+    return sorted(generators.keys() - kept.keys())
+
+
+def iter_samplers(loader: Any) -> Iterator[Any]:
+    """Yield each sampler and batch sampler of a loader once, outermost first."""
+    waiting, seen = [loader], set[int]()
+    while waiting:
+        thing = waiting.pop(0)
+        for name in ("sampler", "batch_sampler"):
+            inner = getattr(thing, name, None)
+            if inner is not None and id(inner) not in seen:
+                seen.add(id(inner))
+                waiting.append(inner)
+                yield inner
+
+
+def _kind(generator: Any) -> _StateAccessors:
+    return next(kind for base, kind in GENERATOR_KINDS.items() if isinstance(generator, base))
+
+
+def _digest(kept: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()
+
+
+class LoaderGenerators:
+    """Tracks a loader's own generators across passes and resumes.
+
+    A restarted script creates fresh generators. They are advanced to the saved state, unless the script reseeds them
+    for every pass.
+
+    Args:
+        saved: A result of `state_dict`, or an empty mapping for a new run.
+    """
+
+    def __init__(self, saved: Mapping[str, Any]) -> None:
+        self._fresh: str | None = saved.get("fresh")
+        self._after: dict[str, Any] | None = saved.get("now")
+        self._carries_over: bool = saved.get("flows", True)
+        self._resumed = bool(saved)
+        self._generators: dict[str, Any] = {}
+        self._start: dict[str, Any] = saved.get("start", {})
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a hash of the initial states, the states at the start of this pass, and the current ones."""
+        now = self._after if self._after is not None else get_states(self._generators)
+        return {"fresh": self._fresh, "start": self._start, "now": now, "flows": self._carries_over}
+
+    def begin_pass(self, loader: Any) -> None:
+        """Record the generators' states at the start of a new pass."""
+        self._generators = find_generators(loader)
+        found = get_states(self._generators)
+        if self._fresh is None:
+            self._fresh = _digest(found)
+        elif self._resumed:
+            if self._carries_over and _digest(found) == self._fresh and self._after:
+                set_states(self._generators, self._after)
+        elif self._after is not None and found != self._after:
+            self._carries_over = False
+        self._resumed, self._after = False, None
+        self._start = get_states(self._generators)
+
+    def repeat_pass(self, loader: Any) -> list[str]:
+        """Reset the generators to the start of the pass, and return the names of those without a state."""
+        self._generators = find_generators(loader)
+        return set_states(self._generators, self._start)
+
+    def resume_pass(self) -> None:
+        """Restore the generators' latest states after the loader was fast-forwarded."""
+        set_states(self._generators, self._after or {})
+        self._resumed, self._after = False, None
+
+    def end_pass(self) -> None:
+        """Record the generators' states when a pass ends or is abandoned."""
+        self._after = get_states(self._generators)

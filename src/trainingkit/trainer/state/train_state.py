@@ -1,0 +1,267 @@
+"""`TrainState`: everything that lasts for the whole run, including the objects given to `kit.keep`.
+
+Its counterpart is `Runtime` (`trainer/loop/runtime.py`), which lasts for one set of workers.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from trainingkit.config.recipe import KitConfig
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import CheckpointError, ConfigError
+from trainingkit.core.stateful import Stateful
+from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.scaler import LossScaler
+from trainingkit.precision.updates import OptimizerStepper
+from trainingkit.recovery import detach_tensors, jsonstate
+from trainingkit.trainer.balance.balancer import LoadBalancer
+from trainingkit.trainer.state.control import Collectives
+from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.lr_schedule import LrSchedule
+from trainingkit.trainer.state.phases import PhaseClock
+from trainingkit.trainer.state.spikes import SpikeDetector
+from trainingkit.trainer.state.update import Clipper
+
+PLAIN, TENSORS = "kept", "kept_tensors"
+
+
+class ExtraState:
+    """Holds the registered objects by name, and the restored states of objects that are not registered yet.
+
+    Args:
+        restored: This rank's restored loop state, or None for a new run.
+    """
+
+    def __init__(self, restored: Mapping[str, Any] | None) -> None:
+        self._objects: dict[str, Stateful] = {}
+        self._plain: dict[str, Any] = dict((restored or {}).get(PLAIN) or {})
+        self._tensors: dict[str, Any] = dict((restored or {}).get(TENSORS) or {})
+        self._with_tensors: set[str] = set()
+
+    def add(self, name: str, stateful: Stateful) -> bool:
+        """Register an object and load the state saved under `name`. Return whether there was such a state.
+
+        Raises:
+            ConfigError: If the object's state cannot be stored in a snapshot.
+        """
+        now = _validated_state(name, stateful)
+        self._objects[name] = stateful
+        if _has_tensors(now) or name in self._tensors:
+            self._with_tensors.add(name)
+        saved = self._tensors.pop(name, None) or self._plain.get(name)
+        if saved is None:
+            return False
+        stateful.load_state_dict(_to_matching_devices(saved, now))
+        return True
+
+    def load(self, restored: Mapping[str, Any]) -> None:
+        """Replace all states, including those of the registered objects."""
+        self._plain, self._tensors = dict(restored[PLAIN]), dict(restored[TENSORS])
+        for name, stateful in list(self._objects.items()):
+            self.add(name, stateful)
+
+    def holds_tensors(self, name: str | None = None) -> bool:
+        """Return whether the named object's state contains tensors. Without a name, check all objects."""
+        return bool(self._with_tensors) if name is None else name in self._with_tensors
+
+    def plain(self) -> dict[str, Any]:
+        """Return the states that contain no tensors."""
+        found = dict(self._plain)
+        for name, stateful in self._objects.items():
+            found.pop(name, None)
+            state = None if name in self._with_tensors else stateful.state_dict()
+            if _has_tensors(state):  # such as a second optimizer's, after its first step
+                self._with_tensors.add(name)
+            elif state is not None:
+                found[name] = state
+        return found
+
+    def tensors(self) -> dict[str, Any]:
+        """Return the states that contain tensors, without copying them."""
+        return self._tensors | {name: self._objects[name].state_dict() for name in sorted(self._with_tensors)}
+
+
+def _has_tensors(state: Any) -> bool:
+    return bool(detach_tensors(state, "")[0])
+
+
+def _validated_state(name: str, stateful: Stateful) -> Any:
+    """Return the object's state, or raise ConfigError if a snapshot could not store it."""
+    try:
+        state = stateful.state_dict()
+        tensors, plain = detach_tensors(state, name)
+        jsonstate.dumps(plain, where=name)
+        if not tensors:
+            json.dumps(plain)  # as the journal writes it
+        other = [key for key, value in tensors.items() if value.layout is not torch.strided or value.is_meta]
+        if other:
+            raise ValueError(f"{other[0]} is not a dense tensor with data")
+    except (AttributeError, TypeError, ValueError, CheckpointError) as error:
+        raise ConfigError(
+            "The state of this object cannot be saved in a snapshot.",
+            field=f"kit.keep({name!r})",
+            found=f"{type(stateful).__name__}: {_reason(error)}",
+            expected="state_dict() and load_state_dict(), with a state of tensors, strings, numbers, lists and dicts",
+            next_step="Pass only such objects to kit.keep, and rebuild the others when the script starts.",
+        ) from error
+    return state
+
+
+def _reason(error: Exception) -> str:
+    return f"{error.field} is a {error.found}" if isinstance(error, CheckpointError) else str(error)
+
+
+def _to_matching_devices(saved: Any, now: Any) -> Any:
+    """Move the tensors of a saved state to the devices of the matching tensors in the current state."""
+    if isinstance(saved, torch.Tensor):
+        return saved.to(now.device) if isinstance(now, torch.Tensor) else saved
+    if isinstance(saved, Mapping):
+        there = now if isinstance(now, Mapping) else {}
+        return {key: _to_matching_devices(value, there.get(key)) for key, value in saved.items()}
+    if type(saved) in (list, tuple):
+        there = now if isinstance(now, (list, tuple)) and len(now) == len(saved) else [None] * len(saved)
+        return type(saved)([_to_matching_devices(*pair) for pair in zip(saved, there, strict=True)])
+    return saved
+
+
+REPARTITION = "a new cut of the pipeline"
+ROLLBACK = "spikes in a row"
+RESTART_REASONS = (REPARTITION, ROLLBACK)
+"""The values of `TrainState.stopped` after which the trainer starts a new loop in the same process."""
+
+HISTORY_KEY, PRECISION_KEY = "step", "precision"
+"""The keys of `StepHistory` and `ComputePrecision` in snapshots and in the journal."""
+
+
+class StepHistory:
+    """The state that past steps leave for later ones: loss scale, running norms, recent losses and rounding counter.
+
+    Args:
+        parts: The components by their key in a snapshot. Those that are None are ignored.
+    """
+
+    def __init__(self, **parts: Stateful | None) -> None:
+        self._parts = {name: part for name, part in parts.items() if part is not None}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the states of the components, omitting empty ones."""
+        states = {name: state for name, part in self._parts.items() if (state := part.state_dict())}
+        return {HISTORY_KEY: states} if states else {}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Restore the components that have a saved state."""
+        states = state_dict.get(HISTORY_KEY, {})
+        for name, part in self._parts.items():
+            if name in states:
+                part.load_state_dict(states[name])
+
+    def broadcast(self, collectives: Collectives) -> None:
+        """Copy rank 0's history to all ranks, whose histories diverge during local steps."""
+        state = self.state_dict()
+        if state:
+            self.load_state_dict(collectives.gather(state, doing="broadcasting the step history")[0])
+
+
+@dataclass
+class TrainState:
+    """The model, the optimizer and the progress of a run.
+
+    It holds no process group, so it survives a rebuild of the runtime. Components that need other ranks reach them
+    through `Collectives`. The exception is model parallelism, which ties the model to its device mesh.
+
+    Attributes:
+        model: The model without the data-parallel wrapper.
+        local_model: The module that holds this rank's parameters. Without model parallelism this is `model`.
+        parallel: The model's placement on a device mesh, or None.
+        kept: The objects given to `kit.keep`, and the callbacks that have a state.
+        step: The number of completed optimizer steps, including those before a resume.
+        start_step: The value of `step` when this loop started, or when its members last changed.
+        skipped_in_a_row: The number of consecutive skipped updates.
+        stopped: What interrupted the run, such as the name of a signal, or None.
+        finished_early: Whether the ranks have agreed to a `kit.request_stop`.
+        finish_request: The reason that this rank gave to `kit.request_stop`, or None.
+        save_request: Whether this rank has a pending `kit.request_save`.
+        can_restart: Whether the caller starts a new loop if this one stops for one of `RESTART_REASONS`.
+        rollback_step: The step to which a planned rollback returns, or None.
+        admitting: Whether the ranks have agreed to admit a worker before the next step.
+    """
+
+    config: KitConfig
+    model: nn.Module
+    local_model: nn.Module
+    parallel: ParallelModel | None
+    optimizer: Optimizer
+    rate: LrSchedule | None
+    compute: ComputePrecision
+    scaler: LossScaler | None
+    clipper: Clipper
+    updates: OptimizerStepper
+    spikes: SpikeDetector | None
+    data: DataInfo | None
+    position: DataPosition
+    balance: LoadBalancer
+    clock: PhaseClock
+    kept: ExtraState = field(default_factory=lambda: ExtraState(None))
+    step: int = 0
+    start_step: int = 0
+    skipped_in_a_row: int = 0
+    stopped: str | None = None
+    finished_early: bool = False
+    finish_request: str | None = None
+    save_request: bool = False
+    can_restart: bool = False
+    rollback_step: int | None = None
+    admitting: bool = False
+
+    def __post_init__(self) -> None:
+        self.history = StepHistory(scaler=self.scaler, clip=self.clipper, spikes=self.spikes, updates=self.updates)
+
+    @property
+    def steps_left(self) -> int | None:
+        """The number of remaining steps, or None if the run lasts until the data ends."""
+        total = self.config.run.steps
+        return None if total is None else total - self.step
+
+    @property
+    def all_done(self) -> bool:
+        """Whether the run has reached `run.steps`."""
+        total = self.config.run.steps
+        return total is not None and self.step >= total
+
+    @property
+    def restarting(self) -> bool:
+        """Whether the loop has stopped in order to roll back or to repartition a pipeline."""
+        return self.stopped in RESTART_REASONS
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's JSON state. `Checkpointer` adds the model, the optimizer and the schedule."""
+        precision = self.compute.state_dict()
+        return {
+            **self.position.state_dict(),
+            **self.balance.state_dict(),
+            **self.history.state_dict(),
+            PLAIN: self.kept.plain(),
+            **({PRECISION_KEY: precision} if precision else {}),
+        }
+
+    def kept_tensors(self) -> dict[str, Any]:
+        """Return the states in `kept` that hold tensors, which snapshots store but the journal does not."""
+        return self.kept.tensors()
+
+    def restore(self, step: int, saved: Mapping[str, Any]) -> None:
+        """Resume after `step` from a result of `state_dict`."""
+        self.step = self.start_step = step
+        self.position.load_state_dict(saved)
+        self.balance.load(saved)
+        self.history.load_state_dict(saved)
+        self.compute.load_state_dict(saved.get(PRECISION_KEY, {}))
+        self.kept = ExtraState(saved)

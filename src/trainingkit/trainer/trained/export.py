@@ -1,0 +1,270 @@
+"""Export a run as a transformers folder or a peft adapter: a copy of its base, with what training changed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from trainingkit.core import hub
+from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
+from trainingkit.core.files import user_path
+from trainingkit.data.batch import Batch, eval_batches
+from trainingkit.models import export
+from trainingkit.models import export_files as files
+from trainingkit.models.deferred import materialize, replace_data
+from trainingkit.models.export_shards import Layout, fits_one_shard, match_checkpoint, save_model, save_weights
+from trainingkit.models.lora import remove_adapters
+from trainingkit.models.model_folder import has_weights, read_config
+from trainingkit.trainer.evaluate import eval_limit
+from trainingkit.trainer.setup.open_data import load_preprocessor, open_data, saved_data_info
+from trainingkit.trainer.trained.load import TrainedModel
+from trainingkit.trainer.trained.publish import write_model_card
+
+ROUNDING_CHECK_S = 5.0
+"""The rounding check takes no further validation samples after this many seconds."""
+
+Notify = Callable[[str], object]
+NOTABLE_LOSS_RATIO = 1.02
+"""A warning is printed if rounding the weights raises the validation loss by more than this factor."""
+
+
+def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify) -> bool:
+    """Write the model with its base's other files and a model card. This modifies `trained.model`.
+
+    Args:
+        trained: The model to export, loaded with `deferred=True`.
+        folder: An existing, empty folder.
+        merge: Whether to merge LoRA adapters into the weights instead of saving them alone.
+        dtype: "fp32", "bf16", "fp16", or "auto": each tensor's dtype in the base, or fp32 for an adapter or new model.
+        notify: Receives messages for the user.
+
+    Returns:
+        Whether the folder holds an adapter rather than a complete model.
+    """
+    model: Any = trained.model
+    recipe, section = trained.recipe, trained.recipe.model_section()
+    export.check_exportable(model)
+    base = section.pretrained_folder()
+    unused = _unused_towers(model) if section.is_pretrained() else set()
+    if fits_one_shard(model):  # The rounding check is faster if it need not read the weights for each sample.
+        materialize(model)
+    if merge:
+        model = _merge(trained, notify)
+    elif recipe.lora.rank and not section.is_pretrained():
+        raise ConfigError(
+            "This run has no pretrained base model that an adapter could refer to.",
+            field="--merge",
+            next_step="Add --merge to export the complete model.",
+        )
+    is_adapter = not merge and (recipe.lora.rank > 0 or hasattr(model, "merge_and_unload"))
+    if recipe.quantization:
+        notify(
+            f"Note: Load the base model in 4 bits, as in training: bnb_4bit_quant_type={recipe.quantization!r}."
+            if is_adapter
+            else "Note: The adapters are merged into the dequantized 4-bit weights that they were trained on."
+        )
+    layout = Layout()
+    if base is not None and not recipe.model.get("from_scratch") and not is_adapter:
+        layout = _match_base(trained, base, notify)
+        _restore_towers(model, layout, unused)
+    forced = export.DTYPES.get(dtype)
+    if forced or recipe.model["kind"] != "python":
+        targets = {
+            parameter: forced or layout.dtypes.get(name, layout.dtype)
+            for name, parameter in model.named_parameters()
+            if parameter.is_floating_point() and (parameter.requires_grad or not is_adapter)
+        }
+        _cast(trained, targets, notify)
+    if recipe.model["kind"] != "python":
+        export.restore_inference_config(model, base)
+
+    token_ids = _save_other_files(trained, folder, base, complete=not is_adapter, notify=notify)
+    if is_adapter and recipe.lora.rank and base is not None:
+        commit = section.hub_commit()
+        name = str(recipe.model["path"] if commit else base.resolve())
+        export.save_adapter(model, folder, base_name=name, revision=commit)
+    elif base is not None:
+        _save_checkpoint(model, folder, base, layout, forced, token_ids, notify)
+    elif recipe.model["kind"] == "python":
+        materialize(model)
+        model.save_pretrained(folder)
+    else:
+        save_model(model, folder, notify)
+        files.add_version_4_keys(folder / files.CONFIG)
+    files.save_generation_config(model, folder, base, end_of_turn_id=trained.info.end_of_turn_id, token_ids=token_ids)
+    write_model_card(trained, folder, is_adapter=is_adapter)
+    return is_adapter
+
+
+def run_preprocessor(trained: TrainedModel) -> Any:
+    """Return the tokenizer or image processor that training used, or None. Older runs need their data for this."""
+    if saved_data_info(trained.run) is None:
+        return open_data(trained.recipe).preprocessor
+    return load_preprocessor(trained.run)
+
+
+def _merge(trained: TrainedModel, notify: Notify) -> Any:
+    model: Any = trained.model
+    if trained.recipe.lora.rank:
+        # Merging in fp32 leaves all rounding to `_cast`, which measures it.
+        remove_adapters(model.float(), merge=True)
+    elif hasattr(model, "merge_and_unload"):
+        return model.merge_and_unload()
+    else:
+        notify("Note: This run has no adapters, so --merge changes nothing.")
+    return model
+
+
+def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> Layout:
+    """Match the model to its base's weights. A run that trained all weights can be exported without them."""
+    try:
+        trained.recipe.model_section().download()
+        available = has_weights(base)
+    except ModelError:
+        available = False
+    if not available:
+        notify("Note: The base model's weights are not available, so the export has only the trained model's tensors.")
+        dtype = read_config(base).dtype
+        return Layout(dtype=dtype if dtype in export.DTYPES.values() else torch.float32)
+    layout = match_checkpoint(trained.model, base, files.read_json(base / files.CONFIG))
+    if layout.omitted:
+        notify(f"Note: {len(layout.omitted)} tensors of the base do not fit the export, such as {layout.omitted[0]}.")
+    return layout
+
+
+def _unused_towers(model: Any) -> set[int]:
+    """Return the ids of the frozen parameters without adapters that lie outside a multimodal model's language model."""
+    if model.config.get_text_config() is model.config or model.config.is_encoder_decoder or not model.can_generate():
+        return set()
+    used = [model.get_decoder(), model.get_output_embeddings()]
+    used += [module for module in model.modules() if hasattr(module, "base_layer")]
+    frozen = {id(parameter) for parameter in model.parameters() if not parameter.requires_grad}
+    return frozen - {id(parameter) for module in used if module is not None for parameter in module.parameters()}
+
+
+def _restore_towers(model: Any, layout: Layout, unused: set[int]) -> None:
+    """Give the `unused` parameters the base's values again. Training may have held them in bf16 or in 4 bits."""
+    for name, parameter in model.named_parameters():
+        source = layout.sources.get(name)
+        if id(parameter) in unused and source is not None and source.dtype and source.shape == parameter.shape:
+            replace_data(parameter, source.deferred())
+
+
+def _cast(trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], notify: Notify) -> None:
+    """Convert each parameter to its dtype, and report how much the rounding changes the validation loss."""
+    lossy = (
+        dtype
+        for p, dtype in targets.items()
+        if dtype not in (p.dtype, torch.float32) and not torch.equal(p.data.to(dtype).to(p.dtype), p.data)
+    )
+    if (first := next(lossy, None)) is not None:
+        notify(f"Rounding the weights to {export.dtype_name(first)}; --dtype fp32 keeps them exact.")
+        batches: list[Batch] = []
+        before = None
+        trained.model.float()
+        try:
+            before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
+        except TrainingKitError as error:
+            notify(f"The effect on the validation loss was not measured: {error.problem}")
+        for dtype in set(targets.values()) - {torch.float32}:
+            export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
+        if before is not None:
+            after, count = trained.evaluate(batches, fp32=True)
+            available = trained.info.validation_samples
+            total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
+            samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
+            losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
+            notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
+            if after["loss"] > NOTABLE_LOSS_RATIO * before["loss"]:
+                notify("Warning: Rounding has undone a notable part of the training. Export with --dtype fp32.")
+    for parameter, dtype in targets.items():
+        parameter.data = parameter.data.to(dtype)
+
+
+def _timed_batches(trained: TrainedModel, seen: list[Batch]) -> Iterator[Batch]:
+    """Yield validation samples until `ROUNDING_CHECK_S` has passed, and append them to `seen`."""
+    validation = open_data(trained.recipe).validation
+    deadline = time.monotonic() + ROUNDING_CHECK_S
+    for batch in eval_batches(validation, 1, limit=eval_limit(trained.recipe, trained.info, trained.model)):
+        seen.append(batch)
+        yield batch
+        if time.monotonic() > deadline:
+            return
+
+
+def _save_checkpoint(
+    model: Any,
+    folder: Path,
+    base: Path,
+    layout: Layout,
+    forced: torch.dtype | None,
+    token_ids: dict[str, int],
+    notify: Notify,
+) -> None:
+    """Write the weights and config.json of a model whose configuration came from `base`."""
+    for name, buffer in model.named_buffers():
+        if name in layout.dtypes and buffer.is_floating_point():
+            buffer.data = buffer.data.to(layout.dtypes[name] if forced is None else buffer.dtype)
+    save_weights(model, folder, layout, notify, dtype=forced)
+    dtype = forced or (None if layout.dtypes else layout.dtype)
+    name = dtype and str(dtype).removeprefix("torch.")
+    files.save_config(
+        model, base, folder / files.CONFIG, keeps_class=layout.keeps_class, dtype=name, token_ids=token_ids
+    )
+
+
+def _save_other_files(
+    trained: TrainedModel, folder: Path, base: Path | None, *, complete: bool, notify: Notify
+) -> dict[str, int]:
+    """Write the tokenizer, the processors and, for a `complete` model, the base's license and other files.
+
+    Returns:
+        Settings such as `eos_token_id` for the special tokens that the recipe replaced.
+    """
+    recipe, section = trained.recipe, trained.recipe.model_section()
+    if base is not None:
+        if complete and section.is_pretrained() and (commit := section.hub_commit()):
+            files.download_other_files(str(recipe.model["path"]), commit, base, notify)
+        others = files.other_files(base, exclude=[folder, trained.run.root, *_data_paths(trained)])
+        if not complete or not section.is_pretrained():
+            terms = ("LICEN", "NOTICE", "README") if section.is_pretrained() else ()
+            others = [path for path in others if "processor" in path.name or path.name.upper().startswith(terms)]
+        files.copy_files(others, base, folder)
+        if (folder / files.CARD).is_file():
+            (folder / files.CARD).replace(folder / files.BASE_CARD)
+    preprocessor = run_preprocessor(trained)
+    if hasattr(preprocessor, "get_vocab"):
+        source = _tokenizer_folder(trained, base)
+        return files.save_tokenizer(preprocessor, source, folder, has_config=complete and source == base)
+    if preprocessor is not None:
+        files.save_image_processor(preprocessor, base, folder, has_config=complete)
+    elif base is not None and trained.info.bytes_per_token == 1.0:
+        notify("Note: This run was trained on raw bytes, so the export has no tokenizer.")
+    elif base is not None and hub.matching_files(base, hub.PREPROCESSING_FILES):
+        files.copy_files(hub.matching_files(base, files.TOKENIZER_FILES), base, folder)
+        notify("Note: Copied the base model's tokenizer or image processor. Check that it matches your training data.")
+    return {}
+
+
+def _data_paths(trained: TrainedModel) -> list[Path]:
+    """Return the run's local data files, which must not be exported even if they lie in the base's folder."""
+    values = [trained.recipe.data.get(key) for key in ("path", "extra_paths", "validation_path")]
+    names = [str(name) for value in values for name in (value if isinstance(value, list) else [value]) if name]
+    paths = [user_path(name).absolute() for name in names]
+    return [*paths, *(found for path in paths if path.name for found in path.parent.glob(path.name))]
+
+
+def _tokenizer_folder(trained: TrainedModel, base: Path | None) -> Path | None:
+    """Return the folder that the run's tokenizer was loaded from, or None if it is no longer available."""
+    data = trained.recipe.data
+    if data.get("kind") != "auto" or not data.get("tokenizer"):
+        return base
+    try:
+        return hub.resolve(data["tokenizer"], field="data.tokenizer", revision=data.get("tokenizer_revision")).path
+    except ConfigError:
+        return None

@@ -1,0 +1,331 @@
+"""Generate text with a run's model or an export, for `trainingkit chat` and `eval.prompt`."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from trainingkit.core import hub
+from trainingkit.core.errors import ModelError
+from trainingkit.models.export import ADAPTER_CONFIG, ADAPTER_MODEL_CONFIG
+from trainingkit.models.export_files import CARD, GENERATION_CONFIG, TOKENIZER_FILES, load_tokenizer, read_json
+from trainingkit.models.kinds.hf import HfSection
+from trainingkit.models.model_folder import model_folder, read_config
+from trainingkit.trainer.trained.export import run_preprocessor
+from trainingkit.trainer.trained.load import TrainedModel
+from trainingkit.trainer.trained.publish import read_card_metadata
+
+MAX_NEW_TOKENS = 200
+MAX_SECONDS = 60.0
+TEMPERATURE = 0.7
+
+Message = dict[str, str]
+
+
+class _ByteTokenizer:
+    """The tokenizer of a model that was trained on raw bytes."""
+
+    chat_template = eos_token_id = pad_token_id = None
+
+    def encode(self, text: str) -> list[int]:
+        return list(text.encode(errors="replace"))
+
+    def decode(self, ids: list[int], **_options: Any) -> str:
+        return bytes(token for token in ids if token < 256).decode(errors="replace")
+
+
+@dataclass(frozen=True)
+class TextModel:
+    """A causal language model with what it needs to generate text.
+
+    Attributes:
+        is_chat: Whether prompts go through the chat template. Otherwise the model continues them.
+        settings: The contents of generation_config.json.
+        context: The largest number of tokens in a sequence, if there is a limit.
+        base: The folder or Hub name of the model that this one was trained from, and its revision, if known.
+        scope: Returns the context in which the model computes.
+    """
+
+    model: Any
+    tokenizer: Any
+    is_chat: bool
+    settings: dict[str, Any]
+    context: int | None
+    base: tuple[str, str | None] | None = None
+    scope: Callable[[], AbstractContextManager[object]] = contextlib.nullcontext
+
+    def encode(self, messages: list[Message]) -> list[int]:
+        """Return the tokens after which the model answers, or for a plain model those of the last message."""
+        if not self.is_chat:
+            return self.tokenizer.encode(messages[-1]["content"])
+        from jinja2 import TemplateError
+
+        try:
+            return self.tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
+        except TemplateError as error:
+            advice = "Omit --system." if messages[0]["role"] == "system" else "Check the model's chat template."
+            raise ModelError(f"The chat template refuses this chat: {error}", next_step=advice) from error
+
+    def generate(
+        self,
+        ids: list[int],
+        *,
+        max_new_tokens: int,
+        temperature: float | None = None,
+        max_seconds: float | None = None,
+        on_text: Callable[[str], object] = len,
+    ) -> tuple[str, bool]:
+        """Return the text that follows `ids`, and whether the model ended it with a stop token.
+
+        Args:
+            temperature: 0 decodes greedily. By default, the model's generation settings apply.
+            on_text: Receives the text in pieces, as it is generated.
+
+        Raises:
+            ModelError: If `ids` fill the context.
+        """
+        room = min(max_new_tokens, self.context - len(ids)) if self.context else max_new_tokens
+        if room < 1:
+            raise ModelError(f"The prompt fills the context of {self.context} tokens.", next_step="Shorten it.")
+        options = {key: self.settings[key] for key in ("repetition_penalty",) if self.settings.get(key)}
+        sample = bool(self.settings.get("do_sample")) if temperature is None else temperature > 0
+        if sample:
+            options |= {key: self.settings[key] for key in ("top_k", "top_p", "min_p") if self.settings.get(key)}
+            options["temperature"] = temperature or self.settings.get("temperature") or 1.0
+        from transformers import GenerationConfig
+
+        stops = self.settings["eos_token_id"]
+        self.model.generation_config = GenerationConfig(
+            max_new_tokens=room,
+            max_time=max_seconds,
+            do_sample=sample,
+            use_cache=True,
+            eos_token_id=stops or None,
+            pad_token_id=stops[0] if stops else 0,
+            **options,
+        )
+        inputs = torch.tensor([ids], device=self.model.device)
+        stream = _Stream(self.tokenizer, [] if self.is_chat else ids[-4:], stops, on_text)
+        with torch.no_grad(), self.scope():
+            output = self.model.generate(input_ids=inputs, attention_mask=torch.ones_like(inputs), streamer=stream)
+        return stream.text, output[0, -1].item() in stops
+
+
+class _Stream:
+    """Decodes tokens as `generate` produces them. transformers' `TextStreamer` would show a stop token that is text.
+
+    Args:
+        before: Tokens that precede the text, which decide whether it starts with a space.
+    """
+
+    def __init__(self, tokenizer: Any, before: list[int], stops: list[int], on_text: Callable[[str], object]) -> None:
+        self.text = ""
+        self._tokenizer, self._stops, self._on_text = tokenizer, stops, on_text
+        self._ids, self._shown = list(before), len(before)
+        self._has_prompt = False
+
+    def put(self, tokens: torch.Tensor) -> None:
+        if self._has_prompt:
+            self._ids += [token for token in tokens.tolist() if token not in self._stops]
+            self._show(complete=False)
+        self._has_prompt = True
+
+    def end(self) -> None:
+        self._show(complete=True)
+
+    def _show(self, *, complete: bool) -> None:
+        old, new = self._decode(self._ids[: self._shown]), self._decode(self._ids)
+        # A character can span several tokens, and is shown once it is whole.
+        if len(new) > len(old) and (complete or not new.endswith("\N{REPLACEMENT CHARACTER}")):
+            self.text += new[len(old) :]
+            self._on_text(new[len(old) :])
+            self._ids = self._ids[self._shown :]
+            self._shown = len(self._ids)
+
+    def _decode(self, ids: list[int]) -> str:
+        return self._tokenizer.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)
+
+
+def from_run(trained: TrainedModel) -> TextModel:
+    """Prepare a run's model for generation.
+
+    Raises:
+        ModelError: If the model is not a causal language model of transformers, or the run has no tokenizer.
+    """
+    model: Any = trained.model.eval()
+    _check_generates(model)
+    info, section = trained.info, trained.recipe.model_section()
+    tokenizer = run_preprocessor(trained) or (_ByteTokenizer() if info.bytes_per_token == 1.0 else None)
+    if tokenizer is None:
+        raise ModelError("The run has no tokenizer.", next_step="Generate from token ids with transformers.")
+    pretrained, on_cpu = section.is_pretrained(), trained.device.type == "cpu"
+    return TextModel(
+        model.float() if on_cpu else model,
+        tokenizer,
+        is_chat=info.objective == "sft" and bool(tokenizer.chat_template),
+        settings=_settings(model, tokenizer, section.pretrained_folder(), info.end_of_turn_id),
+        context=_context(model) if pretrained else info.seq_len,  # A new model has never seen a later position.
+        base=(str(trained.recipe.model["path"]), section.hub_commit()) if pretrained else None,
+        scope=contextlib.nullcontext if on_cpu else trained.compute.forward,
+    )
+
+
+def from_folder(
+    name: str, device: torch.device, *, revision: str | None = None, base: str | None = None, like: Any = None
+) -> TextModel:
+    """Load a complete model from a folder or the Hub, or an adapter from a folder.
+
+    Args:
+        base: Replaces the base model that an adapter names.
+        like: The tokenizer to use if the model has none.
+
+    Raises:
+        ModelError: If it cannot be loaded or is not a causal language model.
+    """
+    folder = Path(name)
+    adapter = read_json(folder / ADAPTER_CONFIG)
+    if adapter:
+        origin = (base, None) if base else (adapter["base_model_name_or_path"], adapter.get("revision"))
+        base_folder = _download(*origin)
+    else:
+        folder = base_folder = _download(name, revision)
+        card = read_card_metadata(folder / CARD)
+        named = card.get("base_model")
+        origin = (named, card.get("base_model_revision")) if isinstance(named, str) else None
+    with_tokenizer = [each for each in (folder, base_folder) if hub.matching_files(each, TOKENIZER_FILES)]
+    config = read_config(base_folder)
+    if not with_tokenizer and like is None and getattr(config, "vocab_size", None) != 256:
+        raise ModelError("The model has no tokenizer.", found=name, next_step="Copy its files into that folder.")
+    tokenizer = load_tokenizer(with_tokenizer[0], config) if with_tokenizer else like or _ByteTokenizer()
+    model = _load(base_folder, config, folder if adapter else None, device)
+    settings = _settings(model, tokenizer, folder if (folder / GENERATION_CONFIG).is_file() else base_folder, None)
+    return TextModel(model, tokenizer, bool(tokenizer.chat_template), settings, _context(model), origin)
+
+
+def base_of(tuned: TextModel, name: str | None) -> TextModel:
+    """Return the model that `tuned` was trained from, or the model `name`. LoRA needs no second copy of the weights.
+
+    Raises:
+        ModelError: If the base is not known or cannot be loaded.
+    """
+    origin = (name, None) if name else tuned.base
+    if origin is None:
+        raise ModelError(
+            "This model names no base model to compare with.",
+            field="--compare",
+            next_step="Name one with --base FOLDER_OR_HUB_NAME.",
+        )
+    layers = [module for module in tuned.model.modules() if hasattr(module, "lora_A")]
+    adapters = {id(p) for layer in layers for name, p in layer.named_parameters() if "lora_" in name}
+    only_adapters = all(id(p) in adapters for p in tuned.model.parameters() if p.requires_grad)
+    if not layers or not only_adapters or origin != tuned.base:
+        base = from_folder(origin[0], tuned.model.device, revision=origin[1], like=tuned.tokenizer)
+    else:
+        folder = model_folder(Path(origin[0]), origin[1])
+        tokenizer = load_tokenizer(folder) if hub.matching_files(folder, TOKENIZER_FILES) else tuned.tokenizer
+        base = dataclasses.replace(
+            tuned,
+            tokenizer=tokenizer,
+            settings=_settings(tuned.model, tokenizer, folder, None),
+            scope=lambda: _without_adapters(layers, tuned.scope()),
+        )
+    if tuned.is_chat and not base.tokenizer.chat_template:
+        base.tokenizer.chat_template = tuned.tokenizer.chat_template
+    return dataclasses.replace(base, is_chat=tuned.is_chat)
+
+
+def generate_sample(trained: TrainedModel, prompt: str) -> str:
+    """Return `prompt` and its continuation, or a chat model's answer on the next line, sampled with the run's seed.
+
+    Raises:
+        ModelError: If the model cannot generate text, or the prompt fills its context.
+    """
+    model = from_run(trained)
+    ids = model.encode([{"role": "user", "content": prompt}])
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(trained.recipe.run.seed)
+        text, _ = model.generate(ids, max_new_tokens=MAX_NEW_TOKENS, temperature=TEMPERATURE, max_seconds=MAX_SECONDS)
+    return f"{prompt}\n{text}" if model.is_chat else prompt + text
+
+
+@contextlib.contextmanager
+def _without_adapters(layers: list[Any], scope: AbstractContextManager[object]) -> Iterator[None]:
+    for layer in layers:
+        layer.enable_adapters(False)
+    try:
+        with scope:
+            yield
+    finally:
+        for layer in layers:
+            layer.enable_adapters(True)
+
+
+def _download(name: str, revision: str | None) -> Path:
+    section = HfSection(path=Path(name), revision=revision)
+    section.download()
+    return section.pretrained_folder()
+
+
+def _load(folder: Path, config: Any, adapter: Path | None, device: torch.device) -> Any:
+    """Load a checkpoint with its own class, or with the class that `adapter` was trained on."""
+    import transformers
+
+    trained_on = read_json(adapter / ADAPTER_MODEL_CONFIG) if adapter else {}
+    if trained_on.get("model_type") == config.get_text_config().model_type != config.model_type:
+        config = config.get_text_config()
+    named = [getattr(transformers, name, None) for name in config.architectures or ()]
+    loader = named[0] if named and named[0] is not None else transformers.AutoModelForCausalLM
+    options = {"dtype": torch.float32 if device.type == "cpu" else "auto", "use_safetensors": True}
+    try:
+        model = loader.from_pretrained(folder, config=config, local_files_only=True, **options)
+        _check_generates(model)
+        if adapter is not None:
+            model = _add_adapter(model, adapter, trained_on.get("text_config", trained_on).get("vocab_size"))
+    except (OSError, ValueError, RuntimeError, ImportError) as error:
+        raise ModelError(
+            f"The model cannot be loaded: {error}",
+            found=str(adapter or folder),
+            next_step="Name a run, a folder that `trainingkit export` wrote, or a causal language model.",
+        ) from error
+    return model.to(device).eval()
+
+
+def _add_adapter(model: Any, adapter: Path, vocab_size: int | None) -> Any:
+    from peft import PeftModel
+
+    if read_json(adapter / ADAPTER_CONFIG).get("task_type") == "SEQ_CLS":
+        _check_generates(None)
+    if vocab_size and vocab_size > model.config.get_text_config().vocab_size:
+        model.resize_token_embeddings(vocab_size, mean_resizing=False)
+    # As in training, `requires_grad` then marks what the adapter changes.
+    return PeftModel.from_pretrained(model, str(adapter), is_trainable=True, torch_device="cpu").get_base_model()
+
+
+def _check_generates(model: Any) -> None:
+    if not hasattr(model, "can_generate") or not model.can_generate() or model.config.is_encoder_decoder:
+        raise ModelError(
+            "It needs a causal language model from transformers.",
+            next_step="Use other models through transformers.pipeline, after `trainingkit export`.",
+        )
+
+
+def _context(model: Any) -> int | None:
+    positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
+    return positions if positions and positions > 0 else None
+
+
+def _settings(model: Any, tokenizer: Any, folder: Path | None, end_of_turn_id: int | None) -> dict[str, Any]:
+    """Return the generation settings in `folder`, with a list of all stop tokens."""
+    settings: dict[str, Any] = {}
+    with contextlib.suppress(ValueError):  # transformers also ignores a damaged file.
+        settings = read_json(folder / GENERATION_CONFIG) if folder else {}
+    eos = settings.get("eos_token_id", getattr(model.config.get_text_config(), "eos_token_id", None))
+    stops = [end_of_turn_id, *(eos if isinstance(eos, list) else [eos]), tokenizer.eos_token_id]
+    return settings | {"eos_token_id": [id_ for id_ in dict.fromkeys(stops) if id_ is not None]}

@@ -1,0 +1,159 @@
+"""Build a run's initial model, or load its trained model from a snapshot for evaluation and export."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from trainingkit.cluster.devices import CPU, agree_device
+from trainingkit.config.recipe import Recipe, load_run_recipe
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitError
+from trainingkit.core.logging import LOG
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.batch import Batch, eval_batches
+from trainingkit.models.quantization import round_to_4bit
+from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.updates import cast_weights
+from trainingkit.recovery import SnapshotStatus, find, newest_good
+from trainingkit.recovery.pretrained import load_weights
+from trainingkit.recovery.reading import best_snapshot
+from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.resume_advice import no_snapshot_error
+from trainingkit.trainer.setup.open_data import open_data, saved_data_info
+from trainingkit.trainer.setup.packing_and_fusion import apply_packing
+from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """A model loaded from the snapshot of `step`.
+
+    Attributes:
+        info: Describes the data that it was trained on.
+        compute: The precision that the recipe runs it in.
+    """
+
+    run: RunFolder
+    recipe: Recipe
+    info: DataInfo
+    model: nn.Module
+    compute: ComputePrecision
+    step: int
+    device: torch.device = CPU
+
+    def evaluate(self, batches: Iterable[Batch], *, fp32: bool = False) -> tuple[dict[str, float], int]:
+        """Return the metrics over `batches` and the number of samples. With `fp32`, autocast is not used."""
+        device = self.device
+        compute = ComputePrecision("fp32", device) if fp32 else self.compute
+        return evaluate(self.model, batches, info=self.info, group=None, compute=compute, device=device)
+
+
+def load_trained(
+    path: Path, *, step: int | None = None, best: bool = False, device: torch.device = CPU, deferred: bool = False
+) -> TrainedModel:
+    """Load a run's model from the snapshot of `step`, the best snapshot, or by default the newest intact one.
+
+    Args:
+        deferred: Leave the matrices on disk, for export. A 4-bit base then appears as its dequantized values.
+
+    Raises:
+        RunFolderError: If `path` is not a run folder.
+        ConfigError: If the requested snapshot does not exist.
+        CheckpointError: If the requested snapshot is damaged, or none is intact.
+    """
+    run = RunFolder.existing(path)
+    recipe = load_run_recipe(run)
+    found = _find_best(run, step) if best else _find_snapshot(run, step)
+    info = saved_data_info(run) or open_data(recipe).info
+    if recipe.freezes_weights:
+        model = build_initial_model(recipe, info)
+    else:
+        model = recipe.build_model(info, weights=False, deferred=True)
+    cast_weights(model, recipe.precision.weights)
+    load_weights(found.path, model)
+    if deferred:
+        if recipe.quantization:
+            round_to_4bit(model, recipe.quantization)
+        compute = ComputePrecision("fp32", device, model, weights=recipe.precision.weights)
+    else:
+        compute = prepare_local_model(model, recipe, device)
+    return TrainedModel(run, recipe, info, model.to(device), compute, found.step, device)
+
+
+def evaluate_run(
+    path: Path, *, step: int | None = None, best: bool = False, samples: int | None = None, device: str = "auto"
+) -> dict[str, Any]:
+    """Evaluate a run's model on its validation data in this process, and return `step`, `metrics` and `samples`.
+
+    Args:
+        device: "cpu", "cuda" or "auto". "auto" uses a GPU unless `run.device` is "cpu" or the model does not fit.
+
+    Raises:
+        ConfigError: If `device` is "cuda" and no GPU is usable.
+    """
+    on_cpu = device == "cpu" or (device == "auto" and load_run_recipe(RunFolder.existing(path)).run.device == "cpu")
+    chosen = agree_device("cpu" if on_cpu else "auto", None).device
+    if device == "cuda" and chosen == CPU:
+        raise ConfigError("There is no usable GPU.", field="--device", found="'cuda'", next_step="Use --device cpu.")
+    try:
+        return _evaluate_trained(load_trained(path, step=step, best=best, device=chosen), samples)
+    except torch.OutOfMemoryError:
+        if device == "cuda" or chosen == CPU:
+            raise
+    LOG.warning("The GPU ran out of memory, so the model is evaluated on the CPU.")
+    return _evaluate_trained(load_trained(path, step=step, best=best), samples)
+
+
+def _evaluate_trained(trained: TrainedModel, samples: int | None) -> dict[str, Any]:
+    corpus = open_data(trained.recipe)
+    apply_packing(trained.model, trained.recipe, corpus, trained.device)
+    metrics, count = trained.evaluate(eval_batches(corpus.validation, trained.recipe.batch.size, limit=samples))
+    return {"step": trained.step, "metrics": metrics, "samples": count}
+
+
+def _find_best(run: RunFolder, step: int | None) -> SnapshotStatus:
+    if step is not None:
+        raise ConfigError("`--best` and `--step` cannot be combined.", field="--best", next_step="Use one of them.")
+    best = best_snapshot(run.snapshots)
+    if best is None:
+        raise ConfigError(
+            "This run has not kept a best snapshot.",
+            field="--best",
+            expected="a run with snapshot.keep_best = true that was evaluated after at least one step",
+            next_step="Omit --best to use the newest snapshot.",
+        )
+    return best[0]
+
+
+def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
+    if step is None:
+        good, damaged = newest_good(run.snapshots)
+        for place in damaged:
+            LOG.warning("The snapshot of step %d is damaged and is not used: %s", place.step, place.problem)
+        if good is not None:
+            return good
+        raise no_snapshot_error(run, damaged)
+    known = find(run.snapshots)
+    here = [place for place in known if place.step == step and not place.unfinished]
+    whole = next((place for place in here if place.problem is None), None)
+    if whole is None:
+        raise _missing_snapshot_error(step, here, sorted({place.step for place in known if place.problem is None}))
+    return whole
+
+
+def _missing_snapshot_error(step: int, here: list[SnapshotStatus], whole: list[int]) -> TrainingKitError:
+    """Return a CheckpointError if the snapshot of `step` is damaged, or a ConfigError if it does not exist."""
+    kind = CheckpointError if here else ConfigError
+    return kind(
+        f"There is no whole snapshot of step {step}.",
+        field="--step",
+        found=here[0].problem if here else "none",
+        expected="one of " + ", ".join(map(str, whole)) if whole else "a step that was saved; none was",
+        next_step="Choose one of these, or omit --step to use the newest." if whole else "Train the run first.",
+    )
