@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from trainingkit.optim.state_bytes import BLOCK, PER_BLOCK, ZERO, key_of, phases, room
+from trainingkit.kernels.reference.state_blocks import BLOCK, PER_BLOCK, ZERO, key_of, phases, room
 
 REQUIRED_SETTINGS = {"amsgrad": False, "maximize": False, "differentiable": False}
 """The parameter group settings that the kernel supports."""

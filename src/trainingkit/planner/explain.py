@@ -12,9 +12,9 @@ from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.schedule.registry import Shape
+from trainingkit.planner.search import Plan
 from trainingkit.planner.search.balance import batch_shares
 from trainingkit.planner.search.fixed_choices import NAMES
-from trainingkit.planner.search.plan import Plan
 from trainingkit.planner.search.search import Found, timed_plan
 from trainingkit.planner.search.space import RULES
 

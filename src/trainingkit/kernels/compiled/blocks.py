@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.kernels.compiled.formats.base import Format
 from trainingkit.kernels.compiled.intrinsics import copy_64, join_64, move_16, spread_64
 from trainingkit.kernels.compiled.magnitude import INFINITE, RUN, add
 from trainingkit.kernels.compiled.options import START, inlined, joined, piece, specialise
@@ -195,8 +194,8 @@ def decode(message, offset, out, block, memory):
         offset += SCALE_BYTES + ((stop - start) * BITS + 7) // 8
 
 
-def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece, **names: Any) -> Format:
-    """Build a format by specializing this module's templates with its functions and constants.
+def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece, **names: Any) -> list[Piece]:
+    """Return the fields of a `Format`, by specializing this module's templates with its functions and constants.
 
     Args:
         tag: The format's name.
@@ -211,5 +210,4 @@ def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece
         names[part.__name__] = inlined(specialise(part, tag, **names))
     for part in (encode_long, encode_short):
         names[part.__name__] = piece(specialise(part, tag, **names))
-    whole = [joined(specialise(part, tag, **names)) for part in (encode, decode)]
-    return Format(scratch, *whole)
+    return [scratch, *(joined(specialise(part, tag, **names)) for part in (encode, decode))]

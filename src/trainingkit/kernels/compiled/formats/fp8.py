@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trainingkit.kernels.compiled.blocks import build
-from trainingkit.kernels.compiled.formats.base import FORMATS
+from trainingkit.kernels.compiled.formats.base import FORMATS, Format
 from trainingkit.kernels.compiled.intrinsics import bits_of, float_of
 from trainingkit.kernels.compiled.magnitude import ABSOLUTE
 from trainingkit.kernels.compiled.options import inlined, specialise
@@ -54,7 +54,7 @@ def _register(name: str, fraction: int, bias: int, largest: float) -> None:
     known = {key: np.float32(value) for key, value in names.items()}
     known |= {key: np.int32(value) for key, value in numbers.items()}
     parts = [inlined(specialise(part, name, **known)) for part in (scale_of, to_code, from_code)]
-    FORMATS.register(name)(build(name, 8, *parts, ZERO=np.uint8(0)))
+    FORMATS.register(name)(Format(*build(name, 8, *parts, ZERO=np.uint8(0))))
 
 
 _register("fp8_e4m3", fraction=3, bias=7, largest=448.0)

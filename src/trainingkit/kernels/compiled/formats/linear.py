@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trainingkit.kernels.compiled.blocks import build
-from trainingkit.kernels.compiled.formats.base import FORMATS
+from trainingkit.kernels.compiled.formats.base import FORMATS, Format
 from trainingkit.kernels.compiled.options import inlined, specialise
 from trainingkit.kernels.compiled.rounding import nearest
 from trainingkit.kernels.compiled.scales import bf16_scale, inverse_of
@@ -35,7 +35,7 @@ def _register(bits: int) -> None:
     levels = 2 ** (bits - 1) - 1
     names = {"LEVELS": np.float32(levels), "OFFSET": np.int32(levels + 1)}
     parts = [inlined(specialise(part, f"{bits}", **names)) for part in (scale_of, to_code, from_code)]
-    FORMATS.register(f"linear{bits}")(build(f"linear{bits}", bits, *parts, ZERO=np.uint8(levels + 1)))
+    FORMATS.register(f"linear{bits}")(Format(*build(f"linear{bits}", bits, *parts, ZERO=np.uint8(levels + 1))))
 
 
 for _bits in WIDTHS:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trainingkit.kernels.compiled.blocks import build
-from trainingkit.kernels.compiled.formats.base import FORMATS
+from trainingkit.kernels.compiled.formats.base import FORMATS, Format
 from trainingkit.kernels.compiled.intrinsics import bits_of, float_of
 from trainingkit.kernels.compiled.magnitude import ABSOLUTE, RUN
 from trainingkit.kernels.compiled.options import inlined
@@ -100,4 +100,4 @@ def from_code(code):
 
 
 _SCALE = {"SCALE_BYTES": 1, "write_scale": write_scale, "read_scale": read_scale}
-FORMATS.register("ternary")(build("ternary", 2, scale_of, to_code, from_code, ZERO=np.uint8(2), **_SCALE))
+FORMATS.register("ternary")(Format(*build("ternary", 2, scale_of, to_code, from_code, ZERO=np.uint8(2), **_SCALE)))
