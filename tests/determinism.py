@@ -42,7 +42,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         sys.modules["numpy"].random.seed(0)
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.manual_seed(0)
-    if notices := sys.modules.get("trainingkit.kernels.notices"):
+    if notices := sys.modules.get("trainingkit.kernels.self_check"):
         notices.take_notices()  # The next trainer would print an earlier test's warnings.
     if _CACHE in item.config.stash:
         shutil.rmtree(item.config.stash[_CACHE] / "trainingkit" / "speeds", ignore_errors=True)

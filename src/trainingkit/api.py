@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.codec.flags import split_flags
+from trainingkit.codec.spec import split_flags
 from trainingkit.config.recipe import KitConfig, load_kit_config
 from trainingkit.config.rules import Feature, check_features
 from trainingkit.core import outcome
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters, unwrap_optimizer
-from trainingkit.optim.optimizers.muon import muon
+from trainingkit.optim.optimizers import muon
 from trainingkit.optim.small_states import small_states
 from trainingkit.parallel.sharded_script import compress_sharded, is_sharded
 from trainingkit.planner import plan

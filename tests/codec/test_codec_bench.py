@@ -7,7 +7,7 @@ import pytest
 from trainingkit.bench import codec as bench
 from trainingkit.bench.result import judge
 from trainingkit.codec.packings import PACKINGS
-from trainingkit.codec.quantisers import QUANTISERS
+from trainingkit.codec.quantizers import QUANTIZERS
 
 SPECS = bench.codecs()
 
@@ -28,7 +28,7 @@ def test_bench_gives_checks_rows_machine_and_versions():
 
 def test_every_quantiser_and_packing_is_measured():
     text = " ".join(SPECS)
-    for name in QUANTISERS.names():
+    for name in QUANTIZERS.names():
         assert f"all|{name}" in text
     for name in PACKINGS.names():
         assert f"|int4(block=64)|{name}" in text and f"|int2(block=256)|{name}" in text

@@ -11,7 +11,7 @@ import wire_reader
 
 from trainingkit.codec import Codec, message_bytes, parse
 from trainingkit.codec.packings import PACKINGS
-from trainingkit.codec.quantisers import QUANTISERS
+from trainingkit.codec.quantizers import QUANTIZERS
 from trainingkit.codec.selections import SELECTIONS
 from trainingkit.kernels import KERNELS
 
@@ -26,7 +26,7 @@ def floats(text: str) -> torch.Tensor:
 
 def test_page_has_a_vector_for_each_part():
     codecs = " ".join(vector["codec"] for vector in VECTORS)
-    names = [*SELECTIONS.names(), *QUANTISERS.names(), *PACKINGS.names(), "format=e5m2"]
+    names = [*SELECTIONS.names(), *QUANTIZERS.names(), *PACKINGS.names(), "format=e5m2"]
     assert [name for name in names if name not in codecs] == []
 
 

@@ -8,11 +8,11 @@ import pytest
 pytest.importorskip("numba")
 
 from trainingkit.codec import Codec
-from trainingkit.kernels.compiled.options import driver, source_digest
+from trainingkit.kernels.numba.options import driver, source_digest
 
 CODE = """
 from trainingkit.codec import Codec
-from trainingkit.kernels.numba_kernel import _compiled
+from trainingkit.kernels.codec_kernels import _compiled
 Codec("topk(0.05)|int4", kernel="numba").warm()
 print([sum(function.stats.cache_misses.values()) for function in _compiled("topk", "linear4", "elias_fano")])
 """

@@ -11,12 +11,11 @@ import simulated_cuda
 import trainingkit as tk
 from simulated_cuda import triton_stand_in
 from trainingkit.codec import Codec
-from trainingkit.codec.device_check import check_kernels, default_specs
+from trainingkit.codec.kernel_checks import check_kernels, default_specs
 from trainingkit.core.errors import ConfigError
-from trainingkit.kernels import adamw, kernel, moments, new_flag, notices, triton_support
-from trainingkit.kernels.torch_kernel import TorchKernel
-from trainingkit.kernels.triton_kernel import TritonKernel
-from trainingkit.optim import state_bytes
+from trainingkit.kernels import adamw, choice, moments, new_flag, self_check, triton_support
+from trainingkit.kernels.codec_kernels import TorchKernel, TritonKernel
+from trainingkit.optim import small_states
 from trainingkit.parallel import boundary
 
 pytestmark = pytest.mark.gpu
@@ -27,9 +26,9 @@ COUNT = 4096 + 77
 @pytest.fixture(autouse=True)
 def unchecked_kernels(monkeypatch):
     """Isolate each test from the checks and warnings that the process remembers."""
-    caches = (kernel._codec_check, adamw.adamw_check, moments.base.moments_check, moments.fastest, state_bytes._kernel)
-    monkeypatch.setattr(notices, "_seen", set())
-    monkeypatch.setattr(notices, "_pending", [])
+    caches = (choice._codec_check, adamw.adamw_check, moments.base.moments_check, moments.fastest, small_states._kernel)
+    monkeypatch.setattr(self_check, "_seen", set())
+    monkeypatch.setattr(self_check, "_pending", [])
     for cache in caches:
         cache.cache_clear()
     yield

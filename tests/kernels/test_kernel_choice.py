@@ -9,8 +9,8 @@ import pytest
 from trainingkit.codec import Codec
 from trainingkit.core.errors import ConfigError
 from trainingkit.kernels import KERNELS, RowPlan, pick, warm
-from trainingkit.kernels.kernel import _warn_numba_missing
-from trainingkit.kernels.numba_kernel import NumbaKernel
+from trainingkit.kernels.choice import _warn_numba_missing
+from trainingkit.kernels.codec_kernels import NumbaKernel
 
 PLAN = RowPlan("all", 64, 64, "linear", 4, 64, 34, 34)
 UNKNOWN_WIDTH = RowPlan("all", 64, 64, "linear", 9, 64, 74, 74)

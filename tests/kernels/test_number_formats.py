@@ -6,11 +6,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.kernels import KERNELS, RowPlan
-from trainingkit.kernels.reference.littleendian import to_bits
+from trainingkit.kernels.reference.bits import to_bits
 
 pytest.importorskip("numba")
-from trainingkit.kernels.compiled.intrinsics import join_64, spread_64
-from trainingkit.kernels.compiled.options import driver
+from trainingkit.kernels.numba.intrinsics import join_64, spread_64
+from trainingkit.kernels.numba.options import driver
 
 TORCH, NUMBA = KERNELS.get("torch"), KERNELS.get("numba")
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from trainingkit.codec.layout import runs
+from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
-from trainingkit.kernels import torch_kernel
+from trainingkit.kernels import codec_kernels
 from trainingkit.kernels.adamw import Coefficients, TorchAdamW
 from trainingkit.kernels.reference import adamw
 from trainingkit.kernels.reference.probes import probe_adamw, probe_codec
@@ -14,9 +14,9 @@ from trainingkit.kernels.reference.probes import probe_adamw, probe_codec
 @pytest.mark.parametrize("spec", ["all|int3", "all|bf16", "all|int4(block=512)", "topk(0.1, chunk=150)|int4"])
 def test_codec_chunks(monkeypatch, spec):
     plan = runs(parse(spec), 1000)[0].plan
-    whole = probe_codec(plan, torch_kernel.TorchKernel, "cpu")
-    monkeypatch.setattr(torch_kernel, "CHUNK", 200)
-    torch.testing.assert_close(probe_codec(plan, torch_kernel.TorchKernel, "cpu"), whole, rtol=0, atol=0)
+    whole = probe_codec(plan, codec_kernels.TorchKernel, "cpu")
+    monkeypatch.setattr(codec_kernels, "CHUNK", 200)
+    torch.testing.assert_close(probe_codec(plan, codec_kernels.TorchKernel, "cpu"), whole, rtol=0, atol=0)
 
 
 def test_adamw_chunks(monkeypatch):

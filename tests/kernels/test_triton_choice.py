@@ -10,7 +10,7 @@ import torch
 from trainingkit.codec import Codec
 from trainingkit.core.errors import ConfigError
 from trainingkit.kernels import KERNELS, RowPlan, pick
-from trainingkit.kernels.triton_kernel import TritonKernel
+from trainingkit.kernels.codec_kernels import TritonKernel
 
 PLAN = RowPlan("all", 64, 64, "linear", 4, 64, 34, 34)
 WITHOUT = """

@@ -15,8 +15,8 @@ import triton_worker as worker
 from triton_targets import TARGETS, compile_for
 
 import trainingkit
-from trainingkit.codec.device_check import default_specs
-from trainingkit.codec.layout import runs
+from trainingkit.codec.kernel_checks import default_specs
+from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -13,11 +13,10 @@ pytest.importorskip("triton")
 
 import triton_worker as worker
 
-from trainingkit.codec.layout import runs
 from trainingkit.codec.packings import PACKINGS
-from trainingkit.codec.quantisers import QUANTISERS
+from trainingkit.codec.quantizers import QUANTIZERS
 from trainingkit.codec.selections import SELECTIONS
-from trainingkit.codec.size import granule
+from trainingkit.codec.size import granule, runs
 from trainingkit.codec.spec import parse
 from trainingkit.kernels import KERNELS, RowPlan
 
@@ -27,7 +26,7 @@ SMALL = {"all": "all", "topk": "topk(0.05, chunk=512)"}
 EXTRA = ["all|int4(block=200)", "topk(1.0, chunk=1)|bf16|bits", "topk(1.0, chunk=128)|int4|bits"]
 EXTRA += [f"topk(0.3, chunk=100)|int4(block=24)|{packing}" for packing in PACKINGS.names()]
 EXTRA += ["all|fp8(format=e5m2)", "topk(0.01, chunk=100)|int8(block=4096)|elias_fano"]
-PAIRS = [(s, q) for s in SELECTIONS.names() if s != "lowrank" for q in QUANTISERS.names()]
+PAIRS = [(s, q) for s in SELECTIONS.names() if s != "lowrank" for q in QUANTIZERS.names()]
 SPECS = [f"{SMALL[s]}|{q}" for s, q in PAIRS if s == "all" or q == "int4"] + EXTRA
 REST = [f"{SMALL[s]}|{q}" for s, q in PAIRS if s != "all" and q != "int4"]
 every_spec = pytest.mark.parametrize("spec", [*SPECS, *(pytest.param(spec, marks=pytest.mark.slow) for spec in REST)])

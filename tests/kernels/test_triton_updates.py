@@ -7,13 +7,13 @@ pytest.importorskip("triton")
 
 import triton_worker as worker
 
-from trainingkit.codec.layout import runs
+from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
 from trainingkit.kernels.adamw import Coefficients, TorchAdamW, TritonAdamW, adamw_check
-from trainingkit.kernels.kernel import codec_check
-from trainingkit.kernels.moments.base import MOMENT_KERNELS, moments_check
-from trainingkit.kernels.triton_kernel import TritonKernel
-from trainingkit.optim.state_bytes import room
+from trainingkit.kernels.choice import codec_check
+from trainingkit.kernels.codec_kernels import TritonKernel
+from trainingkit.kernels.moments import MOMENT_KERNELS, moments_check
+from trainingkit.optim.small_states import encoded_bytes
 
 
 @pytest.fixture(scope="module")
@@ -38,11 +38,11 @@ def adamw_steps(kernel, count, dtype, scale):
     device = TritonKernel.devices()[0] if kernel is TritonAdamW else "cpu"
     generator = torch.Generator().manual_seed(count)
     weight = torch.randn(count + 70, generator=generator).to(device, dtype)
-    states = torch.zeros(2, room(count) + 70, dtype=torch.uint8, device=device)
+    states = torch.zeros(2, encoded_bytes(count) + 70, dtype=torch.uint8, device=device)
     for step in (1, 2, 100_000):
         gradient = (torch.randn(count, generator=generator) * scale).to(device, dtype)
         scalars = Coefficients.at(step, 0.02, (0.9, 0.999), 1e-8, 0.1)
-        kernel.step(weight[:count], gradient, *states[:, : room(count)], scalars, step)
+        kernel.step(weight[:count], gradient, *states[:, : encoded_bytes(count)], scalars, step)
     return weight.float().cpu().nan_to_num(7.0).tolist(), states.tolist()
 
 
@@ -70,7 +70,7 @@ def test_the_second_moment_matches_the_reference(triton, count):
 
 
 def fold(values):
-    from trainingkit.kernels.triton_forms.moment import TILE, fold_sums, launch
+    from trainingkit.kernels.triton.moment import TILE, fold_sums, launch
 
     sums = torch.tensor(values, device=TritonKernel.devices()[0])
     launch(fold_sums, (1,), TILE, sums, len(sums))

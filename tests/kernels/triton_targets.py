@@ -17,13 +17,13 @@ import torch
 import triton
 from triton.backends.compiler import GPUTarget
 
-from trainingkit.codec.layout import runs
+from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
 from trainingkit.kernels import new_flag
 from trainingkit.kernels.adamw import Coefficients, TritonAdamW
-from trainingkit.kernels.moments.triton_moments import TritonMoments
+from trainingkit.kernels.codec_kernels import TritonKernel
+from trainingkit.kernels.moments import TritonMoments
 from trainingkit.kernels.reference.probes import probe_adamw, probe_moments
-from trainingkit.kernels.triton_kernel import TritonKernel
 
 TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (75, 80, 90, 120)}
 TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)

@@ -15,8 +15,8 @@ from muon_nets import HIDDEN, ByHand, bits, channels_last, make, muon, put_gradi
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
-from trainingkit.optim.newton_schulz import by_gram
-from trainingkit.optim.optimizers.muon import MuonSection
+from trainingkit.optim.muon_update import by_gram
+from trainingkit.optim.optimizers import MuonSection
 
 BF16_SHARE = 0.03
 """Of an update's length: what five iterations in bf16 lose."""

@@ -10,12 +10,12 @@ from trainingkit.config.changed_settings import script_setting_changes
 from trainingkit.config.recipe import load_recipe, resolved_text
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.optim import muon_form
+from trainingkit.optim import muon_adamw
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, set_hyperparameters
 
 
 def cpu(*, bf16):
-    return mock.patch.object(muon_form, "has_fast_bf16", lambda: bf16)
+    return mock.patch.object(muon_adamw, "has_fast_bf16", lambda: bf16)
 
 
 def plain_loop(*, bf16, prepare=lambda optimizer: None, **settings):

@@ -14,7 +14,7 @@ import trainingkit as tk
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters
-from trainingkit.optim.optimizers.muon import MuonSection
+from trainingkit.optim.optimizers import MuonSection
 
 
 @pytest.mark.parametrize("kind", HIDDEN)

@@ -14,9 +14,7 @@ from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR, LambdaLR, Li
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import choose
 from trainingkit.optim import SCHEDULES
-from trainingkit.optim.schedules.constant import ConstantSection
-from trainingkit.optim.schedules.cosine import CosineSection
-from trainingkit.optim.schedules.wsd import WSDSection
+from trainingkit.optim.schedules import ConstantSection, CosineSection, WSDSection
 
 WARMUPS, STEPS = st.integers(0, 60), st.integers(1, 300)
 

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
-from trainingkit.optim.optimizers.adamw import AdamWSection
-from trainingkit.optim.schedules.cosine import CosineSection
+from trainingkit.optim.optimizers import AdamWSection
+from trainingkit.optim.schedules import CosineSection
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 

@@ -13,9 +13,16 @@ from torch import nn
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import choose
-from trainingkit.optim import OPTIMIZERS, adamw_bytes
-from trainingkit.optim.small_states import ELEMENTWISE, PORTION, SmallStates
-from trainingkit.optim.state_bytes import BLOCK, decode, encode, room
+from trainingkit.optim import OPTIMIZERS, fused_adamw
+from trainingkit.optim.small_states import (
+    BLOCK,
+    ELEMENTWISE,
+    PORTION,
+    SmallStates,
+    decode_state,
+    encode_state,
+    encoded_bytes,
+)
 from trainingkit.recovery import restore_training, training_tensors
 
 SHAPES = [(3, PORTION // 2 + 5), (64, 65), (7,)]
@@ -52,9 +59,9 @@ def flat(model: nn.Module) -> torch.Tensor:
 def test_numbers_come_back_nearly_as_they_were(count: int, seed: int, square: bool, power: float) -> None:
     values = torch.randn(count, generator=torch.Generator().manual_seed(seed)) * 10**power
     values = values.square() if square else values
-    code = torch.full((room(count),), 0xFF, dtype=torch.uint8)
-    encode(values.clone(), code, square=square)
-    found = decode(code, count, square=square)
+    code = torch.full((encoded_bytes(count),), 0xFF, dtype=torch.uint8)
+    encode_state(values.clone(), code, square=square)
+    found = decode_state(code, count, square=square)
     for start in range(0, count, BLOCK):
         block, seen = values[start : start + BLOCK].double(), found[start : start + BLOCK].double()
         top = block.abs().max()
@@ -68,10 +75,10 @@ def test_the_mean_over_steps_is_the_number(square: bool) -> None:
     """Rounded to the nearest number a state would stay where it is, since it changes by less than a level a step."""
     values = torch.randn(3 * BLOCK + 5, generator=torch.Generator().manual_seed(0))
     values = values.square() if square else values
-    code, found = torch.empty(room(len(values)), dtype=torch.uint8), []
+    code, found = torch.empty(encoded_bytes(len(values)), dtype=torch.uint8), []
     for step in range(1500):
-        encode(values.clone(), code, square=square, step=step)
-        found.append(decode(code, len(values), square=square).double())
+        encode_state(values.clone(), code, square=square, step=step)
+        found.append(decode_state(code, len(values), square=square).double())
     seen = torch.stack(found)
     error = seen.mean(0) - values
     assert (error.abs() <= 5 * seen.std(0) / len(found) ** 0.5 + 1e-6).all()
@@ -114,7 +121,7 @@ def test_the_compiled_pass_does_what_torch_does(monkeypatch: pytest.MonkeyPatch)
     ways = []
     for compiled in (True, False):
         model = net()
-        monkeypatch.setattr(adamw_bytes, "_has_numba", lambda compiled=compiled: compiled)
+        monkeypatch.setattr(fused_adamw, "_has_numba", lambda compiled=compiled: compiled)
         train(model, SmallStates(torch.optim.AdamW(model.parameters(), lr=1e-2, weight_decay=0.3)), range(5))
         ways.append(flat(model))
     assert (ways[0] - ways[1]).norm() < 0.02 * (ways[1] - flat(net())).norm(), "but for the rounding of states"
@@ -136,7 +143,7 @@ def test_the_compiled_pass_rounds_as_the_reference_does(monkeypatch: pytest.Monk
     """With both decays at 0 states are the gradient and its square, so that nothing but their rounding is left."""
     found = []
     for compiled in (True, False):
-        monkeypatch.setattr(adamw_bytes, "_has_numba", lambda compiled=compiled: compiled)
+        monkeypatch.setattr(fused_adamw, "_has_numba", lambda compiled=compiled: compiled)
         model = net()
         optimizer = SmallStates(torch.optim.AdamW(model.parameters(), betas=(0.0, 0.0)))
         train(model, optimizer, range(2))
@@ -148,7 +155,7 @@ def test_the_compiled_pass_rounds_as_the_reference_does(monkeypatch: pytest.Monk
 @pytest.mark.parametrize("compiled", [True, False])
 def test_a_mean_of_squares_shrinks_again(monkeypatch: pytest.MonkeyPatch, compiled: bool) -> None:
     """Rounded to the nearest number it would stay: it changes by less than a level from step to step."""
-    monkeypatch.setattr(adamw_bytes, "_has_numba", lambda: compiled)
+    monkeypatch.setattr(fused_adamw, "_has_numba", lambda: compiled)
     roots = {}
     for small in (False, True):
         weight = nn.Parameter(torch.zeros(128, 128))
@@ -160,7 +167,9 @@ def test_a_mean_of_squares_shrinks_again(monkeypatch: pytest.MonkeyPatch, compil
             weight.grad = noise * sizes * (3.0 if step < 50 else 1.0)
             optimizer.step()
         state = optimizer.state[weight]["exp_avg_sq"]
-        roots[small] = (decode(state, weight.numel(), square=True).view(128, 128) if small else state).sqrt().mean(0)
+        roots[small] = (
+            (decode_state(state, weight.numel(), square=True).view(128, 128) if small else state).sqrt().mean(0)
+        )
     assert (roots[True] / roots[False] - 1).abs().max() < 0.12
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from support.tensor_meter import allocator_peak
-from trainingkit.optim.optimizers.adamw import AdamWSection
+from trainingkit.optim.optimizers import AdamWSection
 
 
 @pytest.mark.parametrize(("states", "state_bytes"), [("fp32", 8), ("8bit", 2)])

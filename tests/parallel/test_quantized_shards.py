@@ -14,8 +14,7 @@ from parallel.one_process import find_loss
 from ranks import Context
 from trainingkit.core.errors import CheckpointError
 from trainingkit.models.parameters import mark_proxy
-from trainingkit.optim.small_states import SmallStates
-from trainingkit.optim.state_bytes import decode, encode, room
+from trainingkit.optim.small_states import SmallStates, decode_state, encode_state, encoded_bytes
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
@@ -42,8 +41,8 @@ def test_a_region_lists_the_elements_of_the_local_shard(pool: Any, degrees: Degr
 
 
 def quantize(values: torch.Tensor, *, square: bool) -> torch.Tensor:
-    code = torch.empty(room(values.numel()), dtype=torch.uint8)
-    encode(values.flatten(), code, square=square)
+    code = torch.empty(encoded_bytes(values.numel()), dtype=torch.uint8)
+    encode_state(values.flatten(), code, square=square)
     return code
 
 
@@ -60,7 +59,7 @@ def test_resharding_keeps_every_value_within_two_roundings(seed: int) -> None:
     full = torch.rand(37, 70, generator=torch.Generator().manual_seed(seed)) - (0.0 if square else 0.5)
     stored = {region: quantize(select(full, region), square=square) for region in random_layout(rng)}
     for region in (*random_layout(rng), Region.whole(full.shape)):
-        values = decode(reshard_state(name, stored, region), math.prod(region.shape), square=square)
+        values = decode_state(reshard_state(name, stored, region), math.prod(region.shape), square=square)
         torch.testing.assert_close(values.view(region.shape), select(full, region), rtol=0, atol=0.07)
     assert all(reshard_state(name, stored, Region.parse(str(region))) is code for region, code in stored.items())
     stored.popitem()

@@ -6,8 +6,8 @@ import torch
 from torch import nn
 
 from trainingkit.precision.build import build_compute
-from trainingkit.precision.by_loss_rate import WINDOW
 from trainingkit.precision.compute import ComputePrecision
+from trainingkit.precision.policies import WINDOW
 from trainingkit.precision.section import PrecisionSection
 
 

@@ -8,8 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from trainingkit.precision.formats import FORMATS, fake_quantize
-from trainingkit.precision.matmuls import FakeQuantized
+from trainingkit.precision.matmuls import FORMATS, FakeQuantized, fake_quantize
 
 CASTS = [torch.float8_e4m3fn, torch.float8_e5m2, torch.bfloat16, torch.float16]
 

@@ -14,8 +14,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.deferred import values_of
 from trainingkit.precision.build import build_compute
-from trainingkit.precision.device_formats import FormatOption
-from trainingkit.precision.matmuls import Autocast
+from trainingkit.precision.matmuls import Autocast, FormatOption
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.trainer.callbacks import Callback
 from trainingkit.trainer.memory.traced_run import build_on_meta

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from trainingkit.precision.formats import FORMATS
+from trainingkit.precision.matmuls import FORMATS
 from trainingkit.precision.operands import UNKNOWN, OperandSamples, RoundingStats
-from trainingkit.precision.rules import MIN_GAIN
+from trainingkit.precision.policies import MIN_GAIN
 
 
 def figures(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: float = 1.0) -> RoundingStats:

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.precision.operands import UNKNOWN, RoundingStats
-from trainingkit.precision.rules import FIRST_WAIT, LayerFormatState
+from trainingkit.precision.policies import FIRST_WAIT, LayerFormatState
 
 FORMATS = ["fp8", "bf16", "fp32"]
 GOOD, BAD = RoundingStats(-31.0, 0.0, 0.0, -20.0), RoundingStats(-8.0, 0.3, 0.0, -3.0)

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from trainingkit.optim.optimizers.muon import muon
+from trainingkit.optim.optimizers import muon
 from trainingkit.optim.small_states import small_states
 from trainingkit.precision.updates import StochasticRoundingUpdates, cast_weights, make_updates, round_stochastically
 from trainingkit.sync.parameters import parameter_names

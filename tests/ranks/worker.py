@@ -33,7 +33,7 @@ from ranks.context import Context
 from ranks.job import STACKS, Job
 from trainingkit.cluster.groups import forget_groups
 from trainingkit.compat.distributed import forget_meshes
-from trainingkit.kernels import notices
+from trainingkit.kernels import self_check
 
 PREFIX = "default"
 MOST_THREADS = 16
@@ -95,8 +95,8 @@ def _own_state(job: Job) -> Iterator[None]:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     random.seed(0)
     torch.manual_seed(0)
-    notices.take_notices()
-    notices._seen.clear()
+    self_check.take_notices()
+    self_check._seen.clear()
     with open(job.stacks, "w") as stacks:
         faulthandler.register(STACKS, file=stacks, all_threads=True)
         try:

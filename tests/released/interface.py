@@ -102,13 +102,13 @@ def _recipe() -> dict[str, Any]:
 
 def _codec() -> dict[str, Any]:
     """Parts of `sync.codec` with their settings, whose order counts, too."""
-    from trainingkit.codec.packings.base import PACKINGS
-    from trainingkit.codec.quantisers.base import QUANTISERS
-    from trainingkit.codec.selections.base import SELECTIONS
+    from trainingkit.codec.packings import PACKINGS
+    from trainingkit.codec.quantizers import QUANTIZERS
+    from trainingkit.codec.selections import SELECTIONS
     from trainingkit.sync.every import Every
 
     table = {"every": _in_order(Every)}
-    for registry in (SELECTIONS, QUANTISERS, PACKINGS):
+    for registry in (SELECTIONS, QUANTIZERS, PACKINGS):
         table |= {name: _in_order(registry.get(name)) for name in registry.names()}
     return table
 

@@ -16,10 +16,8 @@ from simulated_cuda.library import kernel_argument
 
 def install(replace: Callable[[type, str, Any], None] = setattr) -> None:
     """Replace the methods that launch Triton kernels. A test can pass `monkeypatch.setattr`."""
-    from trainingkit.kernels.moments.numba_moments import NumbaMoments
-    from trainingkit.kernels.moments.triton_moments import TritonMoments
-    from trainingkit.kernels.numba_kernel import NumbaKernel
-    from trainingkit.kernels.triton_kernel import TritonKernel
+    from trainingkit.kernels.codec_kernels import NumbaKernel, TritonKernel
+    from trainingkit.kernels.moments import NumbaMoments, TritonMoments
 
     def follow_async(mean: torch.Tensor, square: torch.Tensor, share: float) -> torch.Tensor:
         return mean.new_full((), _on_device(NumbaMoments.follow, "follow", writes={0})(mean, square, share))

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
-from trainingkit.kernels import kernel, notices
+from trainingkit.kernels import choice, self_check
 from trainingkit.kernels.self_check import SelfCheck
 
 
@@ -18,7 +18,7 @@ def train(context, situation):
     model = DistributedDataParallel(torch.nn.Linear(64, 64).cuda())
     inputs = torch.full((1, 64), 2.0 * context.rank, device="cuda")
     with contextlib.ExitStack() as stack:
-        kernel._codec_check.cache_clear()
+        choice._codec_check.cache_clear()
         if situation == "bf16 default":
             torch.set_default_dtype(torch.bfloat16)
             stack.callback(torch.set_default_dtype, torch.float32)
@@ -29,7 +29,7 @@ def train(context, situation):
         sync = stack.enter_context(contextlib.closing(tk.compress(model)))
         model(inputs).sum().backward()
         assert model.module.weight.grad.eq(1).all()
-        return sync.compresses, any("runs on the CPU" in text for text in notices.take_notices())
+        return sync.compresses, any("runs on the CPU" in text for text in self_check.take_notices())
 
 
 @pytest.mark.gpu(2)

@@ -15,8 +15,7 @@ from support.tensor_meter import TensorMeter, allocator_peak
 from trainingkit.compat.distributed import forget_meshes
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
-from trainingkit.optim.small_states import small_states
-from trainingkit.optim.state_bytes import room
+from trainingkit.optim.small_states import encoded_bytes, small_states
 from trainingkit.trainer.memory.accounting import EXCHANGE, PARAMETERS, STATES, MemoryAccounting, find_remedies
 from trainingkit.trainer.memory.allocations import ACTIVATIONS, AllocationTracer
 from trainingkit.trainer.memory.budget import before_large_gradients
@@ -51,7 +50,11 @@ def test_parameters_and_states_are_what_one_counts_by_hand(words: Path) -> None:
     assert 4 * count <= plain.parts[PARAMETERS] <= 4 * count + 4096, "and the table of rotary positions"
     vectors = 5 * 64  # two norms a layer and the last one: too small for 8 bits
     assert 8 * count <= plain.parts[STATES] <= 8 * count + 4 * 30, "and each tensor's count of steps"
-    assert tight.parts[STATES] <= 2 * room(count - vectors) + 8 * vectors + 2 * 66 * 30 < 0.3 * plain.parts[STATES]
+    assert (
+        tight.parts[STATES]
+        <= 2 * encoded_bytes(count - vectors) + 8 * vectors + 2 * 66 * 30
+        < 0.3 * plain.parts[STATES]
+    )
 
 
 def test_twice_the_batch_has_twice_the_activations(words: Path) -> None:

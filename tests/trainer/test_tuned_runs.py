@@ -28,7 +28,8 @@ from trainingkit.trainer.tuning.compiling import CompiledForward
 from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 from trainingkit.trainer.tuning.kinds import threads as thread_choice
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, measuring
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
+from trainingkit.tuning import choice as measuring
 
 TINY = Path(__file__).with_name("tiny.toml")
 MEASURING = "Autotuning for this machine"

@@ -18,7 +18,7 @@ from trainingkit.bench.result import judge
 from trainingkit.bench.stats import Interval
 from trainingkit.codec import Codec, message_bytes, parse
 from trainingkit.codec.packings import PACKINGS
-from trainingkit.codec.quantisers import QUANTISERS
+from trainingkit.codec.quantizers import QUANTIZERS
 
 GOALS = {"encode_vs_copy": ">= 0.4", "decode_vs_copy": ">= 0.7", "bytes_written": ">= 1.0", "bits_per_value": "<= 0.16"}
 SPARSEST = "topk(density=0.015625, chunk=4096)|int2(block=64)|elias_fano"
@@ -33,7 +33,7 @@ Operation = Callable[[], object]
 
 def codecs() -> list[str]:
     """Return the codecs to measure: each dense quantizer, each top-k packing in 4 and 2 bits, and `SPARSEST`."""
-    dense = [f"all|{name}" for name in QUANTISERS.names()] + ["all|fp8(format=e5m2)"]
+    dense = [f"all|{name}" for name in QUANTIZERS.names()] + ["all|fp8(format=e5m2)"]
     sparse = [f"topk(0.05)|{quantiser}|{name}" for quantiser in ("int4", "int2") for name in PACKINGS.names()]
     return [str(parse(spec)) for spec in [*dense, *sparse, SPARSEST]]
 

@@ -29,7 +29,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim import Optimizer
 
 from trainingkit.codec import parse
-from trainingkit.codec.grammar import bind, split_part
+from trainingkit.codec.spec import bind_arguments, split_part
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import Registry
 from trainingkit.core.ring import ring_bytes
@@ -155,9 +155,11 @@ def read_name(name: str, *, field: str = "--contenders") -> ContenderName:
             kind, arguments = split_part(part, field=field)
             place = f"{field}.{kind}"
             if kind == "batch":
-                batch = check(_BatchPart, bind(_BatchPart, arguments, field=place), field=place).samples
+                batch = check(_BatchPart, bind_arguments(_BatchPart, arguments, field=place), field=place).samples
             else:
-                optimizers.append({"kind": kind, **bind(OPTIMIZERS.get(kind, field=field), arguments, field=place)})
+                optimizers.append(
+                    {"kind": kind, **bind_arguments(OPTIMIZERS.get(kind, field=field), arguments, field=place)}
+                )
     if len(optimizers) > 1:
         raise ConfigError(
             "A contender can have only one optimizer.",

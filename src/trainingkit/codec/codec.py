@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from trainingkit.codec import size
-from trainingkit.codec.choosing import fastest_kernel
-from trainingkit.codec.layout import Run, row_plan, runs
+from trainingkit.codec.kernel_checks import fastest_kernel
+from trainingkit.codec.size import Run, row_plan, runs
 from trainingkit.codec.spec import Spec, parse
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.kernels import Kernel, RowPlan, new_flag, pick, warm

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from trainingkit.codec.codec import Codec
-from trainingkit.codec.selections.lowrank import LowRank
+from trainingkit.codec.selections import LowRank
 from trainingkit.codec.size import factor_spec, is_factorized, matrix_bytes
 from trainingkit.kernels import new_flag
 

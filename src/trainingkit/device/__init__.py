@@ -14,27 +14,35 @@ Streams and events use `torch.accelerator`. Only this package and `kernels` may 
 from trainingkit.device.clocks import Clock, CudaClock, HostClock, device_clock
 from trainingkit.device.gpus import (
     CudaDevices,
+    allocated_bytes,
     compute_capability,
     disable_cudnn_attention,
+    empty_cache,
     find_cuda,
     gpu_name,
     gpu_rng_state,
     gpu_supports,
     gpu_uuid,
-    set_current_device,
-    set_gpu_rng_state,
-)
-from trainingkit.device.memory import (
-    allocated_bytes,
-    empty_cache,
     peak_allocated_bytes,
     reserved_bytes,
     reset_peak_allocated,
+    set_current_device,
+    set_gpu_rng_state,
     total_bytes,
     unreserved_bytes,
 )
-from trainingkit.device.streams import Event, SideStream, is_gpu, record_stream, synchronize
-from trainingkit.device.transfers import HostCopy, host_buffer, host_values, keep_host_values, to_device
+from trainingkit.device.streams import (
+    Event,
+    HostCopy,
+    SideStream,
+    host_buffer,
+    host_values,
+    is_gpu,
+    keep_host_values,
+    record_stream,
+    synchronize,
+    to_device,
+)
 
 __all__ = [
     "Clock",

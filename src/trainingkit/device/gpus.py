@@ -1,8 +1,14 @@
-"""Find the GPUs of this process and describe what they support."""
+"""Find the GPUs of this process, query their capabilities and memory, and make their kernels reproducible.
+
+The allocator's statistics are all 0 on a CPU, whose memory `cluster.peak_memory` measures.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import warnings
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
@@ -78,3 +84,60 @@ def set_gpu_rng_state(state: torch.Tensor) -> None:
     """Restore the current GPU's generator, if there is a GPU."""
     if torch.cuda.is_available():
         torch.cuda.set_rng_state(state)
+
+
+def allocated_bytes(device: torch.device) -> int:
+    """Return the bytes that tensors occupy."""
+    return torch.cuda.memory_allocated(device) if is_gpu(device) else 0
+
+
+def peak_allocated_bytes(device: torch.device) -> int:
+    """Return the maximum of `allocated_bytes` since `reset_peak_allocated`."""
+    return torch.cuda.max_memory_allocated(device) if is_gpu(device) else 0
+
+
+def reset_peak_allocated(device: torch.device) -> None:
+    """Restart the measurement of the peak."""
+    if is_gpu(device):
+        torch.cuda.reset_peak_memory_stats(device)
+
+
+def reserved_bytes(device: torch.device) -> int:
+    """Return the bytes that the caching allocator holds, whether or not tensors occupy them."""
+    return torch.cuda.memory_reserved(device) if is_gpu(device) else 0
+
+
+def unreserved_bytes(device: torch.device) -> int:
+    """Return the bytes that no process has reserved."""
+    return torch.cuda.mem_get_info(device)[0] if is_gpu(device) else 0
+
+
+def total_bytes(device: torch.device) -> int:
+    """Return the size of the GPU's memory."""
+    return torch.cuda.mem_get_info(device)[1] if is_gpu(device) else 0
+
+
+def empty_cache(device: torch.device) -> None:
+    """Return the allocator's unoccupied memory to the driver."""
+    if is_gpu(device):
+        torch.cuda.empty_cache()
+
+
+def prepare_deterministic_matmuls() -> None:
+    """Give cuBLAS a fixed workspace. This takes effect only before the process's first matmul on a GPU."""
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+
+
+@contextlib.contextmanager
+def deterministic_algorithms() -> Iterator[None]:
+    """Use deterministic kernels in this context. An operation that has none raises a RuntimeError."""
+    enabled = torch.are_deterministic_algorithms_enabled()
+    warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    benchmark = torch.backends.cudnn.benchmark
+    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention would stay nondeterministic
+    torch.backends.cudnn.benchmark = False
+    try:
+        yield
+    finally:
+        torch.use_deterministic_algorithms(enabled, warn_only=warn_only)
+        torch.backends.cudnn.benchmark = benchmark

@@ -4,9 +4,7 @@ All give bitwise equal results, and "auto" picks the fastest one available. They
 a kernel is used only after it has matched the reference on that device (`self_check`).
 """
 
-from trainingkit.kernels.flags import new_flag
-from trainingkit.kernels.kernel import KERNELS, Kernel, able, pick
-from trainingkit.kernels.rowplan import RowPlan
-from trainingkit.kernels.warming import warm
+from trainingkit.kernels.choice import KERNELS, Kernel, able, pick, warm
+from trainingkit.kernels.interface import RowPlan, new_flag
 
 __all__ = ["KERNELS", "Kernel", "RowPlan", "able", "new_flag", "pick", "warm"]

@@ -66,7 +66,7 @@ class TritonAdamW:
     @staticmethod
     def step(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Coefficients, step: int) -> None:
         """See `AdamWKernel.step`."""
-        from trainingkit.kernels.triton_forms.adamw import update
+        from trainingkit.kernels.triton.adamw import update
 
         update(weight, gradient, mean, square, scalars, step)
 

@@ -2,20 +2,49 @@
 
 Replicas stay equal only if all of them compute the same bits, which depends on the GPU, its driver and the compiler.
 A check runs once per process and device, and synchronizes with that device.
+
+A kernel that cannot be used causes a warning, which a script sees through `logging`. The trainer sends its log to a
+file, so it collects the warnings with `take_notices` and prints them itself.
 """
 
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.kernels.notices import warn_once
+from trainingkit.core.logging import LOG
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+_lock = threading.Lock()
+_seen: set[str] = set()
+_pending: list[str] = []
+
+
+def warn_once(text: str) -> None:
+    """Log a warning and queue it for the console, unless this process has already done so."""
+    with _lock:
+        if text in _seen:
+            return
+        _seen.add(text)
+        _pending.append(text)
+    LOG.warning("%s", text)
+
+
+def take_notices() -> list[str]:
+    """Return the warnings issued since the last call."""
+    if not _pending:  # the trainer asks at every step
+        return []
+    with _lock:
+        taken = _pending.copy()
+        _pending.clear()
+    return taken
+
 
 K = TypeVar("K")
 REFERENCE = "torch"

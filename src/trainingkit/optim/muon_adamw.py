@@ -1,11 +1,13 @@
 """A single optimizer that applies torch's Muon to matrices and AdamW to all other parameters.
 
-Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) replaces a matrix's momentum B
-= U S V^T, of shape [a, b], with an approximation of U V^T. This takes five Newton-Schulz iterations in bf16 of 4 min(a,
-b)^2 max(a, b) + 2 min(a, b)^3 FLOPs each. Muon stores 4 bytes per parameter, and AdamW 8.
+Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) replaces a matrix's momentum
+B = U S V^T, of shape [a, b], with an approximation of U V^T. This takes five Newton-Schulz iterations in bf16 of
+4 min(a, b)^2 max(a, b) + 2 min(a, b)^3 FLOPs each. Muon stores 4 bytes per parameter, and AdamW 8.
 
 Replicas that start equal and receive the same gradients stay bitwise equal only if their matmuls round alike. That
-requires the same hardware, number of threads and torch version.
+requires the same hardware, number of threads and torch version, and the same `ns_form`. The iterated form multiplies in
+bf16, which is many times slower than the Gram form where bf16 is emulated. The form chosen for `ns_form = "auto"`
+replaces "auto" in the parameter group, so it is saved with the optimizer and kept on resume.
 """
 
 from __future__ import annotations
@@ -15,12 +17,30 @@ from types import MappingProxyType
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import AdamW, Muon, Optimizer
 
+from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
 from trainingkit.optim.matrix_layout import Layout
-from trainingkit.optim.muon_form import form_without_communication
+
+
+def has_native_bf16(device: torch.device) -> bool:
+    """Return whether the device multiplies bf16 matrices in hardware."""
+    return has_fast_bf16() if device.type == "cpu" else gpu_supports(device, torch.bfloat16)
+
+
+def form_without_communication(device: torch.device) -> str:
+    """Choose the form for an optimizer that does not know which other ranks hold its replicas.
+
+    With several ranks, only the device type counts, because their CPUs or GPUs may be of different models.
+    """
+    distributed = dist.is_initialized() and dist.get_world_size() > 1
+    native = device.type != "cpu" if distributed else has_native_bf16(device)
+    return "iterated" if native else "gram"
+
 
 Group = dict[str, Any]
 

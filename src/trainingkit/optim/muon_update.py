@@ -1,10 +1,22 @@
 """The Muon update: apply momentum, orthogonalize each matrix approximately, and scale the learning rate by its shape.
 
+The Newton-Schulz iteration approximates U V^T of a matrix U S V^T without an SVD. An iteration multiplies X [r, n],
+r <= n, by a polynomial of its Gram matrix:
+
+    G = X X^T,  P = a I + b G + c G^2,  X <- P X
+
+The polynomials commute, so the iterations can also run on the [r, r] Gram matrices alone, and X is multiplied only
+once, by the product of the polynomials (J. Zhang et al., "Gram Newton-Schulz", 2026):
+
+    Q <- P Q,  G <- P G P,  and after k iterations  X <- Q X
+
 A matrix is orthogonalized in one of three ways:
 
-- As a whole, iterated in bf16. This is bitwise equal to torch's Muon.
-- As a whole, through its Gram matrix in fp32 (`ns_form = "gram"`). This needs fewer FLOPs for elongated matrices, and
-  is faster for any shape on CPUs without bf16 instructions.
+- As a whole, iterated in bf16, in k (4 r^2 n + 2 r^3) FLOPs. This is bitwise equal to torch's Muon.
+- As a whole, through its Gram matrix (`ns_form = "gram"`), in 4 r^2 n + 2 r^3 (4 k - 3) FLOPs. That is fewer for
+  elongated matrices, and faster for any shape on CPUs without bf16 instructions. But it squares the condition number:
+  zero eigenvalues of G are rounded to small numbers, which grow twelvefold in every iteration. This form therefore
+  computes in fp32 (on a GPU without TF32, which is torch's default), and recomputes G from X every few iterations.
 - In independent blocks of `block_rows` rows. This is cheap enough for small batches (A. Khaled et al.,
   "MuonBP: Faster Muon via Block-Periodic Orthogonalization", 2025, here without its periodic full update).
 """
@@ -21,8 +33,69 @@ from torch.nn.functional import pad
 
 from trainingkit.models.parameters import parameter_of
 from trainingkit.optim.matrix_layout import PLAIN, Layout
-from trainingkit.optim.newton_schulz import by_gram, iterated
-from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, cut_of, is_dtensor, own_part
+from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, is_dtensor, local_tensor, shard_layout
+
+Coefficients = tuple[float, float, float]
+ITERATIONS_PER_GRAM = 5
+"""Iterations per Gram matrix. With twice as many, fp32 rounding errors would dominate the result."""
+
+
+def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
+    """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
+
+    Args:
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which the matrix is divided.
+    """
+    a, b, c = coefficients
+    tall = len(matrix) > matrix.shape[1]
+    wide = matrix.to(torch.bfloat16, copy=True)
+    wide = wide.T if tall else wide
+    wide.div_(wide.norm().clamp(min=eps))
+    for _ in range(steps):
+        gram = wide @ wide.T
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
+    return wide.T if tall else wide
+
+
+def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, eps: float) -> Sequence[Tensor]:
+    """Normalize stacks of matrices and orthogonalize them through their Gram matrices.
+
+    Args:
+        updates: fp32 stacks of shape [matrices, r, n]. All must have the same r, but n may differ.
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which each matrix is divided.
+    """
+    gram = _gram(updates)
+    norm = gram.diagonal(dim1=1, dim2=2).sum(1).sqrt_().clamp_(min=eps)[:, None, None]
+    gram.div_(norm).div_(norm)
+    for done in range(0, steps, ITERATIONS_PER_GRAM):
+        gram = _gram(updates) if done else gram
+        factors = _product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
+        factors = factors if done else factors.div_(norm)
+        parts = factors.split([len(matrices) for matrices in updates])
+        updates = [torch.bmm(factor, matrices) for factor, matrices in zip(parts, updates, strict=True)]
+    return updates
+
+
+def _gram(updates: Sequence[Tensor]) -> Tensor:
+    """Return the Gram matrices of all stacks, with shape [matrices, r, r]."""
+    return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
+
+
+def _product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
+    """Return the product of the polynomials of one or more iterations."""
+    a, b, c = coefficients
+    total: Tensor | None = None
+    for step in range(steps):
+        factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
+        factor.diagonal(dim1=1, dim2=2).add_(a)
+        total = factor if total is None else torch.bmm(factor, total)
+        if step < steps - 1:
+            gram = torch.bmm(torch.bmm(factor, gram), factor)
+    assert total is not None
+    return total
+
 
 Group = Mapping[str, Any]
 MOMENTUM = "momentum_buffer"
@@ -68,7 +141,7 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
     sharded: dict[Any, tuple[list[Tensor], list[ShardLayout]]] = {}
     whole: list[Tensor] = []
     for parameter in parameters:
-        cut = cut_of(parameter)
+        cut = shard_layout(parameter)
         if cut is not None:
             members, cuts = sharded.setdefault(cut.group, ([], []))
             members.append(parameter)
@@ -116,13 +189,13 @@ def _updates(
 
 def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
     """Apply weight decay, then the update with the learning rate for this shape."""
-    (rows, columns), rate, own = shape, float(group["lr"]), own_part(parameter)
-    rows = group["block_rows"] if fits(rows, columns, group.get("block_rows")) else rows
+    (rows, columns), rate, own = shape, float(group["lr"]), local_tensor(parameter)
+    rows = group["block_rows"] if splits_into_blocks(rows, columns, group.get("block_rows")) else rows
     own.mul_(1 - rate * group["weight_decay"])
     own.add_(update.reshape(own.shape), alpha=-rate * LR_FACTORS[group["adjust_lr_fn"]](rows, columns))
 
 
-def fits(rows: int, columns: int, block: int | None) -> bool:
+def splits_into_blocks(rows: int, columns: int, block: int | None) -> bool:
     """Return whether to split a matrix into row blocks, which needs `rows > block` and `columns >= block`."""
     return block is not None and rows > block and columns >= block
 
@@ -137,7 +210,7 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut
     gradient = parameter.grad if is_dtensor(parameter_of(parameter)) else parameter.grad.flatten(1)
     if MOMENTUM not in state:
         state[MOMENTUM] = torch.zeros_like(gradient)
-    momentum, gradient = own_part(state[MOMENTUM]), own_part(gradient)
+    momentum, gradient = local_tensor(state[MOMENTUM]), local_tensor(gradient)
     if momentum.shape != gradient.shape:  # a convolution filter from a snapshot with different sharding
         whole = momentum if cut is None else cut.pieces(momentum.view(cut.shape))[cut.group.rank()]
         state[MOMENTUM] = momentum = whole.reshape(gradient.shape).clone()
@@ -162,7 +235,7 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
     results = dict[int, Tensor]()
     for index, matrix in enumerate(matrices):
         height, width = matrix.shape
-        if rows is not None and fits(height, width, rows):
+        if rows is not None and splits_into_blocks(height, width, rows):
             batches.setdefault(-rows, []).append(index)
         elif group.get("ns_form") == "gram":
             batches.setdefault(min(matrix.shape), []).append(index)

@@ -55,12 +55,12 @@ def is_dtensor(tensor: object) -> bool:
     return module is not None and isinstance(tensor, module.DTensor)
 
 
-def own_part(tensor: Any) -> Tensor:
+def local_tensor(tensor: Any) -> Tensor:
     """Return this rank's local tensor."""
     return tensor.to_local() if is_dtensor(tensor) else tensor
 
 
-def cut_of(parameter: Tensor) -> ShardLayout | None:
+def shard_layout(parameter: Tensor) -> ShardLayout | None:
     """Return the sharding of a parameter or its stand-in, or None if it is not sharded.
 
     Raises:

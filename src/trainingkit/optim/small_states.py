@@ -1,14 +1,23 @@
 """Store the states of any elementwise torch optimizer in 8 bits, which takes a quarter of the memory.
 
 A step processes each parameter in chunks. It decodes a chunk's states, runs the wrapped optimizer on them, and encodes
-them again, so only one chunk is in fp32 at a time.
+them again, so only one chunk is in fp32 at a time. With Numba, AdamW runs as one fused pass, which rounds differently.
+Numba must therefore be installed on all hosts or on none. On GPUs, AdamW rounds like that pass, with or without Triton.
 
-With Numba, AdamW runs as one fused pass, which rounds differently. Numba must therefore be installed on all hosts or on
-none. On GPUs, AdamW rounds like that pass, with or without Triton.
+States are encoded in blocks of 64 bytes with one bf16 scale, in the gradient codecs' `linear` format. To widen a
+block's dynamic range, signed values are stored as their square root and second moments as their fourth root. A block's
+largest values then have a relative error of at most 1.6% (3.2% for second moments), and values 100 times smaller 16%
+(10%). The cost is 8.25 bits per value.
+
+A state usually changes by less than one level per step, so with rounding to nearest it could grow but never decay.
+Rounding is therefore stochastic, and unbiased for the states themselves rather than their roots. The random numbers are
+equal on all ranks and after a resume. They are evenly spaced within a block, so that errors cancel, and start at a
+random offset in each step.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -17,9 +26,79 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from trainingkit.core.errors import ConfigError
+from trainingkit.kernels.choice import Kernel, pick
+from trainingkit.kernels.interface import RowPlan, new_flag
+from trainingkit.kernels.reference.adamw import (
+    BLOCK,
+    PER_BLOCK,
+    SCALE_BYTES,
+    ZERO,
+    encoded_bytes,
+    key_of,
+    phases,
+    write_roots,
+)
 from trainingkit.models.parameters import parameter_of
-from trainingkit.optim import adamw_bytes, adamw_gpu
-from trainingkit.optim.state_bytes import SQUARES, decode, encode, room
+from trainingkit.optim import fused_adamw
+
+__all__ = [
+    "BLOCK",
+    "PER_BLOCK",
+    "SCALE_BYTES",
+    "SQUARES",
+    "ZERO",
+    "decode_state",
+    "encode_state",
+    "encoded_bytes",
+    "key_of",
+    "phases",
+]
+
+SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
+"""torch's names for second-moment states."""
+
+
+def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:
+    """Encode [count] fp32 values into `code` [room(count)]. A block that contains NaN or Inf is written as zeros.
+
+    Args:
+        square: Whether the values are second moments, which are never negative.
+        step: Seeds the stochastic rounding. It must change every time the state is written.
+        start: The offset of the first value in its parameter, a multiple of `BLOCK`.
+    """
+    whole = len(values) // BLOCK * BLOCK
+    for first, stop in ((0, whole), (whole, len(values))):
+        if first < stop:
+            width = min(BLOCK, stop - first)
+            key = key_of(start + first, step, square=square)
+            part, part_code = values[first:stop].view(-1, width), code[encoded_bytes(first) : encoded_bytes(stop)]
+            roots = part.abs().sqrt_()
+            roots = roots.sqrt_() if square else roots
+            write_roots(roots, part, part_code.view(-1, SCALE_BYTES + width), square=square, key=key)
+
+
+def decode_state(code: Tensor, count: int, *, square: bool) -> Tensor:
+    """Decode the output of `encode_state` to fp32 values of shape [count]."""
+    plan, kernel = _kernel(count, str(code.device))
+    values = torch.empty(count, device=code.device)
+    kernel.decode_async(plan, code, values, 1.0, False, new_flag(code.device))
+    return values.square_().square_() if square else values.mul_(values.abs())
+
+
+@functools.lru_cache(4096)
+def _kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
+    plan = RowPlan(
+        selection="all",
+        width=count,
+        keep=count,
+        format="linear",
+        bits=8,
+        block=BLOCK,
+        block_bytes=BLOCK + SCALE_BYTES,
+        value_bytes=encoded_bytes(count),
+    )
+    return plan, pick("auto", plan, device)
+
 
 SMALLEST = 4096
 """Minimum parameter size for 8-bit states. Smaller parameters are sensitive to rounding and use little memory."""
@@ -72,13 +151,13 @@ class SmallStates(Optimizer):
                 stored, flat = self.state[parameter], parameter.detach().contiguous().view(-1)
                 assert parameter.grad is not None
                 gradient = parameter.grad.contiguous().view(-1)
-                if parameter.is_contiguous() and adamw_bytes.fits(self._inner, group, parameter, stored):
-                    compiled += adamw_bytes.pieces(group, flat, gradient, stored)
+                if parameter.is_contiguous() and fused_adamw.supports_cpu_step(self._inner, group, parameter, stored):
+                    compiled += fused_adamw.cpu_tasks(group, flat, gradient, stored)
                 else:
                     self._update_large(group, flat, gradient, stored)
                     if not parameter.is_contiguous():
                         parameter.copy_(flat.view(parameter.shape))
-        adamw_bytes.run(compiled)
+        fused_adamw.run_tasks(compiled)
         return loss
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -106,7 +185,7 @@ class SmallStates(Optimizer):
     def _update_large(self, group: Mapping[str, Any], flat: Tensor, gradient: Tensor, stored: dict[str, Any]) -> None:
         """Update flat tensors with a GPU kernel, or else in chunks."""
         # The first step creates the states here. A run that took more steps here keeps this path and its rounding.
-        if stored.get(ROUNDINGS, 0) <= 1 and adamw_gpu.try_step(self._inner, group, flat, gradient, stored):
+        if stored.get(ROUNDINGS, 0) <= 1 and fused_adamw.try_gpu_step(self._inner, group, flat, gradient, stored):
             return
         count, roundings = len(flat), stored.pop(ROUNDINGS, 0) + 1
         new: dict[str, Any] = {ROUNDINGS: roundings}
@@ -132,9 +211,11 @@ class SmallStates(Optimizer):
                 if start == 0:
                     own = stored.get(name)
                     is_encoded = isinstance(own, Tensor) and own.dtype == torch.uint8
-                    new[name] = own if is_encoded else torch.empty(room(count), dtype=torch.uint8, device=flat.device)
-                code = new[name][room(start) : room(stop)]
-                encode(value, code, square=name in SQUARES, step=roundings, start=start)
+                    new[name] = (
+                        own if is_encoded else torch.empty(encoded_bytes(count), dtype=torch.uint8, device=flat.device)
+                    )
+                code = new[name][encoded_bytes(start) : encoded_bytes(stop)]
+                encode_state(value, code, square=name in SQUARES, step=roundings, start=start)
         stored.update(new)
 
 
@@ -143,7 +224,7 @@ def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any
     if not isinstance(value, Tensor):
         return value
     if value.dtype == torch.uint8:
-        return decode(value[room(start) : room(stop)], stop - start, square=name in SQUARES)
+        return decode_state(value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SQUARES)
     return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
 
 

@@ -34,7 +34,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.optim import Optimizer
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.optim.state_bytes import SQUARES, decode, encode, room
+from trainingkit.optim.small_states import SQUARES, decode_state, encode_state, encoded_bytes
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.recovery import training_state
 from trainingkit.recovery.dtensors import dtensor_like, local_shard
@@ -166,7 +166,7 @@ def reshard_state(name: str, stored: Mapping[Region, Tensor], region: Region) ->
     values = torch.empty(region.shape)
     missing = values.numel()
     for source, code in stored.items():
-        decoded = decode(materialize(code), math.prod(source.shape), square=square).view(source.shape)
+        decoded = decode_state(materialize(code), math.prod(source.shape), square=square).view(source.shape)
         for here, there in region.overlaps(source):
             values[here] = decoded[there]
             missing -= values[here].numel()
@@ -178,8 +178,8 @@ def reshard_state(name: str, stored: Mapping[Region, Tensor], region: Region) ->
             expected=f"shards that cover {region}",
             next_step="Resume with the model that made the snapshot, or use the previous snapshot.",
         )
-    code = torch.empty(room(values.numel()), dtype=torch.uint8)
-    encode(values.view(-1), code, square=square)
+    code = torch.empty(encoded_bytes(values.numel()), dtype=torch.uint8)
+    encode_state(values.view(-1), code, square=square)
     return code
 
 
@@ -304,7 +304,7 @@ class ShardedState:
         if text := name.rpartition("/")[2].partition(SEPARATOR)[2]:
             return Region.parse(text)
         parameter = self._parameter(name)
-        return Region.whole(parameter.shape) if spec.shape == (room(parameter.numel()),) else None
+        return Region.whole(parameter.shape) if spec.shape == (encoded_bytes(parameter.numel()),) else None
 
     def _holds_tensor(self, name: str) -> bool:
         owner, _, leaf = name.rpartition(".")

@@ -12,7 +12,7 @@ from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
 from trainingkit.models.summary import describe_model
-from trainingkit.optim.hidden_matrices import hidden_matrices
+from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import (
     check_chain,
     check_side_paths,
@@ -28,7 +28,7 @@ from trainingkit.parallel.stage import Stage, has_router_loss
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
 from trainingkit.parallel.tensor import apply_parallel_plans
-from trainingkit.precision.by_measurement import hidden_linear_layers
+from trainingkit.precision.policies import hidden_linear_layers
 
 
 class Chunk(NamedTuple):

@@ -1,8 +1,12 @@
-"""Build a loop's `ComputePrecision` from the [precision] section and the capabilities of its devices."""
+"""Build a loop's `ComputePrecision` from the [precision] section and the capabilities of its devices.
+
+A run writes its per-layer formats to `precision.json`, from which another run can start.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,15 +15,55 @@ import torch
 from torch import nn
 
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import write_atomic
 from trainingkit.models.quantization import QuantizedLinear
-from trainingkit.precision.by_loss_rate import LossRatePolicy
-from trainingkit.precision.by_measurement import MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.precision.device_formats import FormatOption, available_formats, fp8_option
+from trainingkit.precision.matmuls import FORMATS, FormatOption, available_formats, fp8_option
 from trainingkit.precision.override import FormatOverride
-from trainingkit.precision.policy import MaxReduce
-from trainingkit.precision.policy_file import read_formats
+from trainingkit.precision.policies import LossRatePolicy, MaxReduce, MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.section import PrecisionSection
+
+POLICY_FILE_VERSION = 1
+
+
+def write_formats(path: Path, formats: Mapping[str, str]) -> None:
+    """Write the formats by layer name."""
+    write_atomic(
+        path, json.dumps({"version": POLICY_FILE_VERSION, "formats": dict(sorted(formats.items()))}, indent=1) + "\n"
+    )
+
+
+def read_formats(path: Path) -> dict[str, str]:
+    """Read the formats by layer name.
+
+    Raises:
+        ConfigError: If the file is missing or is not a policy file.
+    """
+    expected = "the precision.json of a run whose precision.compute was 'auto'"
+    try:
+        found = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else f"invalid JSON: {error}"
+        raise _policy_file_error(f"{path} ({reason})", expected) from error
+    if not isinstance(found, dict) or not isinstance(found.get("formats"), dict):
+        raise _policy_file_error(f"{path}, without formats", expected)
+    if found.get("version") != POLICY_FILE_VERSION:
+        raise _policy_file_error(f"{path} of version {found.get('version')!r}", f"version {POLICY_FILE_VERSION}")
+    wrong = next((f"{name} = {each!r}" for name, each in found["formats"].items() if each not in FORMATS), None)
+    if wrong is not None:
+        raise _policy_file_error(f"{path}, with {wrong}", "one of " + ", ".join(FORMATS))
+    return found["formats"]
+
+
+def _policy_file_error(found: str, expected: str) -> ConfigError:
+    return ConfigError(
+        "The precision policy file cannot be read.",
+        field="precision.policy",
+        found=found,
+        expected=expected,
+        next_step="Name a valid policy file, or remove the setting to measure the formats from scratch.",
+    )
+
 
 WITHOUT_BF16 = ["fp16", "fp32"]
 """The formats of GPUs such as the T4 and V100."""

@@ -1,12 +1,19 @@
-"""Low-precision implementations of a linear layer's matmuls: `output = x w^T`, `dx = g w` and `dw = g^T x`.
+"""Low-precision formats for a linear layer's matmuls, their implementations, and which of them a device offers.
+
+The matmuls are `output = x w^T`, `dx = g w` and `dw = g^T x`.
 
 - `Autocast` uses PyTorch's autocast, for fp16 and bf16.
 - `FakeQuantized` emulates a format on any device, to test its effect on a model. It gives no speedup.
 - `TorchaoFloat8` uses fp8 matmuls on GPUs that support them.
+
+fp8 is e4m3, with 4 exponent bits and 3 mantissa bits. Its range is 2^-9 to 448, so each tensor is scaled by a power of
+two to fit. All three operands use e4m3, as in DeepSeek-V3 (2024). The usual choice for gradients, e5m2, has one
+mantissa bit less, and a gradient with its own scale rarely needs the extra range.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -17,7 +24,64 @@ from torch import nn
 from torch.nn.functional import linear
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.precision.formats import Format, fake_quantize
+from trainingkit.device import gpu_name, gpu_supports
+
+
+@dataclass(frozen=True)
+class Format:
+    """A floating-point format.
+
+    Args:
+        bits: Bits per value.
+        scaled: Whether the format needs a per-tensor scale.
+    """
+
+    name: str
+    dtype: torch.dtype
+    bits: int
+    scaled: bool = False
+
+    def scale(self, largest: float) -> float:
+        """Return the largest power-of-two scale at which `largest` still fits the format."""
+        if not self.scaled or largest == 0.0:
+            return 1.0
+        if not math.isfinite(largest):
+            return 0.0  # as on a GPU, NaN or Inf spoils the whole tensor and the step is skipped
+        mantissa, exponent = math.frexp(largest)
+        top, highest = math.frexp(torch.finfo(self.dtype).max)
+        return math.ldexp(1.0, min(126, highest - exponent - (mantissa > top)))
+
+
+FORMATS = {
+    each.name: each
+    for each in (
+        Format("fp8", torch.float8_e4m3fn, 8, scaled=True),
+        Format("fp16", torch.float16, 16),
+        Format("bf16", torch.bfloat16, 16),
+        Format("fp32", torch.float32, 32),
+    )
+}
+
+
+def fake_quantize(values: torch.Tensor, scale: float | torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """Round `values * scale` to `dtype` and return the result in fp32.
+
+    Ties round to even, as in a cast. Overflow gives Inf in fp16 and bf16, and saturates in fp8.
+    """
+    scaled = values.float() * scale
+    if dtype == torch.float32:
+        return scaled
+    if dtype.itemsize > 1:
+        return scaled.to(dtype).float()
+    info = torch.finfo(dtype)
+    fraction = round(-math.log2(info.eps))
+    least = math.frexp(info.tiny)[1] - 1 + 127
+    scaled.clamp_(-info.max, info.max)
+    # Adding and subtracting a suitably large number rounds away the unwanted mantissa bits.
+    offset = scaled.view(torch.int32).bitwise_and(0x7F800000).clamp_(min=least << 23)
+    offset = offset.add_((23 - fraction << 23) + (1 << 22)).view(torch.float32)
+    return scaled.add_(offset).sub_(offset)
+
 
 MAX_GRAPHS = 128
 LinearFn = Callable[[nn.Module, torch.Tensor], torch.Tensor]
@@ -183,3 +247,66 @@ class TorchaoFloat8:
         float8_layer.weight, float8_layer.bias = layer.weight, layer.bias
         with shared_graph_limit():
             return float8_layer(x)
+
+
+@dataclass(frozen=True)
+class FormatOption:
+    """A format that layers can use, with its implementation.
+
+    Args:
+        product: The implementation of a linear layer, or None to follow the surrounding autocast context.
+        is_faster: Returns whether the format speeds up a given layer.
+    """
+
+    format: str
+    product: LinearFn | None = None
+    is_faster: Callable[[nn.Linear], bool] = lambda _: True
+
+
+def available_formats(device: torch.device, usual: str, *, emulate: bool, fp8: bool = False) -> list[FormatOption]:
+    """Return the formats available to layers, cheapest first.
+
+    Args:
+        usual: The model's default format, in which all layers start.
+        emulate: Whether to offer unsupported formats through fake quantization.
+        fp8: Whether the user enabled fp8.
+
+    Raises:
+        ConfigError: If fp8 is enabled and torchao is not installed.
+    """
+    found = [FormatOption(usual)] if usual == "fp32" else [FormatOption(usual), FormatOption("fp32")]
+    if emulate:
+        missing = [name for name in FORMATS if name not in ("fp16", "fp32", usual)]
+        return [*(FormatOption(name, FakeQuantized(FORMATS[name])) for name in missing), *found]
+    if device.type != "cuda":
+        return found
+    if fp8 and usual == "bf16" and gpu_supports(device, torch.float8_e4m3fn):
+        return [FormatOption("fp8", TorchaoFloat8(), is_faster_in_float8), *found]
+    if usual == "fp32" and gpu_supports(device, torch.float16):
+        return [FormatOption("fp16", Autocast(device.type, torch.float16)), *found]
+    return found
+
+
+def fp8_option(device: torch.device, *, emulate: bool) -> FormatOption:
+    """Return the implementation for `compute = "fp8"`.
+
+    Raises:
+        ConfigError: If the device does not support fp8.
+    """
+    if emulate:
+        return FormatOption("fp8", FakeQuantized(FORMATS["fp8"]))
+    check_fp8(device)
+    return FormatOption("fp8", TorchaoFloat8(), fits_float8)
+
+
+def check_fp8(device: torch.device) -> None:
+    """Raise ConfigError if the device does not support fp8 matmuls."""
+    if gpu_supports(device, torch.float8_e4m3fn):
+        return
+    raise ConfigError(
+        "This device does not support fp8 matmuls.",
+        field="precision.compute",
+        found="'fp8'" + (f" on {gpu_name(device)}" if device.type == "cuda" else " on a CPU"),
+        expected="a GPU with fp8, such as an H100 or an L4",
+        next_step="Use 'auto' or 'bf16'. To test the effect of fp8 on a model, add precision.emulate = true.",
+    )

@@ -26,7 +26,7 @@ import torch
 from torch import nn
 
 from trainingkit.models.quantization import QuantizedLinear
-from trainingkit.precision.formats import Format, fake_quantize
+from trainingkit.precision.matmuls import Format, fake_quantize
 
 SAMPLE = 64
 

@@ -19,7 +19,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.core.plainsum import plain_sum
-from trainingkit.kernels.reference.draws import draws
+from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.models.parameters import mark_proxy, parameter_of
 
 CHUNK = 1 << 24
@@ -184,7 +184,7 @@ def round_stochastically(values: torch.Tensor, key: int) -> torch.Tensor:
         key: Seed of the random bits.
     """
     bits = values.contiguous().view(torch.int32)
-    noise = draws(bits.numel(), key, bits.device).view(bits.shape)
+    noise = random_bits(bits.numel(), key, bits.device).view(bits.shape)
     sums = noise.bitwise_and_((1 << HALF_BITS) - 1).add_(bits)
     return sums.bitwise_and_(-1 << HALF_BITS).view(torch.float32).bfloat16()
 

@@ -25,7 +25,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.exchange.timing import WireMeter
 from trainingkit.kernels.moments import warm as warm_moments
-from trainingkit.kernels.notices import warn_once
+from trainingkit.kernels.self_check import warn_once
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
 from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH, Controller

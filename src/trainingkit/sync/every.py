@@ -15,9 +15,9 @@ from typing import Any, Self
 from pydantic import Field, model_validator
 
 from trainingkit.codec import Spec, parse
-from trainingkit.codec.grammar import bind, split_part
 from trainingkit.codec.selections import SELECTIONS
 from trainingkit.codec.size import is_low_rank
+from trainingkit.codec.spec import bind_arguments, split_part
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import Registry
@@ -91,7 +91,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     head, _, rest = text.partition("|")
     name, arguments = split_part(head, field=field)
     assert name == NAME, "callers ask `takes_local_steps` first"
-    values = bind(Every, arguments, field=f"{field}.{NAME}")
+    values = bind_arguments(Every, arguments, field=f"{field}.{NAME}")
     every = check(Every, {key: _parse_boolean(value) for key, value in values.items()}, field=f"{field}.{NAME}")
     if every.exchange != AUTO:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import parse
-from trainingkit.codec.flags import split_flags
+from trainingkit.codec.spec import split_flags
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section

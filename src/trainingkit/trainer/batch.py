@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from trainingkit.device import transfers
+from trainingkit.device import streams
 
 IGNORED = -100
 """The label that cross-entropy skips, by PyTorch's and transformers' convention."""
@@ -31,7 +31,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
     if isinstance(batch, torch.Tensor):
         if device.type == "cuda" and batch.is_pinned():
             return batch.to(device, non_blocking=True)
-        return transfers.to_device(batch, device)
+        return streams.to_device(batch, device)
     has_to = callable(getattr(batch, "to", None))
     if isinstance(batch, (dict, UserDict)) or (isinstance(batch, Mapping) and not has_to):
         return _mapping_to_device(batch, device)

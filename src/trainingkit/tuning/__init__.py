@@ -6,8 +6,8 @@
 The caller supplies the candidates, so this package does not depend on what they compute.
 """
 
+from trainingkit.tuning.cache import ChoiceCache, users_cache
 from trainingkit.tuning.choice import Choice, Winner
-from trainingkit.tuning.choice_cache import ChoiceCache, users_cache
 from trainingkit.tuning.tuner import Tuner
 
 __all__ = ["Choice", "ChoiceCache", "Tuner", "Winner", "users_cache"]

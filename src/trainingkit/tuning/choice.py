@@ -1,12 +1,96 @@
-"""Describe a choice between implementations of one computation, and its result."""
+"""Choose between implementations of one computation: reject those that differ from a reference, and time the rest.
+
+Candidates are timed in interleaved trials, so that background load affects them equally.
+
+A tensor's error is relative to its norm, or to 1% of the total norm if that is larger. Without this floor, a gradient
+that consists only of rounding noise would fail the comparison.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
+from statistics import median
 from typing import Any
 
-from trainingkit.tuning.turns import BUDGET_S, MIN_GAIN
+import torch
+from torch.utils._pytree import tree_flatten
+
+from trainingkit.core.logging import LOG
+from trainingkit.device import synchronize
+
+MIN_ROUNDS, MAX_ROUNDS = 5, 20
+BUDGET_S = 0.5
+"""No further round starts after this time, once `MIN_ROUNDS` are done."""
+MIN_TRIAL_S = 1e-3
+"""Minimum duration of a trial. Shorter calls are repeated."""
+DROP_RATIO = 2.0
+"""A candidate is dropped if its best of `SCREENING_TRIALS` trials is this many times slower than the fastest."""
+SCREENING_TRIALS = 3
+MIN_GAIN = 0.03
+"""Minimum relative speedup for replacing the default candidate."""
+
+
+def time_interleaved(
+    candidates: Mapping[str, Callable[[], Any]], *, wait: Callable[[], object], budget_s: float = BUDGET_S
+) -> dict[str, list[float]]:
+    """Return each candidate's seconds per call in every trial. The candidates must be warmed up.
+
+    Args:
+        wait: Synchronizes with the device.
+    """
+
+    def run_trial(name: str, calls: int) -> float:
+        begin = time.perf_counter()
+        for _ in range(calls):
+            candidates[name]()
+        wait()
+        return (time.perf_counter() - begin) / calls
+
+    wait()
+    first: dict[str, list[float]] = {name: [] for name in candidates}
+    for _ in range(SCREENING_TRIALS):
+        for name in candidates:
+            first[name].append(run_trial(name, 1))
+    quickest = min(min(seconds) for seconds in first.values())
+    contenders = [name for name in candidates if min(first[name]) <= DROP_RATIO * quickest]
+    if len(contenders) < 2:
+        return first
+    calls = max(1, round(MIN_TRIAL_S / max(quickest, 1e-9)))
+    seconds: dict[str, list[float]] = {name: [] if name in contenders else first[name] for name in candidates}
+    end_s = time.perf_counter() + budget_s
+    for number in range(MAX_ROUNDS):
+        if number >= MIN_ROUNDS and time.perf_counter() > end_s:
+            break
+        shift = number % len(contenders)  # rotate the starting candidate
+        for name in (*contenders[shift:], *contenders[:shift]):
+            seconds[name].append(run_trial(name, calls))
+    return seconds
+
+
+def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str, min_gain: float = MIN_GAIN) -> str:
+    """Return the fastest candidate that beats `usual` by `min_gain` in 75% of the rounds, otherwise `usual`."""
+    ranking = sorted(seconds, key=lambda name: median(seconds[name]))
+    if usual not in seconds:
+        return ranking[0]
+    return next(
+        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual], min_gain)),
+        usual,
+    )
+
+
+def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: float) -> bool:
+    ratios = sorted(before / now for now, before in zip(own, usual, strict=False))
+    return ratios[len(ratios) // 4] > 1.0 + min_gain
+
+
+def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:
+    """Return the median speedup of `taken` over `other` across their common rounds."""
+    return median(before / now for now, before in zip(seconds[taken], seconds[other], strict=False))
+
 
 Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
@@ -81,3 +165,93 @@ class Winner:
             measured_s=float(table["measured_s"]),
             refused=refused,
         )
+
+
+NORM_FLOOR_FRACTION = 0.01
+
+
+def max_relative_error(found: Any, reference: Any) -> float:
+    """Return the largest relative error of a tensor in `found` against `reference`, or 0 if they are bitwise equal.
+
+    The error is infinite if the structures differ, or if only one of two values is finite.
+    """
+    (values, structure), (expected, expected_structure) = tree_flatten(found), tree_flatten(reference)
+    if structure != expected_structure:
+        return math.inf
+    floats = [each.double().norm().item() for each in expected if _is_float(each)]
+    min_norm = NORM_FLOOR_FRACTION * math.hypot(*floats)
+    return max((_relative_error(*pair, min_norm) for pair in zip(values, expected, strict=True)), default=0.0)
+
+
+def _is_float(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.is_floating_point()
+
+
+def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
+    if not (isinstance(value, torch.Tensor) and isinstance(expected_value, torch.Tensor)):
+        return 0.0 if type(value) is type(expected_value) and value == expected_value else math.inf
+    value, expected_value = value.detach().cpu(), expected_value.detach().cpu()
+    if value.shape != expected_value.shape or value.dtype != expected_value.dtype:
+        return math.inf
+    if torch.equal(_bits(value), _bits(expected_value)):
+        return 0.0
+    if not expected_value.is_floating_point():
+        return math.inf
+    distance = (value.double() - expected_value.double()).norm().item()
+    norm = max(expected_value.double().norm().item(), min_norm)
+    if not math.isfinite(distance):
+        return math.inf
+    return max(distance / norm, math.ulp(0.0)) if norm else math.inf
+
+
+def _bits(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.contiguous().reshape(-1).view(torch.uint8)
+
+
+def measure(choice: Choice) -> Winner | None:
+    """Return the winner, or None if no candidate produces the correct result."""
+    begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
+    refused, first = _check_candidates(choice, wait)
+    valid = {name: choice.candidates[name] for name in first}
+    for name, reason in refused.items():
+        LOG.warning("%s: %s is not used because %s", choice.name, name, reason)
+    if not valid:
+        return None
+    seconds = {name: [first[name]] for name in valid}
+    if len(valid) > 1:
+        seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s)
+    taken = select_fastest(seconds, choice.usual, choice.min_gain)
+    others = sorted(seconds.keys() - {taken}, key=lambda name: median(seconds[name]))
+    baseline = choice.usual if choice.usual in others else next(iter(others), "")
+    return Winner(
+        choice.name,
+        taken,
+        instead_of=baseline,
+        speedup=speedup(seconds, taken, baseline) if baseline else 1.0,
+        seconds=median(seconds[taken]),
+        first_s=first[taken],
+        measured_s=time.perf_counter() - begin,
+        refused=refused,
+    )
+
+
+def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[str, str], dict[str, float]]:
+    """Run each candidate once. Return the reasons for the rejected ones, and the durations of the others."""
+    expected = (choice.reference or choice.candidates[choice.usual])()
+    refused: dict[str, str] = {}
+    first: dict[str, float] = {}
+    for name, candidate in choice.candidates.items():
+        begin = time.perf_counter()
+        try:
+            output = candidate()
+            wait()
+        except Exception as error:  # compilers and drivers can raise any exception type
+            refused[name] = f"it raised {type(error).__name__}: {error}".splitlines()[0]
+            continue
+        seconds, relative_error = time.perf_counter() - begin, max_relative_error(output, expected)
+        del output  # free these gradients before the next candidate runs
+        if relative_error > choice.tolerance:
+            refused[name] = f"its result differs from the reference by a relative error of {relative_error:.2g}"
+        else:
+            first[name] = seconds
+    return refused, first

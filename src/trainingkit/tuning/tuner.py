@@ -7,10 +7,8 @@ from collections.abc import Callable
 
 import torch
 
-from trainingkit.tuning.choice import Choice, Winner
-from trainingkit.tuning.choice_cache import ChoiceCache
-from trainingkit.tuning.measuring import measure
-from trainingkit.tuning.surroundings import describe_environment
+from trainingkit.tuning.cache import ChoiceCache, describe_environment
+from trainingkit.tuning.choice import Choice, Winner, measure
 
 
 class Tuner:

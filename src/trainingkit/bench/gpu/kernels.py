@@ -11,9 +11,9 @@ from trainingkit.bench import triton_codec
 from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import Workload
 from trainingkit.cluster.devices import try_device
-from trainingkit.codec.device_check import check_kernels
+from trainingkit.codec.kernel_checks import check_kernels
 from trainingkit.device import compute_capability, find_cuda, gpu_name, total_bytes
-from trainingkit.tuning.surroundings import gpu_driver_version
+from trainingkit.tuning.cache import gpu_driver_version
 
 
 def check_devices() -> CheckResult:

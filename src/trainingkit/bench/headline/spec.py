@@ -9,7 +9,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from trainingkit.cluster.machine import has_fast_bf16
-from trainingkit.codec.flags import split_flags
+from trainingkit.codec.spec import split_flags
 from trainingkit.config.local_settings import as_overrides, flatten
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import toml

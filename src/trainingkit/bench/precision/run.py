@@ -14,7 +14,7 @@ from trainingkit.bench.stats import Interval, figure_interval, median_interval
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.status import Pace, Show, Status, ignore
 from trainingkit.launch.jobfolder import job_folder
-from trainingkit.precision.by_measurement import EVERY
+from trainingkit.precision.policies import EVERY
 
 WORKER = "trainingkit.bench.precision.worker"
 EXACT = "the same each time"

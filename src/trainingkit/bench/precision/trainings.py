@@ -16,8 +16,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.precision.spec import Pair
 from trainingkit.precision.build import build_compute
-from trainingkit.precision.by_measurement import hidden_linear_layers
 from trainingkit.precision.compute import ComputePrecision, choose_compute
+from trainingkit.precision.policies import hidden_linear_layers
 from trainingkit.precision.section import PrecisionSection
 
 CPU = torch.device("cpu")

@@ -16,14 +16,11 @@ import torch
 from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.paired import order
 from trainingkit.bench.precision.trainings import CPU, Training
-from trainingkit.precision.by_measurement import MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.precision.device_formats import FormatOption
-from trainingkit.precision.formats import FORMATS
-from trainingkit.precision.matmuls import FakeQuantized
+from trainingkit.precision.matmuls import FORMATS, FakeQuantized, FormatOption
 from trainingkit.precision.operands import LayerCall, OperandSamples
 from trainingkit.precision.override import FormatOverride
-from trainingkit.precision.rules import FormatChange
+from trainingkit.precision.policies import FormatChange, MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.section import PrecisionSection
 
 PLAIN, WATCHED, SAMPLED = "plain", "watched", "sampled"

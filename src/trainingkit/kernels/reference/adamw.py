@@ -1,4 +1,7 @@
-"""AdamW on 8-bit states in tensor operations, each of which rounds once, so that all devices give the same bits."""
+"""The blocks of 8-bit optimizer states, their stochastic rounding, and AdamW on them.
+
+Each tensor operation rounds once, so that all devices give the same bits. `optim.small_states` explains the format.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,78 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
+from trainingkit.kernels.reference.bits import random_bits
+from trainingkit.kernels.reference.formats import bf16_from_bytes, bf16_scale, inverse_of
 from trainingkit.kernels.reference.moment import roots_of
-from trainingkit.kernels.reference.state_blocks import BLOCK, SCALE_BYTES, key_of, read_roots, room, write_roots
+
+BLOCK = 64
+SCALE_BYTES = 2
+LEVELS, ZERO = 127, 128
+APART = 0xC13FA9A9
+"""Offset between the random draws of adjacent elements, in units of 2**-32. It spreads any number of draws evenly."""
+PER_BLOCK, PER_STEP, OF_SQUARES = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D
+"""Constants that make the random keys differ by block, step and kind of state."""
+
+
+def encoded_bytes(count: int) -> int:
+    """Return the encoded size in bytes of this many values."""
+    return count + SCALE_BYTES * -(-count // BLOCK)
+
+
+def key_of(place: int, step: int, *, square: bool) -> int:
+    """Return the 32-bit random key of the block at offset `place` in a parameter."""
+    return (place // BLOCK * PER_BLOCK + step * PER_STEP + square * OF_SQUARES) % 2**32
+
+
+def phases(device: torch.device | str = "cpu") -> Tensor:
+    """Return the offset of each element's random draw from the first in its block, as fp32 [BLOCK]."""
+    return _to_fraction(torch.arange(BLOCK, device=device) * APART)
+
+
+def read_roots(code: Tensor) -> Tensor:
+    """Dequantize [blocks, SCALE_BYTES + n] bytes to the signed roots that they store, as fp32 [blocks, n]."""
+    return code[:, SCALE_BYTES:].float().sub_(ZERO).mul_(bf16_from_bytes(code[None, :, :SCALE_BYTES])[0])
+
+
+def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key: int) -> None:
+    """Quantize [blocks, n] roots to [blocks, SCALE_BYTES + n] bytes with stochastic rounding.
+
+    Args:
+        sizes: Square roots of the magnitudes, or fourth roots if `square`. Overwritten.
+        signs: Values whose signs are stored with the roots.
+        key: The random key of the first block.
+    """
+    thresholds = _rounding_draws(len(sizes), sizes.shape[1], key, sizes.device)
+    top = sizes.amax(-1, keepdim=True)
+    scale = torch.where(top.isfinite(), bf16_scale(top, LEVELS), 0.0)
+    sizes.mul_(inverse_of(scale)).nan_to_num_(0.0)
+    low = sizes.floor()
+    power, low_power = sizes * sizes, low * low
+    if square:
+        gap = ((4 * low + 6) * low + 4) * low + 1
+        power, low_power = power * power, low_power * low_power
+    else:
+        gap = low + low + 1
+    levels = low.add_(thresholds.mul_(gap) < power.sub_(low_power)).clamp_(max=LEVELS)
+    code[:, SCALE_BYTES:] = levels.copysign_(signs).add_(ZERO)
+    bits = scale.view(torch.int32)
+    code[:, :1], code[:, 1:SCALE_BYTES] = bits >> 16 & 0xFF, bits >> 24
+
+
+def _rounding_draws(blocks: int, width: int, key: int, device: torch.device) -> Tensor:
+    """Return random draws in [0, 1) of shape [blocks, width].
+
+    Args:
+        key: The random key of the first block.
+    """
+    offsets = _to_fraction(random_bits(blocks, key, device, apart=PER_BLOCK))
+    return (offsets[:, None] + phases(device)[:width]).frac_()
+
+
+def _to_fraction(numbers: Tensor) -> Tensor:
+    """Map the low 32 bits of integers to fractions of 2**32."""
+    return (numbers >> 8 & 0xFFFFFF).float() * 2.0**-24
+
 
 CHUNK = 1 << 22
 """Elements updated at a time, a multiple of the block size. Each needs about 60 temporary bytes."""
@@ -22,7 +95,9 @@ def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scala
     for start, stop in pairwise(cuts):
         width = min(BLOCK, stop - start)
         weights, gradients = (each[start:stop].view(-1, width) for each in (weight, gradient))
-        means, squares = (each[room(start) : room(stop)].view(-1, SCALE_BYTES + width) for each in (mean, square))
+        means, squares = (
+            each[encoded_bytes(start) : encoded_bytes(stop)].view(-1, SCALE_BYTES + width) for each in (mean, square)
+        )
         first, root = _update_weights(weights, gradients.float(), read_roots(means), read_roots(squares), scalars)
         write_roots(roots_of(first.abs()), first, means, square=False, key=key_of(start, step, square=False))
         write_roots(roots_of(root), root, squares, square=True, key=key_of(start, step, square=True))

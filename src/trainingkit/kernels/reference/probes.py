@@ -8,14 +8,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from trainingkit.kernels.flags import new_flag
-from trainingkit.kernels.reference.state_blocks import room
-from trainingkit.kernels.rowplan import RowPlan
+from trainingkit.kernels.interface import RowPlan, new_flag
+from trainingkit.kernels.reference.adamw import encoded_bytes
 
 if TYPE_CHECKING:
     from trainingkit.kernels.adamw import AdamWKernel, Coefficients
-    from trainingkit.kernels.kernel import Kernel
-    from trainingkit.kernels.moments.base import MomentKernel
+    from trainingkit.kernels.choice import Kernel
+    from trainingkit.kernels.moments import MomentKernel
 
 ROWS = 2
 ELEMENTS = 4 * 1024 + 80
@@ -56,7 +55,7 @@ def probe_moments(kernel: type[MomentKernel], device: str) -> dict[str, Tensor]:
 
 def probe_adamw(scalars: Coefficients, kernel: type[AdamWKernel], device: str) -> dict[str, Tensor]:
     """Take two steps on fp32 weights, and two on bf16 weights."""
-    mean, square = (torch.zeros(room(ELEMENTS), dtype=torch.uint8, device=device) for _ in range(2))
+    mean, square = (torch.zeros(encoded_bytes(ELEMENTS), dtype=torch.uint8, device=device) for _ in range(2))
     fp32 = _gradient(ELEMENTS, 0, device)
     bf16 = fp32.bfloat16()
     for step, weight in enumerate((fp32, fp32, bf16, bf16), start=1):

@@ -17,7 +17,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.records import EvalRecord, EventRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.kernels.notices import take_notices
+from trainingkit.kernels.self_check import take_notices
 from trainingkit.recovery import layout, manifest
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
 

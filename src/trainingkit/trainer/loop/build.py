@@ -18,7 +18,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import StartRecord
 from trainingkit.device import device_clock
-from trainingkit.optim import muon_form
+from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import ParallelModel
@@ -256,7 +256,7 @@ def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, event
     if not isinstance(optimizer, MuonAdamW):
         return
     with detect_lost_peers():
-        native = all_gather_json(muon_form.has_native_bf16(session.device), session.control_group)
+        native = all_gather_json(muon_adamw.has_native_bf16(session.device), session.control_group)
     if all(native):
         form, reason = "iterated", "all devices support bf16 natively"
     else:

@@ -10,9 +10,9 @@ from torch import nn
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import is_gpu
+from trainingkit.precision.build import write_formats
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.precision.policy_file import write_formats
-from trainingkit.precision.rules import FormatChange
+from trainingkit.precision.policies import FormatChange
 from trainingkit.sync.auto.levels import (
     FormatChoice,
     LevelChange,

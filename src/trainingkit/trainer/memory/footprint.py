@@ -18,8 +18,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers
-from trainingkit.optim.small_states import SMALLEST
-from trainingkit.optim.state_bytes import room
+from trainingkit.optim.small_states import SMALLEST, encoded_bytes
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
@@ -198,7 +197,7 @@ class _FootprintCounter:
         sizes = {}
         for name, count in self._trainable.items():
             parameter = self._parameters[name]
-            each = room(count) if small and parameter.numel() >= SMALLEST else 4 * count
+            each = encoded_bytes(count) if small and parameter.numel() >= SMALLEST else 4 * count
             sizes[name] = moments.get(parameter, 0) * each
         return sizes
 

@@ -36,7 +36,7 @@ from trainingkit.core.logging import capture_output, to_file
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_seconds
 from trainingkit.device import is_gpu
-from trainingkit.device.determinism import deterministic_algorithms, prepare_deterministic_matmuls
+from trainingkit.device.gpus import deterministic_algorithms, prepare_deterministic_matmuls
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
 from trainingkit.recovery.journal import slots

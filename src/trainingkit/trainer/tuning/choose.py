@@ -31,8 +31,8 @@ from trainingkit.sync.transport import first_rank_first
 from trainingkit.trainer.session.session import Session, print_notice
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
-from trainingkit.tuning.measuring import measure
-from trainingkit.tuning.surroundings import describe_environment
+from trainingkit.tuning.cache import describe_environment
+from trainingkit.tuning.choice import measure
 
 
 class RunChoice(Protocol):

@@ -17,7 +17,7 @@ from trainingkit.config.rules import NO_COMPILE, Feature
 from trainingkit.models.forward_wrappers import Forward, Slot, original_forward, unwrap_forward, wrap_forward
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.precision.device_formats import available_formats
+from trainingkit.precision.matmuls import available_formats
 from trainingkit.trainer.session.session import Session
 
 

@@ -1,0 +1,102 @@
+"""The interface and registry of codec kernels. This module does not import torch.
+
+A kernel takes a codec's settings as plain numbers, in a `RowPlan`. Its asynchronous methods report errors through a
+flag that stays on the device, so that the host need not wait for them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+
+@dataclass(frozen=True)
+class RowPlan:
+    """The message layout for rows of `width` values: packed indices, if any, followed by the encoded values.
+
+    Args:
+        selection: The selection's name, for example "topk".
+        width: Values per row.
+        keep: Values sent per row.
+        format: The number format's name, for example "linear".
+        bits: Bits per encoded value.
+        block: The number of values that share a scale, or 1 for formats without scales.
+        block_bytes: The encoded size of one full block.
+        value_bytes: The encoded size of `keep` values.
+        packing: The index packing's name, or "" if no indices are sent.
+        index_bits: Fixed-width bits per index, or 0 if no indices are sent.
+        index_bytes: The packed size of `keep` indices.
+    """
+
+    selection: str
+    width: int
+    keep: int
+    format: str
+    bits: int
+    block: int
+    block_bytes: int
+    value_bytes: int
+    packing: str = ""
+    index_bits: int = 0
+    index_bytes: int = 0
+
+    @property
+    def row_bytes(self) -> int:
+        """Bytes of one row of the message."""
+        return self.index_bytes + self.value_bytes
+
+    def with_blocks(self, blocks: int) -> RowPlan:
+        """Return the plan for a row of this many whole blocks. The codec must send no indices."""
+        assert not self.packing
+        return replace(self, width=blocks * self.block, keep=blocks * self.block, value_bytes=blocks * self.block_bytes)
+
+    def describe(self) -> str:
+        """Name the codec in a message to the user."""
+        values = f"int{self.bits}" if self.format == "linear" else self.format
+        values += f"(block={self.block})" if self.block > 1 else ""
+        return f"{self.selection}({self.keep} of {self.width})|{values}|{self.packing}" if self.packing else values
+
+
+def new_flag(device: torch.device | str) -> Tensor:
+    """Create a zeroed [1] int32 flag. Kernels set it to 1 and never clear it, so many calls can share one."""
+    import torch
+
+    return torch.zeros(1, dtype=torch.int32, device=device)
+
+
+class AsyncKernel:
+    """Base class that derives a kernel's blocking `encode` and `decode` from its asynchronous methods."""
+
+    @staticmethod
+    def encode_async(
+        plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
+    ) -> None:
+        """See `Kernel.encode_async`."""
+        raise NotImplementedError
+
+    @staticmethod
+    def decode_async(
+        plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor
+    ) -> None:
+        """See `Kernel.decode_async`."""
+        raise NotImplementedError
+
+    @classmethod
+    def encode(
+        cls, plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None
+    ) -> bool:
+        """See `Kernel.encode`."""
+        flag = new_flag(x.device)
+        cls.encode_async(plan, x, residual, message, new_residual, flag)
+        return not flag.item()
+
+    @classmethod
+    def decode(cls, plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
+        """See `Kernel.decode`."""
+        flag = new_flag(out.device)
+        cls.decode_async(plan, message, out, weight, accumulate, flag)
+        return not flag.item()

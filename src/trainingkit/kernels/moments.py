@@ -1,0 +1,210 @@
+"""Kernels that update the second moment for normalized codecs. All implementations match bitwise."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+from trainingkit.core.registry import Registry
+from trainingkit.kernels import triton_support
+from trainingkit.kernels.self_check import SelfCheck, device_name
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+__all__ = ["MOMENT_KERNELS", "MomentKernel", "fastest", "warm"]
+
+
+class MomentKernel(Protocol):
+    """Updates one parameter's second moment. All tensors are flat, contiguous fp32 on one device.
+
+    Kernels use only operations that IEEE 754 rounds uniquely, and sum in a fixed order. Results therefore do not depend
+    on the kernel, the device or the thread count.
+
+    Attributes:
+        speed: Approximate relative speed on a CPU. The fastest available kernel is used.
+    """
+
+    speed: int
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return the reason why this kernel cannot run on this machine, or None."""
+        ...
+
+    @staticmethod
+    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+        """Overwrite `mean` with the next second moment, `(mean**2 - square) * share + square`.
+
+        Args:
+            mean: The mean gradient.
+            square: The previous second moment, not modified.
+            share: The weight of the new value, rounded to fp32.
+
+        Returns:
+            The fp32 sum of the result's square roots. Each zero-padded tile of 1024 is summed by repeatedly adding its
+            upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
+            first.
+                upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
+                first.
+        """
+        ...
+
+    @staticmethod
+    def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
+        """Like `follow`, but return the sum as a zero-dimensional tensor without synchronizing with the host."""
+        ...
+
+    @staticmethod
+    def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
+        """Set `unit` to `max(sqrt(square), floor)`, and multiply one or two residuals by old unit / new unit.
+
+        `floor` must be positive, and is rounded to fp32. `square` is not modified.
+        """
+        ...
+
+
+MOMENT_KERNELS: Registry[type[MomentKernel]] = Registry("moment kernel", "trainingkit.kernels.moments")
+
+
+@functools.cache
+def fastest(device: torch.device | str = "cpu") -> type[MomentKernel]:
+    """Return the fastest available kernel. On a GPU, the first call compares it with the reference."""
+    if str(device).startswith("cuda"):
+        return moments_check(device_name(device)).require()
+    kernels = sorted((MOMENT_KERNELS.get(name) for name in MOMENT_KERNELS.names()), key=lambda kernel: -kernel.speed)
+    return next(kernel for kernel in kernels if kernel.missing() is None)
+
+
+@functools.cache
+def moments_check(device: str) -> SelfCheck[type[MomentKernel]]:
+    """Return the check that selects the kernel for a GPU, such as "cuda:0"."""
+    from trainingkit.kernels.reference.probes import probe_moments
+
+    kernels = {name: MOMENT_KERNELS.get(name) for name in ("triton", "torch")}
+    return SelfCheck("the second moment", kernels, probe_moments, device)
+
+
+def warm(device: torch.device | str = "cpu") -> None:
+    """Compile the fastest kernel by running it once on zeros. As with codecs, rank 0 goes first."""
+    import torch
+
+    kernel, zeros = fastest(device), torch.zeros(16, dtype=torch.float32, device=device)
+    kernel.follow(zeros, torch.zeros_like(zeros), 1.0)
+    kernel.settle(zeros, 1.0, torch.ones_like(zeros), (torch.zeros_like(zeros),))
+
+
+@MOMENT_KERNELS.register("torch")
+class TorchMoments:
+    """The reference implementation of `MomentKernel`."""
+
+    speed = 1
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return None, because this kernel is always available."""
+        return None
+
+    @staticmethod
+    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+        """See `MomentKernel.follow`."""
+        return float(TorchMoments.follow_async(mean, square, share))
+
+    @staticmethod
+    def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
+        """See `MomentKernel.follow_async`."""
+        from trainingkit.kernels.reference.moment import sum_of_roots_async
+
+        mean.mul_(mean).sub_(square).mul_(share).add_(square)
+        return sum_of_roots_async(mean)
+
+    @staticmethod
+    def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
+        """See `MomentKernel.settle`."""
+        from trainingkit.kernels.reference.moment import roots_of
+
+        following = roots_of(square).clamp_min_(floor)
+        unit.div_(following)
+        for residual in residuals:
+            residual.mul_(unit)
+        unit.copy_(following)
+
+
+@MOMENT_KERNELS.register("numba")
+class NumbaMoments:
+    """The Numba implementation of `MomentKernel`."""
+
+    speed = 10
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return the reason why this kernel cannot run here, or None."""
+        return None if importlib.util.find_spec("numba") else "numba is not installed"
+
+    @staticmethod
+    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+        """See `MomentKernel.follow`."""
+        import numpy as np
+
+        from trainingkit.kernels.numba.moment import TILE
+
+        if not mean.numel():
+            return 0.0
+        roots, sums = np.empty(TILE, np.float32), np.empty(-(-mean.numel() // TILE), np.float32)
+        return float(_compiled("follow")(mean.numpy(), square.numpy(), np.float32(share), roots, sums))
+
+    @staticmethod
+    def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
+        """See `MomentKernel.follow_async`."""
+        return mean.new_tensor(NumbaMoments.follow(mean, square, share))
+
+    @staticmethod
+    def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
+        """See `MomentKernel.settle`."""
+        import numpy as np
+
+        arrays = [residual.numpy() for residual in residuals] + [np.empty(0, np.float32)]
+        _compiled("settle")(square.numpy(), np.float32(floor), unit.numpy(), *arrays[:2])
+
+
+@functools.cache
+def _compiled(name: str) -> Callable[..., Any]:
+    from trainingkit.kernels.numba import moment
+    from trainingkit.kernels.numba.options import driver
+
+    return driver(getattr(moment, name), "moment")
+
+
+@MOMENT_KERNELS.register("triton")
+class TritonMoments:
+    """The Triton implementation of `MomentKernel`."""
+
+    speed = 0
+    """On a CPU, it runs only under Triton's interpreter."""
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return the reason why this kernel cannot run here, or None."""
+        return triton_support.unavailable_reason()
+
+    @staticmethod
+    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+        """See `MomentKernel.follow`."""
+        return float(TritonMoments.follow_async(mean, square, share))
+
+    @staticmethod
+    def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
+        """See `MomentKernel.follow_async`."""
+        from trainingkit.kernels.triton.moment import follow
+
+        return follow(mean, square, share)
+
+    @staticmethod
+    def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
+        """See `MomentKernel.settle`."""
+        from trainingkit.kernels.triton.moment import settle
+
+        settle(square, floor, unit, residuals)

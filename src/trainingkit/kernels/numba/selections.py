@@ -1,0 +1,336 @@
+"""Selections in Numba. Each has an encoder and a decoder template, compiled once per format and packing.
+
+`all` processes a row in tiles that stay in the cache.
+
+`topk` keeps each row's largest magnitudes, breaking ties by lowest index. It finds the exact k-th largest by counting
+the magnitudes that reach a threshold, which takes one vectorized pass. Successive guesses narrow a bracket
+`count(low) >= keep > count(high)`, first over the whole row until few candidates remain, and then over those candidates
+until it is exact. The previous row supplies the first guess, which saves passes but never changes the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from trainingkit.core.registry import Registry
+from trainingkit.kernels.interface import RowPlan
+from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, add, count_reaching, prefetch_range
+from trainingkit.kernels.numba.formats import decode_fp32, encode_fp32
+from trainingkit.kernels.numba.intrinsics import add_64, reaching_mask, set_bits, trailing_zeros
+from trainingkit.kernels.numba.options import START, piece
+from trainingkit.kernels.numba.packings import pack_bits, unpack_bits
+
+__all__ = ["Drivers", "SELECTIONS"]
+
+NOTHING = np.empty(0, np.float32)
+"""An empty array that represents a missing residual."""
+
+
+@dataclass(frozen=True)
+class Drivers:
+    """Templates with the globals `FORMAT_ENCODE`, `FORMAT_DECODE` and, where indices are sent, `PACK` and `UNPACK`.
+
+    Args:
+        encode: `(x, residual, message, new_residual, memory, own, *numbers) -> finite`.
+        decode: `(message, out, weight, accumulate, memory, own, *numbers) -> valid`.
+        capacity: Returns the maximum number of values that the format processes at a time.
+        scratch: Allocates the selection's scratch memory, a tuple of arrays.
+        numbers: Converts the plan to plain integers.
+    """
+
+    encode: Callable[..., Any]
+    decode: Callable[..., Any]
+    capacity: Callable[[RowPlan], int]
+    scratch: Callable[[RowPlan], tuple[Any, ...]]
+    numbers: Callable[[RowPlan], tuple[Any, ...]]
+
+
+SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
+
+TILE = 4096
+FORMAT_ENCODE, FORMAT_DECODE = encode_fp32, decode_fp32
+
+
+def encode_all(x, residual, message, new_residual, memory, own, block, tile, tile_bytes):
+    """Encode one row of any length."""
+    (tile_values,) = own
+    finite, offset = True, START
+    for start in range(0, x.size, tile):
+        stop = min(x.size, start + tile)
+        y = new_residual[start:stop] if new_residual.size else tile_values[: stop - start]
+        finite &= FORMAT_ENCODE(x[start:stop], residual[start:stop], y, block, message, offset, memory)
+        offset += tile_bytes
+    return finite
+
+
+def decode_all(message, out, weight, accumulate, memory, own, block, tile, tile_bytes):
+    """Decode one row: out = weight * values, or out += weight * values."""
+    (tile_values,) = own
+    offset, direct = START, weight == np.float32(1) and not accumulate
+    for start in range(0, out.size, tile):
+        place = out[start : start + tile]
+        values = place if direct else tile_values[: place.size]
+        FORMAT_DECODE(message, offset, values, block, memory)
+        if accumulate:
+            for i in range(place.size):
+                place[i] = place[i] + values[i] * weight
+        elif not direct:
+            for i in range(place.size):
+                place[i] = values[i] * weight
+        offset += tile_bytes
+    return True
+
+
+def _tile(plan: RowPlan) -> int:
+    return plan.block * max(1, TILE // plan.block)
+
+
+def _scratch_all(plan: RowPlan) -> tuple[Any, ...]:
+    return (np.empty(_tile(plan), np.float32),)
+
+
+def _numbers_all(plan: RowPlan) -> tuple[int, ...]:
+    return plan.block, _tile(plan), _tile(plan) // plan.block * plan.block_bytes
+
+
+SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile, _scratch_all, _numbers_all))
+
+ABOVE_ALL = np.int64(0x7F800001)
+"""A magnitude above Inf, which no value reaches once NaNs have been replaced with Inf."""
+LANES = 64
+AT_ONCE = 6
+NO_SLACK, FINE_STEP = np.int64(0), np.int64(1 << 16)
+ONE = np.uint64(1)
+
+
+@piece
+def narrow(bits, keep, slack, low, count_low, high, guess, count, step):
+    """Narrow the bracket until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
+
+    Args:
+        guess, count: The first threshold to try, and the number of magnitudes that reach it.
+        step: The initial stride when searching for the other end of the bracket.
+
+    Returns:
+        low, count(low), high.
+    """
+    count_high, tries = -1, 0
+    while True:
+        if count >= keep:
+            low, count_low = guess, count
+        else:
+            high, count_high = guess, count
+        if high - low <= 1 or count_low <= keep + slack:
+            return low, count_low, high
+        tries += 1
+        if count_high < 0:
+            guess, step = low + step, 2 * step
+        elif low == 0:
+            guess, step = high - step, 2 * step
+        elif tries % 4:
+            guess = low + (high - low) * (count_low - keep) // (count_low - count_high)
+        else:
+            guess = low + (high - low) // 2
+        guess = min(max(guess, low + 1), high - 1)
+        count = count_reaching(bits, np.int32(guess))
+
+
+@piece
+def add_and_mark(x, residual, y, threshold, masks):
+    """Compute y = x + residual, and mark magnitudes that reach `threshold` in the same memory-bound pass.
+
+    Returns:
+        The largest magnitude, and the number of bits that are set.
+    """
+    bits = y.view(np.int32)
+    whole = y.size // LANES * LANES if residual.size else 0
+    top, count = np.int32(0), 0
+    for base in range(0, whole, LANES):
+        top = max(top, add_64(x, residual, y, base))
+        mask = reaching_mask(bits, base, threshold)
+        masks[base // LANES] = mask
+        count += np.int64(set_bits(mask))
+    if whole < y.size:
+        top = max(top, add(x, residual, y, whole, y.size))
+        mark(bits[whole:], threshold, masks[whole // LANES :])
+        count += count_reaching(bits[whole:], threshold)
+    return top, count
+
+
+@piece
+def mark(bits, threshold, masks):
+    """Set a mask bit for each magnitude that reaches `threshold`."""
+    for base in range(0, bits.size, LANES):
+        masks[base // LANES] = _mask(bits, base, threshold)
+
+
+@piece
+def gather_indices(masks, size, indices):
+    """Write the positions of the set mask bits in ascending order.
+
+    Six are written at a time unconditionally, which avoids an unpredictable branch for typical masks.
+    """
+    found = np.uint64(0)
+    for base in range(0, size, LANES):
+        mask = masks[base // LANES]
+        end = found + set_bits(mask)
+        while True:
+            for j in range(AT_ONCE):
+                indices[found + np.uint64(j)] = np.uint32(np.uint64(base) + trailing_zeros(mask))
+                mask &= mask - ONE
+            found += np.uint64(AT_ONCE)
+            if found >= end:
+                break
+        found = end
+
+
+@piece
+def _mask(bits, base, threshold):
+    if base + LANES <= bits.size:
+        return reaching_mask(bits, base, threshold)
+    mask = np.uint64(0)
+    for i in range(base, bits.size):
+        mask |= np.uint64((bits[i] & ABSOLUTE) >= threshold) << np.uint64(i - base)
+    return mask
+
+
+@piece
+def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
+    """Reduce the `count_low` candidates in `indices` to the `keep` largest. Ties go to the lowest index.
+
+    Args:
+        margin: The expected distance of the k-th largest magnitude above `low`.
+        kept_bits: Overwritten with the float bits of the selected values.
+
+    Returns:
+        The k-th largest magnitude, or a lower threshold that exactly `keep` magnitudes reach.
+    """
+    found = count_low
+    padded = (found + LANES - 1) // LANES * LANES
+    for j in range(found):
+        kept_bits[j] = bits[np.uint64(indices[j])]
+    for j in range(found, padded):
+        kept_bits[j] = 0
+    if found > keep and high - low > 1:
+        guess = min(low + margin, high - 1)
+        count = count_reaching(kept_bits[:padded], np.int32(guess))
+        low, count_low, _ = narrow(kept_bits[:padded], keep, NO_SLACK, low, count_low, high, guess, count, FINE_STEP)
+    if count_low == keep:
+        _keep_reaching(low, found, indices, kept_bits)
+    else:
+        _keep_first_equals(low, count_low - keep, found, indices, kept_bits)
+    return low
+
+
+@piece
+def _keep_reaching(low, found, indices, kept_bits):
+    kept = np.uint64(0)
+    for j in range(found):
+        value = kept_bits[j]
+        indices[kept], kept_bits[kept] = indices[j], value
+        kept += np.uint64((value & ABSOLUTE) >= low)
+
+
+@piece
+def _keep_first_equals(low, spare, found, indices, kept_bits):
+    """Keep the candidates that reach `low`, except the last `spare` that equal it."""
+    equals = 0
+    for j in range(found):
+        equals += np.int64((kept_bits[j] & ABSOLUTE) == low)
+    room, kept = equals - spare, np.uint64(0)
+    for j in range(found):
+        value = kept_bits[j]
+        equal = np.int64((value & ABSOLUTE) == low)
+        indices[kept], kept_bits[kept] = indices[j], value
+        kept += np.uint64(np.int64((value & ABSOLUTE) > low) | (equal & np.int64(room > 0)))
+        room -= equal
+
+
+PACK, UNPACK = pack_bits, unpack_bits
+FIRST_GUESS, FIRST_STEP, MARGIN = np.int64(0x3F800000), np.int64(1 << 19), np.int64(1 << 18)
+
+
+@piece
+def without_nans(bits, ranked):
+    """Copy `bits` to `ranked`, replacing NaN with Inf."""
+    for i in range(bits.size):
+        ranked[i] = bits[i] if (bits[i] & ABSOLUTE) <= INFINITE else INFINITE
+
+
+def encode_topk(
+    x, residual, message, new_residual, memory, own, width, keep, index_bits, index_bytes, row_bytes, block
+):
+    """Encode the `keep` largest of each row of `width` values.
+
+    An eighth of the next row is prefetched between phases. Prefetching more at once was measured to be slower.
+    """
+    values, indices, masks, kept_bits, ranked, row = own
+    kept, ahead = kept_bits[:keep].view(np.float32), width // 8
+    finite, offset, guess = True, START, FIRST_GUESS
+    for start in range(0, x.size, width):
+        y = new_residual[start : start + width] if new_residual.size else row
+        next_row, part, old = start + width, x[start : start + width], residual[start : start + width]
+        top, count = add_and_mark(part, old, y, np.int32(guess), masks)
+        bits = y.view(np.int32)
+        if top > INFINITE:
+            without_nans(bits, ranked[: y.size])
+            bits = ranked[: y.size]
+        low, count, high = narrow(bits, keep, keep // 2 + 8, START, width, ABOVE_ALL, guess, count, FIRST_STEP)
+        if low != guess:
+            mark(bits, np.int32(low), masks)
+        prefetch_range(x, residual, new_residual, next_row, next_row + ahead)
+        gather_indices(masks, y.size, indices)
+        prefetch_range(x, residual, new_residual, next_row + ahead, next_row + 2 * ahead)
+        low = resolve(bits, keep, low, count, high, MARGIN, indices, kept_bits)
+        guess = max(1, low - MARGIN)
+        prefetch_range(x, residual, new_residual, next_row + 2 * ahead, next_row + 3 * ahead)
+        PACK(indices, keep, index_bits, index_bytes, message, offset)
+        prefetch_range(x, residual, new_residual, next_row + 3 * ahead, next_row + 4 * ahead)
+        finite &= FORMAT_ENCODE(kept, residual[:0], values, block, message, offset + index_bytes, memory)
+        prefetch_range(x, residual, new_residual, next_row + 4 * ahead, next_row + 5 * ahead)
+        for j in range(keep):
+            y[np.uint64(indices[j])] = values[j]
+        finite &= top < INFINITE
+        offset += row_bytes
+    return finite
+
+
+def decode_topk(message, out, weight, accumulate, memory, own, width, keep, index_bits, index_bytes, row_bytes, block):
+    """Decode rows, and return False if the indices are corrupt. Accumulating touches only the selected values."""
+    values, indices, _, spare, _, _ = own
+    valid, offset = True, START
+    for start in range(0, out.size, width):
+        place = out[start : start + width]
+        if not accumulate:
+            place[:] = 0
+        if UNPACK(message, offset, keep, index_bits, index_bytes, place.size, indices, spare):
+            FORMAT_DECODE(message, offset + index_bytes, values, block, memory)
+            for j in range(keep):
+                i = np.uint64(indices[j])
+                place[i] = place[i] + values[j] * weight if accumulate else values[j] * weight
+        else:
+            valid = False
+        offset += row_bytes
+    return valid
+
+
+def _capacity_topk(plan: RowPlan) -> int:
+    return plan.keep
+
+
+def _scratch_topk(plan: RowPlan) -> tuple[Any, ...]:
+    indices, kept_bits = np.empty(plan.width + 2 * LANES, np.uint32), np.empty(plan.width + LANES, np.int32)
+    ranked, row = np.empty(plan.width, np.int32), np.empty(plan.width, np.float32)
+    masks = np.empty(plan.width // LANES + 1, np.uint64)
+    return np.empty(plan.keep, np.float32), indices, masks, kept_bits, ranked, row
+
+
+def _numbers_topk(plan: RowPlan) -> tuple[int, ...]:
+    return plan.width, plan.keep, plan.index_bits, plan.index_bytes, plan.row_bytes, plan.block
+
+
+SELECTIONS.register("topk")(Drivers(encode_topk, decode_topk, _capacity_topk, _scratch_topk, _numbers_topk))

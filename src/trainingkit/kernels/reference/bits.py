@@ -1,0 +1,71 @@
+"""Bit-level tensor operations that give the same result on every CPU and GPU.
+
+Integers are packed into bytes, bit fields and bitmaps, always least significant bit first. Stochastic rounding takes
+its random bits from a counter-based hash.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+
+def to_bytes(numbers: Tensor, n_bytes: int) -> Tensor:
+    """Pack the low `n_bytes` bytes of [rows, n] integers into [rows, n * n_bytes] uint8."""
+    shifts = torch.arange(0, 8 * n_bytes, 8, device=numbers.device)
+    return (numbers.long().unsqueeze(-1) >> shifts & 0xFF).flatten(1).to(torch.uint8)
+
+
+def from_bytes(code: Tensor, n_bytes: int) -> Tensor:
+    """Unpack [rows, n * n_bytes] uint8 into [rows, n] unsigned values, stored as int64."""
+    shifts = torch.arange(0, 8 * n_bytes, 8, device=code.device)
+    return (code.long().unflatten(-1, (-1, n_bytes)) << shifts).sum(-1)
+
+
+def to_bits(numbers: Tensor, width: int) -> Tensor:
+    """Pack unsigned `width`-bit integers along the last dimension into bytes, padding with zero bits."""
+    bits = (numbers.long().unsqueeze(-1) >> torch.arange(width, device=numbers.device) & 1).flatten(-2)
+    bits = torch.nn.functional.pad(bits, (0, -bits.shape[-1] % 8))
+    bits = bits.unflatten(-1, (bits.shape[-1] // 8, 8))
+    return (bits << torch.arange(8, device=bits.device)).sum(-1).to(torch.uint8)
+
+
+def from_bits(code: Tensor, count: int, width: int) -> Tensor:
+    """Unpack `count` integers of `width` bits along the last dimension, as int64."""
+    bits = (code.long().unsqueeze(-1) >> torch.arange(8, device=code.device) & 1).flatten(-2)[..., : count * width]
+    return (bits.unflatten(-1, (count, width)) << torch.arange(width, device=code.device)).sum(-1)
+
+
+def to_bitmap(positions: Tensor, n_bytes: int) -> Tensor:
+    """Build [rows, n_bytes] uint8 bitmaps from [rows, n] distinct positions below `8 * n_bytes`."""
+    bits = positions.new_zeros(positions.shape[0], 8 * n_bytes).scatter(1, positions, 1)
+    return (bits.unflatten(1, (n_bytes, 8)) << torch.arange(8, device=bits.device)).sum(-1).to(torch.uint8)
+
+
+def from_bitmap(code: Tensor, count: int) -> Tensor:
+    """Return the sorted positions of the set bits in [rows, bytes] uint8 bitmaps, as [rows, count] int64.
+
+    A row that does not have exactly `count` bits set is corrupt, and gets -1 for all positions.
+    """
+    bits = (code.long().unsqueeze(-1) >> torch.arange(8, device=code.device) & 1).flatten(1)
+    columns = torch.arange(bits.shape[1], device=code.device)
+    positions = torch.where(bits > 0, columns, bits.shape[1]).sort(dim=1).values[:, :count]
+    return torch.where(bits.sum(1, keepdim=True) == count, positions, -1)
+
+
+def random_bits(count: int, key: int, device: torch.device, *, apart: int = 1) -> Tensor:
+    """Return `count` uniform int32 values, using the `lowbias32` hash from C. Wellons' hash prospector.
+
+    Args:
+        key: The 32-bit counter of the first value.
+        apart: The 32-bit increment between counters.
+    """
+    found = torch.arange(count, dtype=torch.int32, device=device).mul_(as_int32(apart)).add_(as_int32(key))
+    for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B)):
+        found.bitwise_xor_((found >> shift).bitwise_and_((1 << (32 - shift)) - 1)).mul_(as_int32(factor))
+    return found.bitwise_xor_((found >> 16).bitwise_and_(0xFFFF))
+
+
+def as_int32(bits: int) -> int:
+    """Reinterpret an unsigned 32-bit integer as a signed one."""
+    return bits - (1 << 32) if bits >= 1 << 31 else bits

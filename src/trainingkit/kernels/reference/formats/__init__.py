@@ -1,5 +1,0 @@
-"""Reference number formats, which encode the selected values as bytes. There is one file per format."""
-
-from trainingkit.kernels.reference.formats.base import FORMATS, Format
-
-__all__ = ["FORMATS", "Format"]

@@ -1,0 +1,81 @@
+"""Reference index packings, which encode sorted indices as bytes, least significant bit first."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from trainingkit.core.registry import Registry
+from trainingkit.kernels.interface import RowPlan
+from trainingkit.kernels.reference.bits import from_bitmap, from_bits, to_bitmap, to_bits
+
+__all__ = ["PACKINGS", "Packing"]
+
+
+class Packing(Protocol):
+    """Converts sorted indices to bytes and back."""
+
+    @staticmethod
+    def pack(indices: Tensor, plan: RowPlan) -> Tensor:
+        """Pack [rows, count] int64 indices into [rows, index_bytes] uint8."""
+        ...
+
+    @staticmethod
+    def unpack(code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """Unpack [rows, count] int64 indices. A corrupt row gives unsorted or out-of-range indices."""
+        ...
+
+
+PACKINGS: Registry[type[Packing]] = Registry("reference packing", "trainingkit.kernels.reference.packings")
+
+
+@PACKINGS.register("bits")
+class Bits:
+    """Indices of a fixed width."""
+
+    @staticmethod
+    def pack(indices: Tensor, plan: RowPlan) -> Tensor:
+        """See `Packing.pack`."""
+        return to_bits(indices, plan.index_bits)
+
+    @staticmethod
+    def unpack(code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `Packing.unpack`."""
+        return from_bits(code, count, plan.index_bits)
+
+
+@PACKINGS.register("bitmap")
+class Bitmap:
+    """A bit for each value of the chunk."""
+
+    @staticmethod
+    def pack(indices: Tensor, plan: RowPlan) -> Tensor:
+        """See `Packing.pack`."""
+        return to_bitmap(indices, plan.index_bytes)
+
+    @staticmethod
+    def unpack(code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `Packing.unpack`."""
+        return from_bitmap(code, count)
+
+
+@PACKINGS.register("elias_fano")
+class EliasFano:
+    """Stores the low `plan.index_bits` bits of each index directly, and the high bits in unary."""
+
+    @staticmethod
+    def pack(indices: Tensor, plan: RowPlan) -> Tensor:
+        """See `Packing.pack`."""
+        low = to_bits(indices & (1 << plan.index_bits) - 1, plan.index_bits)
+        high = (indices >> plan.index_bits) + torch.arange(indices.shape[1], device=indices.device)
+        return torch.cat([low, to_bitmap(high, plan.index_bytes - low.shape[1])], dim=1)
+
+    @staticmethod
+    def unpack(code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `Packing.unpack`."""
+        low_bytes = (count * plan.index_bits + 7) // 8
+        low = from_bits(code[:, :low_bytes], count, plan.index_bits)
+        high = from_bitmap(code[:, low_bytes:], count)
+        return torch.where(high < 0, high, ((high - torch.arange(count, device=code.device)) << plan.index_bits) | low)

@@ -1,5 +1,0 @@
-"""Reference index packings, which encode sorted indices as bytes. There is one file per packing."""
-
-from trainingkit.kernels.reference.packings.base import PACKINGS, Packing
-
-__all__ = ["PACKINGS", "Packing"]

@@ -1,0 +1,141 @@
+"""Fused AdamW for 8-bit states in Triton: see `trainingkit.kernels.reference.adamw` for the arithmetic."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from trainingkit.kernels.reference import adamw
+from trainingkit.kernels.reference.bits import as_int32
+from trainingkit.kernels.triton.bits import (
+    INFINITE,
+    bf16_scale,
+    finite_blocks,
+    inverse_of,
+    magnitude_of,
+    read_bf16,
+    write_bf16,
+)
+from trainingkit.kernels.triton.options import launch, piece
+
+TILE = 512
+BLOCK = tl.constexpr(adamw.BLOCK)
+SCALE_BYTES = tl.constexpr(adamw.SCALE_BYTES)
+LEVELS = tl.constexpr(adamw.LEVELS)
+ZERO = tl.constexpr(adamw.ZERO)
+APART = tl.constexpr(adamw.APART)
+PER_BLOCK = tl.constexpr(adamw.PER_BLOCK)
+BF16_NAN = tl.constexpr(0x7FC0)
+
+
+@piece
+def load_floats(place, valid):
+    """Load fp32 values, or bf16 values through an int16 pointer, as fp32."""
+    values = tl.load(place, mask=valid, other=0)
+    if place.dtype.element_ty == tl.int16:
+        values = (values.to(tl.int32) << 16).to(tl.float32, bitcast=True)
+    return values
+
+
+@piece
+def store_floats(place, values, valid):
+    """Store fp32 values. Through an int16 pointer, round them to the nearest bf16, with ties to even."""
+    if place.dtype.element_ty == tl.int16:
+        bits = values.to(tl.int32, bitcast=True)
+        rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
+        values = tl.where(magnitude_of(values) > INFINITE, BF16_NAN, rounded).to(tl.int16)
+    tl.store(place, values, mask=valid)
+
+
+@piece
+def fraction_of(bits):
+    """Map uint32 values to [0, 1)."""
+    return (bits >> 8).to(tl.float32) * 2.0**-24
+
+
+@piece
+def block_draws(key, block, lane):
+    """Return the [blocks, BLOCK] random draws of `state_blocks.write_roots`."""
+    bits = block.to(tl.uint32) * PER_BLOCK + key.to(tl.uint32)
+    bits = (bits ^ (bits >> 16)) * 0x7FEB352D
+    bits = (bits ^ (bits >> 15)) * 0x846CA68B
+    draws = fraction_of(bits ^ (bits >> 16)) + fraction_of(lane.to(tl.uint32) * APART)
+    return tl.where(draws >= 1.0, draws - 1.0, draws)
+
+
+@piece
+def read_roots(place, lane, used, valid):
+    """See `state_blocks.read_roots`. `used` masks blocks, and `valid` masks elements."""
+    levels = tl.load(place + SCALE_BYTES + lane, mask=valid, other=ZERO).to(tl.int32) - ZERO
+    return levels.to(tl.float32) * read_bf16(place, used)
+
+
+@piece
+def write_roots(roots, signs, draws, place, lane, used, valid, SQUARE: tl.constexpr):
+    """See `state_blocks.write_roots`."""
+    roots, top = finite_blocks(roots)
+    scale = bf16_scale(top, LEVELS)
+    size = roots * inverse_of(scale)
+    level = size.to(tl.int32)
+    low = level.to(tl.float32)
+    power, low_power = size * size, low * low
+    if SQUARE:
+        gap = ((4.0 * low + 6.0) * low + 4.0) * low + 1.0
+        power, low_power = power * power, low_power * low_power
+    else:
+        gap = low + low + 1.0
+    level = tl.minimum(level + (draws * gap < power - low_power).to(tl.int32), LEVELS)
+    write_bf16(scale, place, used)
+    tl.store(place + SCALE_BYTES + lane, (tl.where(signs < 0, -level, level) + ZERO).to(tl.uint8), mask=valid)
+
+
+@triton.jit(do_not_specialize=["mean_key", "square_key"])
+def adamw_tile(
+    weights,
+    gradients,
+    means,
+    squares,
+    count,
+    mean_key,
+    square_key,
+    beta1,
+    one_minus_beta1,
+    beta2,
+    one_minus_beta2,
+    root_correction,
+    eps,
+    step_size,
+    decay,
+    BLOCKS: tl.constexpr,
+):
+    """See `AdamWKernel.step`, for one tile of blocks."""
+    block = tl.program_id(0).to(tl.int64) * BLOCKS + tl.arange(0, BLOCKS)[:, None]
+    lane = tl.arange(0, BLOCK)[None, :]
+    at, code_at = block * BLOCK + lane, block * (BLOCK + SCALE_BYTES)
+    used, valid = block * BLOCK < count, at < count
+    weight, gradient = load_floats(weights + at, valid), load_floats(gradients + at, valid)
+    mean_root = read_roots(means + code_at, lane, used, valid)
+    fourth_root = read_roots(squares + code_at, lane, used, valid)
+    tl.debug_barrier()  # Several threads read each scale, which one of them overwrites below.
+
+    second = (fourth_root * fourth_root) * (fourth_root * fourth_root)
+    first = tl.where(second > 0, mean_root * tl.abs(mean_root), 0.0)
+    first = first * beta1 + gradient * one_minus_beta1
+    root = tl.sqrt_rn(second * beta2 + gradient * gradient * one_minus_beta2)
+    store_floats(weights + at, weight * decay - tl.div_rn(first * step_size, root * root_correction + eps), valid)
+
+    mean_draws, square_draws = block_draws(mean_key, block, lane), block_draws(square_key, block, lane)
+    write_roots(tl.sqrt_rn(tl.abs(first)), first, mean_draws, means + code_at, lane, used, valid, False)
+    write_roots(tl.sqrt_rn(root), root, square_draws, squares + code_at, lane, used, valid, True)
+
+
+def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Sequence[float], step: int) -> None:
+    """See `AdamWKernel.step`. bf16 is passed as int16, because older GPUs have no instruction to convert it."""
+    floats = [each.view(torch.int16) if each.dtype == torch.bfloat16 else each for each in (weight, gradient)]
+    keys = [as_int32(adamw.key_of(0, step, square=is_square)) for is_square in (False, True)]
+    arguments = (*floats, mean, square, len(weight), *keys, *scalars)
+    launch(adamw_tile, (-(-len(weight) // TILE),), TILE, *arguments, per_thread=4, BLOCKS=TILE // adamw.BLOCK)

@@ -1,5 +1,0 @@
-"""Triton index packings, which encode sorted indices as bytes. There is one file per packing."""
-
-from trainingkit.kernels.triton_forms.packings.base import PACKINGS, Packing
-
-__all__ = ["PACKINGS", "Packing"]

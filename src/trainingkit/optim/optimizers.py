@@ -1,0 +1,232 @@
+"""The optimizers of a recipe's [optimizer] section, and `muon` for a script. Settings are checked without torch.
+
+Weight decay applies to matrices, but not to vectors such as norms and biases.
+
+- `adamw` is PyTorch's fused AdamW (Loshchilov & Hutter, "Decoupled Weight Decay Regularization", ICLR 2019). Its two
+  moments take 8 bytes per parameter, or 2 with 8-bit states (`optim.small_states`).
+- `sgd` is PyTorch's SGD with momentum (Sutskever et al., "On the importance of initialization and momentum", ICML
+  2013). The momentum, if enabled, takes 4 bytes per parameter, or 1 with 8-bit states.
+- `muon` is Muon for hidden matrices (K. Jordan et al., 2024), and AdamW for embeddings, the head and vectors. With
+  `ns_form = "iterated"` and no `block_rows`, the results are bitwise equal to those of torch's optimizers. Muon's
+  defaults are Jordan's (learning rate 0.02, Nesterov momentum 0.95, five iterations), and the others are those of
+  `adamw`. `adjust_lr_fn = "match_rms_adamw"` (Liu et al., "Muon is Scalable for LLM Training", 2025) scales the update
+  to the size of AdamW's, so that `muon_lr` can equal AdamW's learning rate.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from pydantic import Field, ValidationInfo, field_validator
+
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import LOG
+from trainingkit.core.section import check
+from trainingkit.optim.registry import OPTIMIZERS, OptimizerSection
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from torch import nn
+    from torch.optim import Optimizer
+
+    from trainingkit.optim.muon_adamw import MuonAdamW
+
+
+@OPTIMIZERS.register("adamw")
+class AdamWSection(OptimizerSection):
+    """Settings of AdamW."""
+
+    FINETUNING_RATES: ClassVar[dict[str, float]] = {"lr": 2e-5}
+
+    lr: float = Field(default=3e-3, gt=0, description="peak learning rate")
+    beta1: float = Field(default=0.9, ge=0, lt=1, description="decay rate of the first moment")
+    beta2: float = Field(default=0.95, ge=0, lt=1, description="decay rate of the second moment")
+    eps: float = Field(default=1e-8, gt=0, description="added to the denominator")
+    weight_decay: float = Field(default=0.1, ge=0, description="weight decay, applied to matrices only")
+
+    states: Literal["fp32", "8bit"] = Field(default="fp32", description="storage format of the two moments")
+
+    def build(self, model: nn.Module) -> Optimizer:
+        """Build AdamW, with weight decay only on tensors of two or more dimensions."""
+        from torch.optim import AdamW
+
+        trainable = [p for p in model.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": self.weight_decay},
+            {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
+        ]
+        groups = [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
+        adamw = AdamW(groups, lr=self.lr, betas=(self.beta1, self.beta2), eps=self.eps, fused=True)
+        if self.states == "fp32":
+            return adamw
+        from trainingkit.optim.small_states import SmallStates
+
+        return SmallStates(adamw)
+
+
+@OPTIMIZERS.register("sgd")
+class SGDSection(OptimizerSection):
+    """Settings of SGD."""
+
+    FINETUNING_RATES: ClassVar[dict[str, float]] = {"lr": 1e-3}
+
+    lr: float = Field(default=0.05, gt=0, description="peak learning rate")
+    momentum: float = Field(default=0.9, ge=0, lt=1, description="momentum factor")
+    nesterov: bool = Field(default=False, description="use Nesterov momentum")
+    weight_decay: float = Field(default=5e-4, ge=0, description="weight decay of matrices and convolution filters")
+    states: Literal["fp32", "8bit"] = Field(default="fp32", description="storage format of the momentum")
+
+    @field_validator("nesterov")
+    @classmethod
+    def _require_momentum(cls, nesterov: bool, others: ValidationInfo) -> bool:
+        if nesterov and others.data.get("momentum") == 0:
+            raise ValueError("false, or a momentum above 0")
+        return nesterov
+
+    def build(self, model: nn.Module) -> Optimizer:
+        """Build SGD, with weight decay only on tensors of two or more dimensions."""
+        from torch.optim import SGD
+
+        trainable = [p for p in model.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": self.weight_decay},
+            {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
+        ]
+        groups = [group for group in groups if group["params"]] or groups[:1]
+        sgd = SGD(groups, lr=self.lr, momentum=self.momentum, nesterov=self.nesterov)
+        if self.states == "fp32":
+            return sgd
+        from trainingkit.optim.small_states import SmallStates
+
+        return SmallStates(sgd)
+
+
+@OPTIMIZERS.register("muon")
+class MuonSection(OptimizerSection):
+    """Settings of Muon, and of the AdamW that updates all other parameters."""
+
+    FINETUNING_RATES: ClassVar[dict[str, float]] = {"lr": 2e-5, "muon_lr": 2e-4}
+
+    lr: float = Field(default=3e-3, gt=0, description="peak learning rate of AdamW")
+    muon_lr: float = Field(default=2e-2, gt=0, description="peak learning rate of Muon")
+    momentum: float = Field(default=0.95, ge=0, lt=1, description="momentum factor of Muon")
+    nesterov: bool = Field(default=True, description="use Nesterov momentum in Muon")
+    ns_steps: int = Field(default=5, ge=1, lt=100, description="Newton-Schulz iterations")
+    block_rows: int | None = Field(
+        default=None,
+        ge=1,
+        description="orthogonalize blocks of this many rows in matrices at least that wide; default: the whole matrix",
+    )
+    ns_form: Literal["auto", "iterated", "gram"] = Field(
+        default="auto",
+        description="'iterated' computes in bf16 and 'gram' in fp32; 'auto' uses 'gram' if a device lacks bf16",
+    )
+    split_qkv: bool = Field(default=False, description="treat a fused query-key-value projection as three matrices")
+    adjust_lr_fn: Literal["original", "match_rms_adamw"] = Field(
+        default="original", description="how Muon's learning rate is scaled by the shape of a matrix"
+    )
+    beta1: float = Field(default=0.9, ge=0, lt=1, description="AdamW: decay rate of the first moment")
+    beta2: float = Field(default=0.95, ge=0, lt=1, description="AdamW: decay rate of the second moment")
+    eps: float = Field(default=1e-8, gt=0, description="AdamW: added to the denominator")
+    weight_decay: float = Field(default=0.1, ge=0, description="weight decay of matrices, in both optimizers")
+
+    def build(self, model: nn.Module) -> MuonAdamW:
+        """Build three groups: Muon for hidden matrices, AdamW for other matrices, and AdamW without decay for vectors.
+
+        Raises:
+            ConfigError: If a hidden matrix is sharded along two mesh dimensions.
+        """
+        from trainingkit.optim.matrix_layout import hidden_matrices, layouts
+        from trainingkit.optim.muon_adamw import MuonAdamW
+        from trainingkit.optim.muon_update import TURNED
+
+        matrices, weight_layouts = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
+        _check_shards(matrices)
+        if self.split_qkv and not any(layout.parts > 1 for layout in weight_layouts.values()):
+            LOG.warning(
+                "optimizer.split_qkv changes nothing: the model has no fused projection with equally sized queries, "
+                "keys and values in that order"
+            )
+        if not matrices:
+            LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
+        muon_ids = {id(parameter) for parameter in matrices}
+        rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
+        turned = {TURNED: True} if any(each.turned for each in weight_layouts.values()) else {}
+        groups = [
+            {"params": matrices, **self._muon(), **turned},
+            {"params": [p for p in rest if p.dim() >= 2], **self._adamw(self.weight_decay)},
+            {"params": [p for p in rest if p.dim() < 2], **self._adamw(0.0)},
+        ]
+        groups = [group for group in groups if group["params"]] or groups[-1:]
+        return MuonAdamW(groups, weight_layouts)
+
+    def _muon(self) -> dict[str, Any]:
+        form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots lack this key
+        return {
+            "algorithm": "muon",
+            "lr": self.muon_lr,
+            "momentum": self.momentum,
+            "nesterov": self.nesterov,
+            "ns_steps": self.ns_steps,
+            "block_rows": self.block_rows,
+            "adjust_lr_fn": self.adjust_lr_fn,
+            "weight_decay": self.weight_decay,
+            **form,
+        }
+
+    def _adamw(self, weight_decay: float) -> dict[str, Any]:
+        return {
+            "algorithm": "adamw",
+            "lr": self.lr,
+            "betas": (self.beta1, self.beta2),
+            "eps": self.eps,
+            "weight_decay": weight_decay,
+            "fused": True,
+        }
+
+
+def _check_shards(matrices: Iterable[nn.Parameter]) -> None:
+    from trainingkit.optim.sharded_matrices import shard_layout
+
+    for matrix in matrices:
+        try:
+            shard_layout(matrix)
+        except ValueError as error:
+            raise ConfigError(
+                "Muon cannot gather the sharded matrices of this model.",
+                field="optimizer.kind",
+                found=f"'muon', with a matrix {error}",
+                expected="matrices that are replicated, or sharded by either fully_shard or tensor parallelism",
+                next_step="Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one way only.",
+            ) from None
+
+
+def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **settings: Any) -> MuonAdamW:
+    """Create a combined Muon and AdamW optimizer for your own loop, like `[optimizer] kind = "muon"` in a recipe.
+
+    Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) updates hidden matrices
+    [out, in] and convolution filters [out, in, ...]. AdamW updates embeddings, the head, vectors, and the first
+    convolution of a model without embeddings. The state takes 4 bytes per parameter for Muon and 8 for AdamW.
+
+    Args:
+        model: The full model, including embeddings and head. It may be wrapped in DistributedDataParallel or sharded
+            with `fully_shard`.
+        lr: Peak learning rate of AdamW.
+        muon_lr: Peak learning rate of Muon. A scheduler keeps the ratio between the two rates.
+        settings: Other keys of the recipe's section: `weight_decay`, `momentum`, `nesterov`, `ns_steps`, `block_rows`,
+            `ns_form`, `split_qkv`, `adjust_lr_fn`, `beta1`, `beta2` and `eps` (see docs/recipes.md).
+
+    Returns:
+        An ordinary torch optimizer, for `trainingkit.attach`, `trainingkit.compress` or a plain loop.
+
+    Raises:
+        ConfigError: If a setting is unknown or invalid, or a matrix is sharded along two mesh dimensions.
+
+    Example:
+        optimizer = trainingkit.muon(model, muon_lr=0.02, weight_decay=0.01)
+    """
+    from torch.nn.parallel import DistributedDataParallel
+
+    inner = model.module if isinstance(model, DistributedDataParallel) else model
+    return check(MuonSection, {"lr": lr, "muon_lr": muon_lr, **settings}).build(inner)

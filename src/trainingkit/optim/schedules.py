@@ -1,0 +1,67 @@
+"""The learning rate schedules of a recipe's [schedule] section. All start with a linear warm-up."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Literal
+
+from pydantic import Field
+
+from trainingkit.optim.registry import SCHEDULES, ScheduleSection
+
+
+@SCHEDULES.register("constant")
+class ConstantSection(ScheduleSection):
+    """Settings of the constant schedule."""
+
+    def factor(self, update: int, total: int) -> float:
+        """Return a multiplier that rises to 1 during warm-up and stays there."""
+        warmup = self.warmup(total)
+        return min(1.0, (update + 1) / warmup) if warmup else 1.0
+
+
+@SCHEDULES.register("cosine")
+class CosineSection(ScheduleSection):
+    """Settings of the cosine schedule."""
+
+    warmup_steps: int = Field(default=20, ge=0, description="number of linear warm-up steps")
+    final: float = Field(default=0.1, ge=0, le=1, description="final learning rate as a fraction of the peak")
+
+    def factor(self, update: int, total: int) -> float:
+        """Return a multiplier that rises to 1 during warm-up and reaches `final` just after the last step."""
+        warmup = self.warmup(total)
+        if update < warmup:
+            return (update + 1) / warmup
+        left = max(1, total - warmup)
+        done = min(1.0, (update - warmup) / left)
+        return self.final + (1 - self.final) * 0.5 * (1 + math.cos(math.pi * done))
+
+
+Shape = Literal["sqrt", "linear"]
+DECAY_CURVES: dict[Shape, Callable[[float], float]] = {
+    "sqrt": lambda done: 1 - math.sqrt(done),
+    "linear": lambda done: 1 - done,
+}
+"""Decay curves, which map the progress of the decay to the remaining distance from `final`."""
+
+
+@SCHEDULES.register("wsd")
+class WSDSection(ScheduleSection):
+    """Settings of the warm-up, stable, decay schedule."""
+
+    warmup_steps: int = Field(default=20, ge=0, description="number of linear warm-up steps")
+    decay_share: float = Field(
+        default=0.2, ge=0, le=1, description="fraction of all steps over which the learning rate decays"
+    )
+    decay: Shape = Field(default="sqrt", description="shape of the decay: steep at first, or linear")
+    final: float = Field(default=0.1, ge=0, le=1, description="final learning rate as a fraction of the peak")
+
+    def factor(self, update: int, total: int) -> float:
+        """Return a multiplier that rises to 1, holds, and reaches `final` just after the last step."""
+        warmup = self.warmup(total)
+        if update < warmup:
+            return (update + 1) / warmup
+        begin = max(warmup, total - round(self.decay_share * total))
+        done = min(1.0, max(0, update - begin) / max(1, total - begin))
+        return self.final + (1 - self.final) * DECAY_CURVES[self.decay](done)
