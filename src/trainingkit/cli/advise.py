@@ -12,13 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
-from trainingkit.advise.link_rate import STATED, wire_bps
 from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
-from trainingkit.netlab.rates import format_rate
-from trainingkit.report.tables import Table
-from trainingkit.sync.auto.levels import PLAIN
 
 if TYPE_CHECKING:
     from trainingkit.advise.facts import Facts, Numbers
@@ -28,6 +24,13 @@ if TYPE_CHECKING:
     from trainingkit.sync.auto.forecast import Link
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
+
+EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
+COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
+BEYOND = "*"
+BEST, OWN = "best", "recipe's own"
+COMPARED = "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
+FORMAT = 1
 
 
 def advise(
@@ -98,39 +101,38 @@ def advise(
         Where to write the recommendation as JSON.
     """
 
-    asked = AdviseOptions(
+    options = AdviseOptions(
         recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs
     )
-    asked.check()
+    options.check()
     if params is not None:
         from trainingkit.advise.facts import facts_of
 
-        return _say(facts_of(asked.numbers()), None, json_)
+        return _report_advice(facts_of(options.numbers()), None, json_)
     from trainingkit.config.recipe import load_recipe, source_overrides
 
     overrides = [*(set_ or []), *([f"workers={workers}"] if workers is not None else [])]
     name = recipe or "default"
     loaded = load_recipe(name, [*source_overrides(name, model=model, data=data), *overrides])
     loaded.model_section().download()
-    facts = _run_measurements(loaded, asked)
-    return 0 if facts is None else _say(facts, loaded, json_)
+    facts = _run_measurements(loaded, options)
+    return 0 if facts is None else _report_advice(facts, loaded, json_)
 
 
-def _run_measurements(recipe: Recipe, asked: AdviseOptions) -> Facts | None:
+def _run_measurements(recipe: Recipe, options: AdviseOptions) -> Facts | None:
     """Run the measurements. Under an external launcher, ranks other than 0 return None."""
     from trainingkit.advise import run
-    from trainingkit.advise.run import Request, measure_recipe
     from trainingkit.cli.progress import progress
     from trainingkit.cluster.rank import find_place
     from trainingkit.core.status import Status
 
     place = find_place()
-    if asked.lab is None:
-        asked.check_ranks(recipe.workers if place.alone else place.world_size)
+    if options.lab is None:
+        options.check_ranks(recipe.workers if place.alone else place.world_size)
     with progress() as show:
-        if asked.lab is not None:
-            return run.in_a_lab(recipe, Request(), asked.lab_spec(), show=show)
-        request = Request(asked.ranks, asked.stated_link())
+        if options.lab is not None:
+            return run.in_a_lab(recipe, run.Request(), options.lab_spec(), show=show)
+        request = run.Request(options.ranks, options.stated_link())
         if place.alone:
             return run.on_this_host(recipe, request, workers=recipe.workers, show=show)
 
@@ -138,11 +140,11 @@ def _run_measurements(recipe: Recipe, asked: AdviseOptions) -> Facts | None:
             if place.rank == 0:
                 show(Status(part, done))
 
-        facts = measure_recipe(recipe, place, request, report)
+        facts = run.measure_recipe(recipe, place, request, report)
     return facts if place.rank == 0 else None
 
 
-def _say(facts: Facts, recipe: Recipe | None, json: Path | None) -> int:
+def _report_advice(facts: Facts, recipe: Recipe | None, json_path: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH
     from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
@@ -150,17 +152,16 @@ def _say(facts: Facts, recipe: Recipe | None, json: Path | None) -> int:
 
     section = SyncSection() if recipe is None else recipe.sync
     worth = LOCAL_STEPS_WORTH if section.max_every is None else REQUESTED_LOCAL_STEPS_WORTH
-    found = advice_of(
+    advice = advice_of(
         facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
     )
-    print_advice(found, facts.notes, section)
-    if json is not None:
-        write_advice(found, facts.notes, section, json)
-        sys.stdout.write(f"Written: {json}\n")
+    print_advice(advice, facts.notes, section)
+    if json_path is not None:
+        write_advice(advice, facts.notes, section, json_path)
+        sys.stdout.write(f"Written: {json_path}\n")
     return 0
 
 
-EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 
 
 @dataclass(frozen=True)
@@ -221,12 +222,12 @@ class AdviseOptions:
             return None
         from trainingkit.advise.link_rate import stated_link
 
-        found = stated_link(self.link, self.delay)
-        if found is None:
+        link = stated_link(self.link, self.delay)
+        if link is None:
             raise _option_error(
                 "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
             )
-        return found
+        return link
 
     def lab_spec(self) -> LabSpec:
         """Return the settings of the requested network lab."""
@@ -329,18 +330,17 @@ def paste_line(level: Level, sync: SyncSection) -> str:
 
 def _adds_embeddings(level: Level, sync: SyncSection) -> bool:
     """Return whether the forecast assumed compressed embeddings, which it does unless the recipe forbids them."""
+    from trainingkit.sync.auto.levels import PLAIN
+
     return level.codec != PLAIN and sync.embeddings is not False
 
 
-COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
-BEYOND = "*"
-BEST, OWN = "best", "recipe's own"
-COMPARED = "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
-FORMAT = 1
 
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
     """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
+    from trainingkit.report.tables import Table
+
     sys.stdout.write("\n".join(_situation(advice, notes)) + "\n\n")
     own = advice.situation.own
     unrated = own.index if own is not None and own.added else None
@@ -398,6 +398,9 @@ def _situation(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
 
 def _rate(link: Link, notes: Mapping[str, Any]) -> str:
     """Format the link rate. A rate given by the user is shown with its payload rate after headers."""
+    from trainingkit.advise.link_rate import STATED, wire_bps
+    from trainingkit.netlab.rates import format_rate
+
     payload = format_rate(8 * link.bytes_per_s)
     if notes["link"] != STATED:
         return f"{payload} per rank"
@@ -420,6 +423,8 @@ def _cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
 
 
 def _name(row: LevelForecast) -> str:
+    from trainingkit.sync.auto.levels import PLAIN
+
     if row.level.codec == PLAIN:
         return "plain DDP, fp32"
     name = row.own or str(row.level)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cluster.channel import printable
+from trainingkit.cli.output import check_json_path, print_text, write_json_file
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE, FAILED
-from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.doctor import Diagnosis
+from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 
 if TYPE_CHECKING:
+    from trainingkit.doctor import Diagnosis
     from trainingkit.launch.host_group import HostGroup
 
 MAX_HOSTS = 64
@@ -64,8 +64,6 @@ def doctor(
     json
         Also write the result to this JSON file.
     """
-    from trainingkit.cli.output import check_json_path, write_json_file
-    from trainingkit.core.units import parse_seconds
     from trainingkit.doctor import diagnose_alone, diagnose_group, inspect_host
 
     _check_options(address, hosts, listen)
@@ -117,12 +115,6 @@ def _join(address: str, wait_s: float) -> Iterator[HostGroup]:
 
 
 FORMAT = 1
-
-
-def print_text(text: str) -> None:
-    """Print text at once, with control characters escaped, because parts of it come from other hosts."""
-    sys.stdout.write(printable(text) + "\n")
-    sys.stdout.flush()
 
 
 def print_diagnosis(diagnosis: Diagnosis) -> None:

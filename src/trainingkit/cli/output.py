@@ -27,6 +27,14 @@ if TYPE_CHECKING:
 PLAIN_WIDTH = 160
 
 
+def print_text(text: str) -> None:
+    """Print text at once, with control characters escaped, because parts of it come from other hosts."""
+    from trainingkit.cluster.channel import printable
+
+    sys.stdout.write(printable(text) + "\n")
+    sys.stdout.flush()
+
+
 def print_table(table: Table) -> None:
     """Print a table with its title and note, at the terminal's width or at `PLAIN_WIDTH` in a pipe."""
     from rich import box

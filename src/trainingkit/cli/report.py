@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from trainingkit.cli.options import run_folder
 from trainingkit.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -27,15 +28,14 @@ def report(run: Path, *, output: Path | None = None, price_per_hour: float | Non
         output: The file to write. Default: RUN/report.html.
         price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
     """
-    from trainingkit.cli.options import run_folder
     from trainingkit.report import write
 
-    check_price(price_per_hour)
+    _check_price(price_per_hour)
     page = write(run_folder(run), output, price_per_hour=price_per_hour)
     sys.stdout.write(f"The page is {page}\n")
 
 
-def check_price(price_per_hour: float | None) -> None:
+def _check_price(price_per_hour: float | None) -> None:
     """Raise ConfigError if a price is given that is negative or not finite."""
     if price_per_hour is not None and not 0 <= price_per_hour < math.inf:
         raise ConfigError(
@@ -63,10 +63,9 @@ def watch(run: Path, *, port: int | None = None, price_per_hour: float | None = 
         port: The port to listen on. Default: 8642, or a free port if that one is in use.
         price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
     """
-    from trainingkit.cli.options import run_folder
     from trainingkit.report.live import LiveReport
 
-    check_price(price_per_hour)
+    _check_price(price_per_hour)
     with _listen(LiveReport(run_folder(run), price_per_hour), port) as server, contextlib.suppress(KeyboardInterrupt):
         sys.stdout.write(f"The live report is at {server.url} (Ctrl-C stops the server).\n")
         sys.stdout.flush()

@@ -7,11 +7,9 @@ from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
-from pydantic import TypeAdapter
 
-from trainingkit.cli.output import write_json_file
-from trainingkit.cli.train.output import print_line
-from trainingkit.cluster.channel import printable
+from trainingkit.cli.output import check_json_path, write_json_file
+from trainingkit.cli.output import print_text
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.verify.result import CannotVerify, Result
@@ -86,7 +84,7 @@ def verify(
             loaded,
             steps,
             check_start=lambda short, run: show_warnings(check_start(short, run)),
-            notify=print_line,
+            notify=print_text,
             progress=progress,
         ).run()
     print_result(result)
@@ -96,7 +94,6 @@ def verify(
 
 
 def _check_options(steps: int, json: Path | None) -> None:
-    from trainingkit.cli.output import check_json_path
     from trainingkit.cluster.rank import find_place
 
     if not 1 <= steps <= MAX_STEPS:
@@ -136,11 +133,13 @@ _GENERAL_ADVICE = (
 
 def print_result(result: Result) -> None:
     """Print a row for each compared step, and then the verdict."""
-    print_line(printable("\n".join(["", *_table(result), *_verdict(result)])))
+    print_text("\n".join(["", *_table(result), *_verdict(result)]))
 
 
 def write_json(result: Result, path: Path) -> None:
     """Write the result, with null in place of NaN and Inf."""
+    from pydantic import TypeAdapter
+
     write_json_file(path, TypeAdapter(Result).dump_json(result, indent=1) + b"\n")
 
 
