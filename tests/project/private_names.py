@@ -79,7 +79,9 @@ def uses_outside_compat() -> list[str]:
     trees = {path.relative_to(SOURCE): ast.parse(path.read_bytes()) for path in sorted(SOURCE.rglob("*.py"))}
     trees = {path: tree for path, tree in trees.items() if path.parts[0] != "compat"}
     ours = set().union(*map(defined_names, trees.values()))
-    return [f"{path}:{line}: {name}" for path, tree in trees.items() for line, name in sorted(foreign_names(tree, ours))]
+    return [
+        f"{path}:{line}: {name}" for path, tree in trees.items() for line, name in sorted(foreign_names(tree, ours))
+    ]
 
 
 if __name__ == "__main__":

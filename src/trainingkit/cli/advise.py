@@ -162,8 +162,6 @@ def _report_advice(facts: Facts, recipe: Recipe | None, json_path: Path | None) 
     return 0
 
 
-
-
 @dataclass(frozen=True)
 class AdviseOptions:
     """The options of the command, as they were typed."""
@@ -333,8 +331,6 @@ def _adds_embeddings(level: Level, sync: SyncSection) -> bool:
     from trainingkit.sync.auto.levels import PLAIN
 
     return level.codec != PLAIN and sync.embeddings is not False
-
-
 
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:

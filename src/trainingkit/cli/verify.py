@@ -8,8 +8,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cli.output import check_json_path, write_json_file
-from trainingkit.cli.output import print_text
+from trainingkit.cli.output import check_json_path, print_text, write_json_file
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.verify.result import CannotVerify, Result

@@ -15,8 +15,8 @@ from unittest import mock
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from trainingkit.compat.modules import BatchNorm
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.data.batch import Batch, gather
@@ -89,7 +89,7 @@ class Reference:
         self._optimizer = recipe.optimizer_section().build(self.model)
         self._buffers = self._copy_buffers()
         self.batch_statistic: str | None = None
-        if any(isinstance(module, _BatchNorm) and module.training for module in self.model.modules()):
+        if any(isinstance(module, BatchNorm) and module.training for module in self.model.modules()):
             self.batch_statistic = "Batch normalization"
         elif getattr(getattr(self.model, "config", None), "output_router_logits", False):
             self.batch_statistic = "The router's load-balancing loss"

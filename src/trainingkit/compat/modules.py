@@ -1,0 +1,74 @@
+"""The private state of `nn.Module` and of learning-rate schedulers.
+
+The public iterators of a module return copies of its tables, skip entries that are None or repeated, and are slow in a
+training step. Assigning an attribute checks its type and runs registration hooks. Hooks cannot be listed at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.optim.lr_scheduler import LRScheduler
+
+BatchNorm = _BatchNorm
+"""The base class of all batch normalization layers."""
+
+
+def parameter_table(module: nn.Module) -> dict[str, Any]:
+    """Return the live table of a module's own parameters. An entry can be None."""
+    return module._parameters
+
+
+def buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
+    """Return the live table of a module's own buffers."""
+    return module._buffers
+
+
+def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
+    """Return the live table of a module's children, which lists a shared child under each of its names."""
+    return module._modules
+
+
+def non_persistent_buffers(module: nn.Module) -> set[str]:
+    """Return the live set of the buffer names that `state_dict` leaves out."""
+    return module._non_persistent_buffers_set
+
+
+def share_buffers(module: nn.Module, source: nn.Module) -> None:
+    """Make `module` use the buffer table of `source`, so that it also sees buffers that `source` replaces later."""
+    module._buffers = source._buffers
+    module._non_persistent_buffers_set = source._non_persistent_buffers_set
+
+
+def forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
+    """Return the hooks that run after a module's forward."""
+    return list(module._forward_hooks.values())
+
+
+def forward_pre_hooks(module: nn.Module) -> list[Callable[..., Any]]:
+    """Return the hooks that run before a module's forward."""
+    return list(module._forward_pre_hooks.values())
+
+
+def has_output_hooks(module: nn.Module) -> bool:
+    """Return whether a forward or backward hook sees the module's output or its gradient."""
+    return bool(module._forward_hooks or module._backward_hooks)
+
+
+def compiled_source(module: object) -> nn.Module | None:
+    """Return the module that `torch.compile` wrapped to make `module`, or None if it is no such wrapper."""
+    source = getattr(module, "_orig_mod", None)
+    return source if isinstance(source, nn.Module) else None
+
+
+def is_compile_wrapper(module: nn.Module) -> bool:
+    """Return whether `torch.compile` made this module. Unlike `compiled_source`, it ignores forwarded attributes."""
+    return "_orig_mod" in module._modules
+
+
+def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:
+    """Return the schedulers inside a `SequentialLR` or `ChainedScheduler`, and none for any other scheduler."""
+    return getattr(scheduler, "_schedulers", ())

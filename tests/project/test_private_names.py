@@ -1,0 +1,40 @@
+"""Only the package `compat` uses private names of PyTorch, transformers and peft."""
+
+import ast
+
+import pytest
+from private_names import defined_names, foreign_names, uses_outside_compat
+
+
+def test_other_packages_go_through_compat():
+    assert uses_outside_compat() == []
+
+
+def names_in(code):
+    tree = ast.parse(code)
+    return [name for _, name in foreign_names(tree, defined_names(tree))]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "tensor._secret",
+        "module._secret = 1",
+        "import torch._secret",
+        "from torch.utils._secret import name",
+        "from transformers import _secret",
+        "import torch\n_secret = 1\ntorch.ops.aten._secret",
+        "getattr(model, '_secret', None)",
+        "vars(model)['_secret']",
+        "importlib.import_module('torch._secret')",
+        "from torch import nn\nclass Layer(nn.Module):\n  def forward(self): return self._secret",
+        "from torch import nn\nclass Layer(nn.Module):\n  def _secret(self): pass",
+    ],
+)
+def test_each_form_of_use_is_found(code):
+    assert names_in(code) == ["_secret"]
+
+
+def test_our_own_and_documented_names_are_allowed():
+    code = "class A:\n  def __init__(self): self._own = os._exit\n  def same(self, other): return other._own.__name__"
+    assert names_in(code) == []
