@@ -42,36 +42,44 @@ def defined_names(tree: ast.AST) -> set[str]:
     return set(filter(is_private, names))
 
 
+def _library_imports(tree: ast.AST) -> Iterator[tuple[int, str, list[str]]]:
+    """Yield the line, the bound name and the dotted path of each import from a library."""
+    for node in ast.walk(tree):
+        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
+            path = f"{getattr(node, 'module', '')}.{alias.name}".strip(".").split(".")
+            if path[0] in LIBRARIES:
+                yield node.lineno, alias.asname or alias.name.split(".")[0], path
+
+
+def _named_by_string(node: ast.AST) -> list[object]:
+    """Return the attributes that `getattr` and its kin, a `__dict__` lookup or a dotted path name in a string."""
+    if isinstance(node, ast.Call) and len(node.args) > 1 and ast.unparse(node.func).endswith(BY_STRING):
+        return [getattr(node.args[1], "value", None)]
+    if isinstance(node, ast.Subscript) and re.search(r"^vars\(|__dict__$", ast.unparse(node.value)):
+        return [getattr(node.slice, "value", None)]
+    if isinstance(node, ast.Constant) and re.fullmatch(rf"({'|'.join(LIBRARIES)})\.[\w.]+", str(node.value)):
+        return list(str(node.value).split("."))
+    return []
+
+
 def foreign_names(tree: ast.AST, ours: set[str]) -> Iterator[tuple[int, str]]:
     """Yield the line and name of each foreign private name, given the private names that the whole source defines."""
-    local = defined_names(tree)
+    local, imported = defined_names(tree), set()
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
-    imported = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            for alias in node.names:
-                path = [*(getattr(node, "module", None) or "").split("."), *alias.name.split(".")]
-                if next(filter(None, path)) in LIBRARIES:
-                    imported.add(alias.asname or alias.name.split(".")[0])
-                    yield from ((node.lineno, part) for part in path if is_private(part))
+    for line, bound, path in _library_imports(tree):
+        imported.add(bound)
+        yield from ((line, part) for part in path if is_private(part))
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and is_private(node.attr):
             of_library = ast.unparse(node).split(".")[0] in imported
             if of_library or node.attr not in (ours if _is_self(node.value) else local):
                 yield node.lineno, node.attr
-        elif isinstance(node, ast.Call) and len(node.args) > 1 and ast.unparse(node.func).endswith(BY_STRING):
-            name = getattr(node.args[1], "value", None)
-            if is_private(name) and name not in local and not name.startswith("_trainingkit"):
-                yield node.lineno, name
-        elif isinstance(node, ast.Subscript) and re.search(r"^vars\(|__dict__$", ast.unparse(node.value)):
-            if is_private(name := getattr(node.slice, "value", None)) and name not in local:
-                yield node.lineno, name
         elif isinstance(node, ast.ClassDef) and any(ast.unparse(b).split(".")[0] in imported for b in node.bases):
             methods = [item for item in node.body if isinstance(item, ast.FunctionDef) and is_private(item.name)]
             yield from ((method.lineno, method.name) for method in methods if method.name not in used)
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value.startswith(LIBRARIES):
-            if " " not in node.value:
-                yield from ((node.lineno, part) for part in node.value.split(".") if is_private(part))
+        for name in filter(is_private, _named_by_string(node)):
+            if name not in local and not name.startswith("_trainingkit"):
+                yield node.lineno, name
 
 
 def uses_outside_compat() -> list[str]:
