@@ -187,6 +187,6 @@ def attach(
 
 def _conclude(run: RunFolder) -> None:
     """Write the HTML report, and print its path and that of the run folder."""
-    from trainingkit.report.print_paths import print_where
+    from trainingkit.report.page import print_where
 
     print_where(run)

@@ -12,9 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.netlab import LabSpec, shaping, spec_from_texts
-from trainingkit.netlab.plan import host_address, plan_links, plan_switches
-from trainingkit.netlab.spec import spec_from_json
+from trainingkit.netlab import LabSpec, network, spec_from_texts
+from trainingkit.netlab.spec import host_address, plan_links, plan_switches, spec_from_json
 
 MOST_NAME_BYTES = 15
 
@@ -93,16 +92,16 @@ def test_what_a_person_types():
 
 def test_the_bucket_is_small_beside_a_second_and_holds_ten_frames():
     for rate_bps in (1_000_000, 25_000_000, 100_000_000, 1_000_000_000, 10_000_000_000):
-        burst = shaping.burst_bytes(rate_bps)
-        assert burst >= 10 * shaping.FRAME_BYTES
-        assert burst == pytest.approx(0.002 * rate_bps / 8, abs=500) or burst == shaping.MIN_BURST_BYTES
-        assert shaping.limit_bytes(rate_bps, 0.04, 100) >= burst + 100 * shaping.FRAME_BYTES
+        burst = network.burst_bytes(rate_bps)
+        assert burst >= 10 * network.ETHERNET_FRAME_BYTES
+        assert burst == pytest.approx(0.002 * rate_bps / 8, abs=500) or burst == network.MIN_BURST_BYTES
+        assert network.limit_bytes(rate_bps, 0.04, 100) >= burst + 100 * network.ETHERNET_FRAME_BYTES
 
 
 def test_lines_for_a_kernel_that_has_netem():
-    (line,) = shaping.impair("eth0", delay_s=0.02, loss=0.01)
+    (line,) = network.impair_commands("eth0", delay_s=0.02, loss=0.01)
     assert line == "qdisc replace dev eth0 root handle 1: netem limit 100000 delay 20000us loss 1%"
-    (bucket,) = shaping.shape("eth0", 25_000_000, round_trip_s=0, frames=100, parent=shaping.NETEM_PARENT)
+    (bucket,) = network.shape_commands("eth0", 25_000_000, round_trip_s=0, frames=100, parent=network.NETEM_PARENT)
     assert bucket.startswith("qdisc replace dev eth0 parent 1:1 handle 46: tbf rate 25000000bit burst 70000 limit ")
 
 
@@ -110,7 +109,7 @@ def test_a_bucket_with_a_smaller_burst_is_a_new_one():
     """A long segment that waits would never fit into a smaller bucket, and would block the link for good."""
 
     def handle(rate_bps: int) -> str:
-        (line,) = shaping.shape("eth0", rate_bps, round_trip_s=0, frames=100)
+        (line,) = network.shape_commands("eth0", rate_bps, round_trip_s=0, frames=100)
         return line.split(" handle ")[1].split()[0]
 
     assert handle(10_000_000) == handle(100_000_000)

@@ -19,8 +19,8 @@ from trainingkit.core.records import StartRecord, latest_steps, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.planner import plan
 from trainingkit.planner.calibration import calibrate
-from trainingkit.planner.cost.compression import bytes_per_parameter
-from trainingkit.planner.planfile import plan_table, train_options
+from trainingkit.planner.cost.update import bytes_per_parameter
+from trainingkit.planner.output import plan_table, train_options
 from trainingkit.trainer.setup.planning import fixed_level, observe_run, plan_recipe
 
 pytestmark = pytest.mark.long

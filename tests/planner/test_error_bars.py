@@ -13,14 +13,13 @@ from planner_rows import GPT, write
 from trainingkit.cli.bench.planner import measured_runs
 from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.error_bars import Bar, error_bar
+from trainingkit.planner.error_bars import Bar, Residuals, error_bar, interval, stored_residuals
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import find_model
-from trainingkit.planner.residuals import Residuals, interval, stored_residuals
 from trainingkit.planner.score import score_file
-from trainingkit.planner.score.coverage import coverage
 from trainingkit.planner.score.refit import residuals_of
-from trainingkit.planner.search.search import timed_plan
+from trainingkit.planner.score.results import coverage
+from trainingkit.planner.search.ranking import timed_plan
 
 
 def draw_sources(seed: int, kind: str, spread: float, count: int) -> list[Residuals]:

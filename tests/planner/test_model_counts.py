@@ -13,8 +13,7 @@ import transformers
 from trainingkit.core.errors import ModelError
 from trainingkit.core.units import listen_for_readings
 from trainingkit.planner.models import ConvNet, Transformer, find_model, preset_names
-from trainingkit.planner.models.config import MODEL_TYPES
-from trainingkit.planner.models.huggingface import from_config
+from trainingkit.planner.models.huggingface import MODEL_TYPES, from_config
 
 SIZES = {"num_hidden_layers": 5, "hidden_size": 96, "intermediate_size": 200, "num_attention_heads": 6}
 PLAIN = {**SIZES, "vocab_size": 517, "max_position_embeddings": 130, "pad_token_id": 0}

@@ -10,10 +10,9 @@ from hypothesis import strategies as st
 
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, gpu_names
 from trainingkit.planner.cost import predict
-from trainingkit.planner.cost.chip import chip_of
-from trainingkit.planner.cost.collective import BUCKET_BYTES, HOP_S, Group, gather_seconds, group_of, reduce_seconds
-from trainingkit.planner.cost.gemm import gemm_seconds
-from trainingkit.planner.cost.stages import deal
+from trainingkit.planner.cost.chip import chip_of, gemm_seconds
+from trainingkit.planner.cost.network import BUCKET_BYTES, HOP_S, Group, gather_seconds, group_of, reduce_seconds
+from trainingkit.planner.cost.stages import assign_layers
 from trainingkit.planner.layout import Job, Layout, Software
 from trainingkit.planner.models import find_model
 
@@ -77,9 +76,9 @@ def test_achievable_is_below_the_sheet(name: str) -> None:
 
 
 def test_layers_are_never_lost() -> None:
-    assert deal(7, 2, 2, folded=True) == ((2, 1), (2, 2))
+    assert assign_layers(7, 2, 2, folded=True) == ((2, 1), (2, 2))
     for layers, stages, chunks in ((78, 12, 1), (126, 9, 7), (80, 8, 5), (5, 4, 1), (96, 5, 3)):
-        counts = [sum(line) for line in deal(layers, stages, chunks)]
+        counts = [sum(line) for line in assign_layers(layers, stages, chunks)]
         assert sum(counts) == layers
         assert max(counts) - min(counts) <= chunks
 

@@ -11,17 +11,14 @@ from hypothesis import strategies as st
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner import plan
-from trainingkit.planner.alternatives import CODEC, FASTEST_ALONE, WITHOUT_SLOWEST
 from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.cluster.hosts import with_link
-from trainingkit.planner.cluster.workers import typical_workers
-from trainingkit.planner.layout import Job, Layout, TrainerSettings
+from trainingkit.planner.cluster.spec import typical_workers, with_link
+from trainingkit.planner.explain import CODEC, FASTEST_ALONE, WITHOUT_SLOWEST
+from trainingkit.planner.layout import Job, Layout, TrainerSettings, lora_trainable
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
 from trainingkit.planner.search import Space
-from trainingkit.planner.search.balance import batch_shares
-from trainingkit.planner.search.search import timed_plan
-from trainingkit.planner.trainable import lora_trainable
+from trainingkit.planner.search.ranking import batch_shares, timed_plan
 
 MODEL = find_model("llama3-8b")
 PARAMETERS, EMBEDDINGS, ADAPTERS, HIDDEN = 8.03e9, 2 * 128256 * 4096, 20_971_520, 4096

@@ -8,8 +8,7 @@ import pytest
 
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.layout import Job, Layout, Recompute, Software
-from trainingkit.planner.memory import peak_memory, stage_memory
-from trainingkit.planner.memory.activations import layer_bytes
+from trainingkit.planner.memory import layer_bytes, peak_memory, stage_memory
 from trainingkit.planner.models import Transformer, find_model
 
 CLASSIC = Software(flash=False, fp32_grads=False)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from trainingkit.planner.schedule import SCHEDULES, PipeCosts, makespan, shared_makespan, simulate
 from trainingkit.planner.schedule.registry import Shape
-from trainingkit.planner.search.bounds import pipe_bound_s
+from trainingkit.planner.search.ranking import pipe_bound_s
 
 
 def equal(p: int, v: int, forward: float, backward: float, weight: float = 0.0) -> PipeCosts:

@@ -10,13 +10,9 @@ from planner_rows import GPT, write
 
 from trainingkit.core.errors import DataError
 from trainingkit.planner.score import score_file
-from trainingkit.planner.score.baselines import repeat_floor
-from trainingkit.planner.score.calibrate import Sample, fit, leave_one_out
-from trainingkit.planner.score.cells import plain_cells
-from trainingkit.planner.score.missing import list_configurations
-from trainingkit.planner.score.regret import mean_regret, sweeps
-from trainingkit.planner.score.rows import Row, read_rows
-from trainingkit.planner.score.shapes import model_of
+from trainingkit.planner.score.configurations import list_configurations, model_of
+from trainingkit.planner.score.rows import Row, plain_cells, read_rows
+from trainingkit.planner.score.scoring import Sample, fit_corrections, leave_one_out, mean_regret, repeat_floor, sweeps
 
 
 def test_a_whole_row_has_one_reading_and_a_good_prediction(tmp_path: Path) -> None:
@@ -95,7 +91,7 @@ def test_left_out_factors_never_see_their_source() -> None:
     changed = leave_one_out([Sample("a", 9.0, traits), *samples[1:]])
     assert shifts[0] == changed[0]
     assert shifts[1] != changed[1]
-    assert fit(samples, ridge=0.0)["one"] == pytest.approx(0.3)
+    assert fit_corrections(samples, ridge=0.0)["one"] == pytest.approx(0.3)
 
 
 def test_files_that_cannot_be_scored(tmp_path: Path) -> None:

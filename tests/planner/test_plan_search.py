@@ -15,8 +15,8 @@ from trainingkit.planner.layout import Job
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
 from trainingkit.planner.search import Space, layouts, search
-from trainingkit.planner.search.fixed_choices import parse_fixed
-from trainingkit.planner.search.search import bound_s, timed_plan
+from trainingkit.planner.search.ranking import bound_s, timed_plan
+from trainingkit.planner.search.space import parse_fixed
 
 SPACES = [
     ("gpt2-xl", "a100-40g", 2, 4, 24, Space()),

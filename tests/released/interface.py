@@ -121,8 +121,8 @@ def _in_order(section: Any) -> dict[str, Any]:
 def _names() -> dict[str, Any]:
     """Whatever else is called by its name; presets with the text that they stand for."""
     from trainingkit.config.recipe import bundled_recipes
-    from trainingkit.planner.cluster.catalogue import gpu_names
-    from trainingkit.planner.models.presets import preset_names
+    from trainingkit.planner.cluster.catalog import gpu_names
+    from trainingkit.planner.models.lookup import preset_names
     from trainingkit.sync.every import PRESETS
     from trainingkit.tasks import TASKS
 

@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from trainingkit.core.records import Record
-from trainingkit.report import read_run, series, steptable
-from trainingkit.report.figures.loss import unit_scale
-from trainingkit.report.figures.marks import marks_of
+from trainingkit.report import read_run, steptable
+from trainingkit.report.figures.curves import marks_of, unit_scale
 
 VALUES = hnp.arrays(np.float64, st.integers(1, 400), elements=st.floats(-1e6, 1e6) | st.just(math.nan))
 
@@ -91,7 +90,7 @@ def test_marks_and_evaluations_are_on_the_clock_of_the_curve(tmp_path):
 @settings(deadline=None, max_examples=60)
 @given(VALUES, st.integers(4, 60))
 def test_downsampling_keeps_the_extremes_and_the_limit(values, most):
-    rows = series.keep_extremes(values, most)
+    rows = steptable.keep_extremes(values, most)
     assert len(rows) <= max(most, 0) or len(values) <= most
     assert (np.diff(rows) > 0).all()
     if np.isfinite(values).any():
@@ -102,9 +101,9 @@ def test_downsampling_keeps_the_extremes_and_the_limit(values, most):
 @settings(deadline=None, max_examples=60)
 @given(VALUES, st.integers(1, 60))
 def test_bins_cover_every_row_once_and_keep_the_mean(values, most):
-    borders = series.edges(len(values), most)
+    borders = steptable.edges(len(values), most)
     assert borders[0] == 0 and borders[-1] == len(values) and len(borders) - 1 <= most
-    means = series.bin_mean(values, borders)
+    means = steptable.bin_mean(values, borders)
     for mean, begin, end in zip(means, borders[:-1], borders[1:], strict=True):
         finite = values[begin:end][np.isfinite(values[begin:end])]
         assert math.isnan(mean) if len(finite) == 0 else mean == pytest.approx(finite.mean(), rel=1e-9, abs=1e-6)
@@ -113,7 +112,7 @@ def test_bins_cover_every_row_once_and_keep_the_mean(values, most):
 @settings(deadline=None, max_examples=60)
 @given(VALUES, st.integers(1, 30))
 def test_the_trend_stays_between_the_extremes_of_its_window(values, window):
-    trend = series.smooth(values, window)
+    trend = steptable.smooth(values, window)
     for row, value in enumerate(trend):
         near = values[max(0, row - window // 2) : row + window // 2 + 1]
         near = near[np.isfinite(near)]

@@ -9,8 +9,7 @@ import pytest
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.report.rundata import RankData
-from trainingkit.report.slow_machine import slow_machine
-from trainingkit.report.slow_stage import slow_stage
+from trainingkit.report.slow_machine import slow_machine, slow_stage
 
 
 def ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -> list[RankData]:

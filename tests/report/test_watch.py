@@ -12,7 +12,7 @@ from report_watching import watching
 from trainingkit.cli.report import watch
 from trainingkit.core.errors import ConfigError
 from trainingkit.report import read_run, steptable
-from trainingkit.report.optional_cards import cost_card, state_card
+from trainingkit.report.cards import cost_card, state_card
 from trainingkit.report.page import warnings_of
 
 

@@ -17,7 +17,7 @@ from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.probe.collectives import COLLECTIVE_TRIES, AllReduceTiming, measure_collectives
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.units import parse_seconds
-from trainingkit.netlab.rates import parse_rate
+from trainingkit.netlab.spec import parse_rate
 from trainingkit.sync.auto.forecast import Link
 
 TCP_SHARE = 1448 / 1514

@@ -18,7 +18,7 @@ from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.layout import Job
 from trainingkit.planner.models import find_model
 from trainingkit.planner.score import Score, score_file
-from trainingkit.planner.score.coverage import coverage
+from trainingkit.planner.score.results import coverage
 from trainingkit.planner.search import Space, search
 
 GOALS = {

@@ -230,7 +230,7 @@ class AdviseOptions:
     def lab_spec(self) -> LabSpec:
         """Return the settings of the requested network lab."""
         from trainingkit.netlab import LabSpec
-        from trainingkit.netlab.rates import UNSHAPED
+        from trainingkit.netlab.spec import UNSHAPED
 
         assert self.lab is not None
         delay_s = parse_seconds(self.delay, field="--delay")
@@ -395,7 +395,7 @@ def _situation(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
 def _rate(link: Link, notes: Mapping[str, Any]) -> str:
     """Format the link rate. A rate given by the user is shown with its payload rate after headers."""
     from trainingkit.advise.link_rate import STATED, wire_bps
-    from trainingkit.netlab.rates import format_rate
+    from trainingkit.netlab.spec import format_rate
 
     payload = format_rate(8 * link.bytes_per_s)
     if notes["link"] != STATED:

@@ -144,7 +144,7 @@ def plan(
     from trainingkit.cli.progress import shown
     from trainingkit.core.status import Status
     from trainingkit.core.units import parse_seconds
-    from trainingkit.planner.answer_table import answer_table
+    from trainingkit.planner.output import answer_table
 
     tokens = _parse_target_tokens(target_tokens)
     mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
@@ -222,14 +222,14 @@ def _write_outputs(
     answer: Answer, tokens: float | None, mtbf_s: float | None, page: Path | None, output: Path | None, *, quiet: bool
 ) -> None:
     from trainingkit.core import toml
-    from trainingkit.planner.planfile import plan_table, train_sentence
+    from trainingkit.planner.output import plan_table, train_sentence
 
     lines = []
     if output is not None:
         put_text(output, toml.dump(plan_table(answer.best)), "--output")
         lines += [f"Plan: {output}", train_sentence(answer.best)]
     if page is not None:
-        from trainingkit.report.planpage import render_plan
+        from trainingkit.report.plan_page import render_plan
 
         put_text(page, render_plan(answer, tokens, mtbf_s), "--page")
         lines.append(f"Page: {page}")
@@ -326,7 +326,7 @@ def _nan_to_none(value: Any) -> Any:
 
 def _print(score: Score, *, rows: bool) -> None:
     from trainingkit.cli.output import print_table
-    from trainingkit.report.scoretables import score_tables
+    from trainingkit.report.score_tables import score_tables
 
     for table in score_tables(score, rows=rows):
         print_table(table)

@@ -17,14 +17,13 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.planner import Answer, plan
-from trainingkit.planner.alternatives import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
-from trainingkit.planner.answer_table import limits
 from trainingkit.planner.calibration import calibrate
+from trainingkit.planner.explain import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.models.presets import preset
-from trainingkit.planner.planfile import train_options
+from trainingkit.planner.models.lookup import preset
+from trainingkit.planner.output import limits, train_options
 from trainingkit.planner.stack import Stack
-from trainingkit.report.plantables import alternatives_table, failures_table, neighbours_table, plans_table
+from trainingkit.report.plan_tables import alternatives_table, failures_table, neighbors_table, plans_table
 
 
 def bind_inputs(
@@ -103,7 +102,7 @@ def _preset_or_hub_model(name: str) -> Any:
     """Return the preset that `name` refers to, or else the shape of the Hub model OWNER/NAME from its config.json."""
     from trainingkit.core import hub
     from trainingkit.planner.models import find_model
-    from trainingkit.planner.models.presets import preset_called
+    from trainingkit.planner.models.lookup import preset_called
 
     if "/" not in name or name.endswith(".json") or not hub.is_hub_name(name) or preset_called(name) is not None:
         return name
@@ -116,7 +115,7 @@ def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool, 
     _print_fewer_hosts(answer)
     reasons = answer.reasons()
     if explain:
-        print_table(neighbours_table(answer))
+        print_table(neighbors_table(answer))
     shown = reasons if explain else [line for line in reasons if not line.startswith("Excluded ")]
     for line in (*shown, *limits(answer, target_tokens)):
         sys.stdout.write(line + "\n")

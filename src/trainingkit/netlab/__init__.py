@@ -8,9 +8,8 @@ from trainingkit.netlab.job import JobResult, RankEnd
 from trainingkit.netlab.lab import Counters, Lab
 from trainingkit.netlab.measure import PairRate, RateMatrix, measure_pair, measure_rates
 from trainingkit.netlab.process import HostProcess
-from trainingkit.netlab.rates import format_rate, parse_rate
 from trainingkit.netlab.relay import RelayCounters
-from trainingkit.netlab.spec import LabSpec, spec_from_texts
+from trainingkit.netlab.spec import LabSpec, format_rate, parse_rate, spec_from_texts
 
 __all__ = [
     "Counters",

@@ -1,23 +1,236 @@
 """The process that owns a lab's namespaces: `python -m trainingkit.netlab.holder SOCKET CREATOR`.
 
 It creates PID, mount, network, UTS and IPC namespaces, inside a user namespace unless it is root, and forks. The child
-is PID 1, so when it exits the kernel kills all programs in the lab and removes the interfaces. It exits when its socket
-closes or the process that created the lab dies, even by SIGKILL.
+builds the network and serves the requests of `Lab`: start and signal programs, change rates, and read counters.
+
+The child is PID 1, so when it exits the kernel kills all programs in the lab and removes the interfaces. It exits when
+its socket closes or the process that created the lab dies, even by SIGKILL.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import errno
+import json
 import os
+import select
+import signal
 import socket
+import subprocess
 import sys
+import time
 import traceback
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
 
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab import linux, wire
-from trainingkit.netlab.build import build
-from trainingkit.netlab.serve import Server
-from trainingkit.netlab.spec import LabSpec, spec_from_json
+from trainingkit.netlab.network import Network, build_network, connect_link, enter_host, shape_link
+from trainingkit.netlab.relay import load_counters
+from trainingkit.netlab.spec import DEVICE, LabSpec, host_name, spec_from_json
+
+
+class Server:
+    """The request loop of the lab's PID 1.
+
+    Args:
+        end: The socket connected to the process that created the lab.
+        creator: A pidfd of that process.
+    """
+
+    def __init__(self, network: Network, end: socket.socket, creator: int) -> None:
+        self._network = network
+        self._socket = end
+        self._creator = creator
+        self._running: dict[int, tuple[subprocess.Popen[bytes], int]] = {}
+        self._dead_relay: int | None = None
+        self._handlers: dict[str, Callable[[dict[str, Any], list[int]], dict[str, Any]]] = {
+            "run": self._run,
+            "signal": self._signal,
+            "signal_host": self._signal_host,
+            "connect": self._connect,
+            "rate": self._rate,
+            "counters": self._counters,
+            "relay": self._relay,
+        }
+
+    def run(self) -> None:
+        """Serve requests until the creating process closes the socket or exits."""
+        wake, woken = socket.socketpair()
+        for side in (wake, woken):
+            side.setblocking(False)
+        signal.signal(signal.SIGCHLD, _do_nothing)
+        signal.set_wakeup_fd(woken.fileno(), warn_on_full_buffer=False)
+        self._reap()
+        while True:
+            ready, _, _ = select.select((self._socket, self._creator, wake), (), ())
+            if self._creator in ready:
+                return
+            if wake in ready:
+                with contextlib.suppress(BlockingIOError):
+                    wake.recv(4096)
+                self._reap()
+            if self._socket in ready and not self._handle_request():
+                return
+
+    def _handle_request(self) -> bool:
+        received = wire.receive(self._socket)
+        if received is None:
+            return False
+        request, files = received
+        try:
+            self._check_relays()
+            answer = self._handlers[request["do"]](request, files)
+        except ClusterError as error:
+            answer = wire.pack_error(error)
+        finally:
+            for file in files:
+                os.close(file)
+        with contextlib.suppress(BrokenPipeError):
+            wire.send(self._socket, answer)
+        return True
+
+    def _run(self, request: dict[str, Any], files: list[int]) -> dict[str, Any]:
+        stdin, stdout, stderr, status = files
+        try:
+            process = subprocess.Popen(
+                request["argv"],
+                env=request["env"],
+                cwd=request["cwd"],
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                preexec_fn=partial(enter_host, self._network, request["host"]),  # noqa: PLW1509 - one thread only
+                start_new_session=True,
+            )
+        except (OSError, ValueError, subprocess.SubprocessError) as error:
+            raise ClusterError(
+                f"The program cannot be started on {host_name(request['host'])}.",
+                field="argv",
+                found=f"{request['argv'][0]}: {error.strerror if isinstance(error, OSError) else error}",
+                expected="a program that this user may run",
+                next_step="Check its name and PATH; a program in the current folder needs the prefix ./.",
+            ) from error
+        self._running[process.pid] = (process, os.dup(status))
+        return {"pid": process.pid}
+
+    def _signal(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        pid = request["pid"]
+        with contextlib.suppress(ProcessLookupError):
+            if request["group"]:
+                os.killpg(pid, request["signal"])
+            elif pid in self._running:
+                os.kill(pid, request["signal"])
+        return {}
+
+    def _signal_host(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        """Stop all of the host's processes first, so that none reacts to the end of another or starts a new one."""
+        space = os.fstat(self._network.hosts[request["host"]].net)
+        stopped: set[int] = set()
+        while found := _processes_in(space) - stopped:
+            _signal_all(found, signal.SIGSTOP)
+            stopped |= found
+        _signal_all(stopped, request["signal"])
+        if request["signal"] not in (signal.SIGSTOP, signal.SIGKILL):
+            _signal_all(stopped, signal.SIGCONT)
+        return {}
+
+    def _connect(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        link = next(link for link in self._network.links if link.host == request["host"])
+        connect_link(link, connected=request["connected"])
+        return {}
+
+    def _rate(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        for index in request["links"]:
+            shape_link(self._network, self._network.links[index], request["rate_bps"])
+        return {}
+
+    def _counters(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        with linux.inside(self._network.hosts[request["host"]].net):
+            table, at_s = Path("/proc/self/net/dev").read_text(), time.monotonic()
+        return {"at_s": at_s, **read_device(table, DEVICE)}
+
+    def _relay(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        found = {index: load_counters(relay.memory) for index, relay in self._network.relays.items()}
+        return {str(index): dataclasses.asdict(counters) for index, counters in found.items()}
+
+    def _reap(self) -> None:
+        """Reap all exited children: programs, relays and adopted orphans."""
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return
+            if pid == 0:
+                return
+            if pid in self._running:
+                self._report(pid, os.waitstatus_to_exitcode(status))
+            for index, relay in self._network.relays.items():
+                if relay.pid == pid:
+                    self._dead_relay = index
+
+    def _report(self, pid: int, code: int) -> None:
+        process, status = self._running.pop(pid)
+        process.returncode = code
+        with contextlib.suppress(BrokenPipeError):
+            os.write(status, json.dumps(code).encode())
+        os.close(status)
+
+    def _check_relays(self) -> None:
+        if self._dead_relay is not None:
+            raise ClusterError(
+                "A relay, which adds delay and loss to a link, has died; the link is cut.",
+                field="relay",
+                found=f"link {self._network.links[self._dead_relay].far}",
+                next_step="Look at its traceback above; create a new lab.",
+            )
+
+
+def read_device(table: str, device: str) -> dict[str, Any]:
+    """Parse a device's line of /proc/net/dev into the fields of `Counters`, or raise `ClusterError`."""
+    for line in table.splitlines():
+        name, colon, figures = line.partition(":")
+        if colon and name.strip() == device:
+            values = [int(figure) for figure in figures.split()]
+            received, sent = values[:8], values[8:]
+            return {
+                "sent_bytes": sent[0],
+                "received_bytes": received[0],
+                "sent_packets": sent[1],
+                "received_packets": received[1],
+                "sent_dropped": sent[3],
+                "received_dropped": received[3],
+            }
+    raise ClusterError(
+        "A host has lost its network device.",
+        field=device,
+        found="not in /proc/net/dev",
+        next_step="Create a new lab; a program in it has removed the device.",
+    )
+
+
+def _processes_in(namespace: os.stat_result) -> set[int]:
+    """Return the IDs of the lab's processes in a network namespace."""
+    found = set()
+    for folder in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has ended
+            if os.path.samestat((folder / "ns/net").stat(), namespace):
+                found.add(int(folder.name))
+    return found
+
+
+def _signal_all(pids: set[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def _do_nothing(_number: int, _frame: Any) -> None:
+    """Handle SIGCHLD. Without a handler, the signal would not be written to the wakeup descriptor."""
+
 
 NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
 
@@ -92,7 +305,7 @@ def _serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
     try:
         linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
         linux.mount("proc", "/proc", "proc")
-        network = build(spec)
+        network = build_network(spec)
     except OSError as error:
         wire.send(end, wire.pack_error(namespace_error(error)))
     except ClusterError as error:

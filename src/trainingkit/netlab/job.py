@@ -14,8 +14,8 @@ from pathlib import Path
 
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.core.errors import ClusterError
-from trainingkit.netlab.plan import DEVICE, host_name
 from trainingkit.netlab.process import HostProcess
+from trainingkit.netlab.spec import DEVICE, host_name
 
 LineSink = Callable[[int, str, str], None]
 """Called with the rank, "stdout" or "stderr", and the line without its newline."""

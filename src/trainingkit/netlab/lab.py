@@ -19,12 +19,9 @@ from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.netlab import wire
 from trainingkit.netlab.disks import HostDisk
 from trainingkit.netlab.job import JobResult, JobSpec, LineSink, run_job
-from trainingkit.netlab.plan import host_address, host_name, plan_links
-from trainingkit.netlab.process import HostProcess
-from trainingkit.netlab.rates import format_rate, parse_rate
+from trainingkit.netlab.process import HostProcess, open_streams
 from trainingkit.netlab.relay import RELAY_BPS, RELAY_LOSSY_BPS, RelayCounters
-from trainingkit.netlab.spec import LabSpec
-from trainingkit.netlab.stdio import open_streams
+from trainingkit.netlab.spec import LabSpec, format_rate, host_address, host_name, parse_rate, plan_links
 
 CLOSE_S = 10.0
 FIRST_PORT = 29500

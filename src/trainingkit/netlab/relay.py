@@ -1,14 +1,17 @@
 """Add delay and packet loss on kernels without netem, using a process between two TAP devices.
 
-Frames from `near` to `far` are delayed or dropped, in order; the other direction passes immediately. The devices' token
-buckets limit the rate. Counters are kept in memory shared with the holder process.
+A TAP device is a virtual network interface whose frames are read and written through a file. Frames from `near` to
+`far` are delayed or dropped, in order; the other direction passes immediately. The devices' token buckets limit the
+rate. Counters are kept in memory shared with the holder process.
 
-Each frame costs two system calls. With delay only, a frame holds up to 64 kB of a TCP stream. With loss, it is a single
-Ethernet frame, so that individual packets are dropped.
+Each frame costs two system calls. Its 10-byte virtio header lets the kernel skip checksums and, with delay only, pass
+up to 64 kB of a TCP stream as one frame. This makes a relay written in Python fast enough. With loss, a frame is a
+single Ethernet frame, so that individual packets are dropped.
 """
 
 from __future__ import annotations
 
+import fcntl
 import mmap
 import os
 import random
@@ -133,3 +136,38 @@ def run_relay(relay: Relay, memory: mmap.mmap) -> None:
     while True:
         relay.run_once()
         relay.counters.store(memory)
+
+
+TUN_DEVICE = "/dev/net/tun"
+_TUNSETIFF = 0x400454CA
+_TUNSETOFFLOAD = 0x400454D0
+_IFF_TAP = 0x0002
+_IFF_NO_PI = 0x1000
+_IFF_VNET_HDR = 0x4000
+_TUN_F_CSUM = 0x01
+_TUN_F_TSO4 = 0x02
+_TUN_F_TSO6 = 0x04
+
+
+def open_tap(name: str, *, segments: bool) -> int:
+    """Create the TAP device `name` in the current network namespace. It exists until its descriptor is closed.
+
+    Args:
+        segments: Whether to accept TCP segments larger than one frame, up to 64 kB.
+
+    Returns:
+        A non-blocking file descriptor.
+
+    Raises:
+        OSError: If TAP devices are unsupported, or permission is denied.
+    """
+    handle = os.open(TUN_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        request = struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR)
+        fcntl.ioctl(handle, _TUNSETIFF, request)
+        offload = _TUN_F_CSUM | (_TUN_F_TSO4 | _TUN_F_TSO6 if segments else 0)
+        fcntl.ioctl(handle, _TUNSETOFFLOAD, offload)
+    except OSError:
+        os.close(handle)
+        raise
+    return handle

@@ -1,4 +1,12 @@
-"""The settings of a lab: its hosts, link rates, islands, delay and packet loss."""
+"""The settings of a lab and the topology that follows from them. Nothing here makes a system call.
+
+Rates are wire rates in decimal units (1 Mbit/s = 1e6 bit/s), written as "100mbit", "10Gbps", "1.25 GB/s" or "unshaped".
+`None` stands for a link without a rate limit.
+
+Each host has one device, `eth0`. Its peer (`h0`, `h1`, ...) is in the parent namespace, attached to the bridge of the
+host's island (`sw0`, `sw1`, ...). Each island has an uplink (`up0` to `core0`) to the bridge `core`, so traffic between
+islands crosses two uplinks.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +15,44 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from trainingkit.core import units
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_seconds, parse_share
-from trainingkit.netlab.rates import UNSHAPED, parse_rate
+
+UNSHAPED = "unshaped"
+LOWEST_BPS = 10_000
+"""Below this a single frame takes longer than a second, and TCP does not start."""
+
+
+def parse_rate(text: str, *, field: str) -> int | None:
+    """Return the rate in bits per second, or None for "unshaped".
+
+    Raises:
+        ConfigError: If the text is not a rate, has an unknown unit, or is below `LOWEST_BPS`.
+    """
+    if text.strip().lower() == UNSHAPED:
+        return None
+    rate_bps = round(units.parse_rate(text, field=field))
+    if rate_bps < LOWEST_BPS:
+        raise ConfigError(
+            "This link is too slow for TCP.",
+            field=field,
+            found=repr(text),
+            expected="10kbit or more",
+            next_step="Raise it.",
+        )
+    return rate_bps
+
+
+def format_rate(rate_bps: float | None) -> str:
+    """Format a rate, for example 25_000_000 as '25 Mbit/s' and None as 'unshaped'."""
+    if rate_bps is None:
+        return UNSHAPED
+    for unit, size in (("Gbit/s", 10**9), ("Mbit/s", 10**6), ("kbit/s", 10**3)):
+        if rate_bps >= size:
+            return f"{rate_bps / size:.4g} {unit}"
+    return f"{rate_bps:.0f} bit/s"
+
 
 MAX_HOSTS = 64
 MAX_DELAY_S = 10.0
@@ -181,3 +224,66 @@ def _check_range(field: str, value: float, low: float, high: float) -> None:
             expected=f"{low} to {high}",
             next_step=f"Choose a value in this range for {field}.",
         )
+
+
+DEVICE = "eth0"
+CORE = "core"
+PREFIX_LENGTH = 24
+
+
+@dataclass(frozen=True)
+class Link:
+    """A link from a host or island (`near`) to its switch (`far`).
+
+    Args:
+        host: The host that owns `near`, or None if both ends are in the parent namespace.
+        near, far: The names of the two devices.
+        near_switch: For an uplink, the bridge to which `near` is attached.
+        far_switch: The bridge to which `far` is attached.
+        rate_bps: Bits per second in each direction, or None if the link is not shaped.
+        delay_s, loss: Applied from `near` to `far` only.
+    """
+
+    host: int | None
+    near: str
+    far: str
+    near_switch: str | None
+    far_switch: str
+    rate_bps: int | None
+    delay_s: float
+    loss: float
+
+    @property
+    def is_unimpaired(self) -> bool:
+        """Whether the link has neither delay nor loss."""
+        return self.delay_s == 0 and self.loss == 0
+
+
+def plan_links(spec: LabSpec) -> tuple[Link, ...]:
+    """Return one link per host, followed by one per island."""
+    rates = spec.link_bps
+    hosts = [
+        Link(host, DEVICE, f"h{host}", None, f"sw{island}", rates[host], spec.delay_s, spec.loss)
+        for host, island in enumerate(spec.island_of)
+    ]
+    uplinks = [
+        Link(None, f"up{island}", f"core{island}", f"sw{island}", CORE, spec.between_bps, spec.between_delay_s, 0.0)
+        for island in range(len(spec.islands))
+    ]
+    return (*hosts, *uplinks)
+
+
+def plan_switches(spec: LabSpec) -> tuple[str, ...]:
+    """Return the names of all bridges."""
+    islands = tuple(f"sw{island}" for island in range(max(1, len(spec.islands))))
+    return (*islands, CORE) if spec.islands else islands
+
+
+def host_name(host: int) -> str:
+    """Return a host's name, which the other hosts can resolve."""
+    return f"h{host}"
+
+
+def host_address(host: int) -> str:
+    """Return a host's IPv4 address inside the lab."""
+    return f"10.77.0.{host + 1}"

@@ -1,13 +1,78 @@
-"""The error bars of predicted step time and memory by kind of run, and the verdict on whether a run fits."""
+"""The error bars of predicted step time and memory by kind of run, and the verdict on whether a run fits.
+
+The bars follow from the planner's errors on published runs. A bar spans the weighted 5% and 95% quantiles of measured /
+predicted. Runs of one source share their software and most of their error, so weights are assigned per source.
+docs/decisions/0028-error-bars.md gives the reasons.
+"""
 
 from __future__ import annotations
 
+import csv
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import accumulate
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import Transformer
-from trainingkit.planner.residuals import interval, stored_residuals
+
+STORED = Path(__file__).with_name("residuals.csv")
+"""The residuals of the published runs, written by `python -m trainingkit.planner.score.refit`."""
+QUANTILES = (0.05, 0.95)
+POOLED_SOURCES = 3.0
+"""The weight, in sources, that the pool of all kinds has in each kind's interval. It dominates for rare kinds."""
+HALF_WEIGHT_RUNS = 5
+"""The number of runs at which a source has half of its full weight, so that a single run cannot set an interval."""
+TUNED_WEIGHT = 0.5
+"""The full weight of a source that was used to set the cost model's constants, since its errors are optimistic."""
+
+
+class Residuals(NamedTuple):
+    """The ratios of measured to predicted for one source's runs of one kind."""
+
+    quantity: str
+    kind: str
+    source: str
+    tuned: bool
+    ratios: tuple[float, ...]
+
+    @property
+    def run_weight(self) -> float:
+        """The weight of each run. Together they weigh less than one source."""
+        return (TUNED_WEIGHT if self.tuned else 1.0) / (len(self.ratios) + HALF_WEIGHT_RUNS)
+
+
+@lru_cache(maxsize=1)
+def stored_residuals() -> tuple[Residuals, ...]:
+    """Read the residuals that ship with the package."""
+    _, *lines = csv.reader(STORED.read_text(encoding="utf-8").splitlines())
+    return tuple(
+        Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
+        for quantity, kind, source, tuned, ratios in lines
+    )
+
+
+def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
+    """Write residuals in the format that `stored_residuals` reads."""
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, Residuals._fields, lineterminator="\n")
+        writer.writeheader()
+        for group in groups:
+            writer.writerow({**group._asdict(), "ratios": " ".join(f"{ratio:.3f}" for ratio in group.ratios)})
+
+
+def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:
+    """Return the range of measured / predicted for a run of this kind from a new source. It always includes 1."""
+    pooled = POOLED_SOURCES / sum(group.run_weight * len(group.ratios) for group in groups)
+    runs = sorted(
+        (ratio, group.run_weight * (pooled + (group.kind == kind))) for group in groups for ratio in group.ratios
+    )
+    cumulative = list(accumulate(weight for _, weight in runs))
+    low, high = (runs[bisect_left(cumulative, level * cumulative[-1])][0] for level in QUANTILES)
+    return min(low, 1.0), max(high, 1.0)
+
 
 Quantity = Literal["time", "memory"]
 Verdict = Literal["fits", "tight", "does not fit"]

@@ -12,18 +12,16 @@ from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.units import parse_rate, report_reading
-from trainingkit.planner.alternatives import Alternative, alternatives
 from trainingkit.planner.cluster import Cluster, cluster_of, load_cluster
-from trainingkit.planner.cluster.hosts import fastest_hosts, with_link
-from trainingkit.planner.cluster.shorthand import FORM, from_shorthand
-from trainingkit.planner.explain import Neighbour, neighbours, reasons
+from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
+from trainingkit.planner.cluster.spec import fastest_hosts, with_link
+from trainingkit.planner.explain import Alternative, Neighbor, alternatives, neighbors, reasons
 from trainingkit.planner.failures import FailureEstimate, estimate_failures
-from trainingkit.planner.layout import Job
+from trainingkit.planner.layout import Job, lora_trainable
 from trainingkit.planner.models import Model, Transformer, find_model
-from trainingkit.planner.search import Found, Plan, Space, search
-from trainingkit.planner.search.fixed_choices import parse_fixed
+from trainingkit.planner.search import Plan, SearchResult, Space, search
+from trainingkit.planner.search.space import parse_fixed
 from trainingkit.planner.stack import Stack
-from trainingkit.planner.trainable import lora_trainable
 
 MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")
@@ -42,7 +40,7 @@ class Answer:
 
     job: Job
     cluster: Cluster
-    found: Found
+    found: SearchResult
     space: Space = field(default_factory=Space)
 
     @property
@@ -59,9 +57,9 @@ class Answer:
         """Explain why the best plan wins and which rules excluded other layouts."""
         return reasons(self.found)
 
-    def neighbours(self) -> list[Neighbour]:
+    def neighbours(self) -> list[Neighbor]:
         """Return the slowdown of each layout that differs from the best in one setting."""
-        return neighbours(self.best)
+        return neighbors(self.best)
 
     def alternatives(self) -> list[Alternative]:
         """Return plans on fewer hosts and, on a slow link, with a codec, local steps and LoRA. They ignore `fix`."""
@@ -165,7 +163,7 @@ def find_cluster(source: str | Path | Mapping[str, Any] | Cluster) -> Cluster:
             "This is neither a cluster file nor a cluster shorthand.",
             field="--cluster",
             found=repr(str(source)),
-            expected=f"a TOML file, or {FORM}",
+            expected=f"a TOML file, or {SHORTHAND_FORM}",
             next_step="Write the number of hosts and of GPUs per host after the GPU name. docs/planner.md "
             "describes cluster files.",
         )
@@ -226,7 +224,7 @@ def _check_length(shape: Model, seq: int | None) -> None:
     )
 
 
-def _cheapest(job: Job, cluster: Cluster, run_search: Callable[[Cluster], Found]) -> Answer:
+def _cheapest(job: Job, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
     """Find the plan with the fewest device-seconds per sample, repeatedly halving the number of hosts."""
     if cluster.price_per_gpu_hour is None:
         raise ConfigError(

@@ -11,9 +11,8 @@ their own.
     'report.html'
 """
 
-from trainingkit.report.page import render
+from trainingkit.report.page import render, write
 from trainingkit.report.rundata import RankData, RunData, read_run
 from trainingkit.report.steptable import StepTable
-from trainingkit.report.write_page import write
 
 __all__ = ["RankData", "RunData", "StepTable", "read_run", "render", "write"]

@@ -10,8 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import cast
 
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.report.assets import plotly
-from trainingkit.report.page import render
+from trainingkit.report.page import plotly, render
 from trainingkit.report.rundata import RunData, read_run
 
 ADDRESS = "127.0.0.1"

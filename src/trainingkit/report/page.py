@@ -1,21 +1,53 @@
-"""Assemble the report as one HTML file with inline styles, scripts and data."""
+"""Assemble a run's report as one HTML file with inline styles, scripts and data, and write it to disk."""
 
 from __future__ import annotations
 
 import base64
 import json
+import shlex
+import sys
 import time
+from functools import lru_cache
+from importlib import resources
+from pathlib import Path
 from typing import Any
 
+import jinja2
 from markupsafe import Markup
 
 from trainingkit.core import timeline
-from trainingkit.report import figures, headline, sentences, steptable, summary, tables
-from trainingkit.report.assets import asset, plotly, template
+from trainingkit.core.errors import RunFolderError, TrainingKitError
+from trainingkit.core.files import short_path, write_atomic
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.report import cards as headline
+from trainingkit.report import figures, sentences, steptable, summary, tables
+from trainingkit.report.cards import cost_card, state_card
 from trainingkit.report.figures import Figure
-from trainingkit.report.optional_cards import cost_card, state_card
-from trainingkit.report.rundata import RunData
+from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.steptable import StepTable
+
+
+def asset(name: str) -> str:
+    """Return the text of a file in `templates/`."""
+    return resources.files("trainingkit.report").joinpath("templates", name).read_text(encoding="utf-8")
+
+
+@lru_cache(maxsize=4)
+def template(name: str) -> jinja2.Template:
+    """Load a template with autoescaping, in which an undefined name is an error."""
+    environment = jinja2.Environment(
+        loader=jinja2.FunctionLoader(asset), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
+    )
+    return environment.get_template(name)
+
+
+@lru_cache(maxsize=1)
+def plotly() -> Markup:
+    """Return Plotly's JavaScript for inlining."""
+    from plotly.offline import get_plotlyjs
+
+    return Markup(get_plotlyjs())
+
 
 ONE_STEP = "One step"
 
@@ -32,7 +64,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
     plots = plots_of(run, table, comparison)
     start = run.last_start
     end = summary.ending(run)
-    cards = headline.cards(run, table, comparison)
+    cards = headline.headline_cards(run, table, comparison)
     if live:
         cards.append(state_card(run, table))
     if price_per_hour is not None:
@@ -158,3 +190,47 @@ def _bytes_sentence(run: RunData, table: StepTable) -> str:
         return ""
     sync = run.last_start.sync if run.last_start else {}
     return sentences.bytes_sentence(float(table.wire_bytes.mean()), sync)
+
+
+def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None) -> Path:
+    """Write the report to `output`, by default `report.html` in the run folder, and return its path.
+
+    Raises:
+        RunFolderError: If the file cannot be written. An existing report is left unchanged.
+    """
+    path = run.report if output is None else Path(output)
+    content = render(read_run(run), price_per_hour=price_per_hour)
+    try:
+        write_atomic(path, content)
+    except OSError as error:
+        raise RunFolderError(
+            f"The report cannot be written: {error.strerror}.",
+            field="output" if output is not None else "run.folder",
+            found=str(path),
+            expected="a file name in a folder that can be written",
+            next_step=_write_error_advice(run, output),
+        ) from error
+    return path
+
+
+def _write_error_advice(run: RunFolder, output: Path | None) -> str:
+    """Return advice for a report that cannot be written."""
+    if output is not None:
+        return "Choose another file with --output FILE.html."
+    folder = shlex.quote(str(run.root))
+    return f"Fix that, or write it elsewhere: trainingkit report {folder} --output FILE.html"
+
+
+def print_where(run: RunFolder) -> None:
+    """Print the run folder's path, then write the report and print its path."""
+    sys.stdout.write(f"Run:  {short_path(run.root)}\n")
+    print_page(run)
+
+
+def print_page(run: RunFolder) -> None:
+    """Write the report and print its path. A write error is only a warning."""
+    try:
+        sys.stdout.write(f"Page: {short_path(write(run))}\n")
+    except (TrainingKitError, OSError) as error:
+        sys.stderr.write(f"warning: {error}\n")
+    sys.stdout.flush()

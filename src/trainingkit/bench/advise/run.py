@@ -8,7 +8,7 @@ from trainingkit.bench.result import Result
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.rates import UNSHAPED, parse_rate
+from trainingkit.netlab.spec import UNSHAPED, parse_rate
 
 WORKER = "trainingkit.bench.advise.worker"
 DEADLINE_S = 3600.0

@@ -11,7 +11,7 @@ from trainingkit.bench.stats import Interval
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.rates import UNSHAPED, parse_rate
+from trainingkit.netlab.spec import UNSHAPED, parse_rate
 
 WORKER = "trainingkit.bench.changes.worker"
 START_S = 300.0

@@ -22,7 +22,7 @@ from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.netlab.rates import UNSHAPED, parse_rate
+from trainingkit.netlab.spec import UNSHAPED, parse_rate
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import write_change
 from trainingkit.sync.auto.policy import AutoPolicy

@@ -27,7 +27,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import RecordWriter, StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader
-from trainingkit.netlab.plan import DEVICE
+from trainingkit.netlab.spec import DEVICE
 from trainingkit.trainer.loss import call_model, find_loss
 from trainingkit.trainer.state.rng import seed_all
 

@@ -21,7 +21,7 @@ from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.status import Show, Status, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.rates import parse_rate
+from trainingkit.netlab.spec import parse_rate
 
 WORKER = "trainingkit.bench.exchange.worker"
 GRACE_S = 5.0

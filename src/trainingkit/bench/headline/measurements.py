@@ -18,7 +18,7 @@ from trainingkit.bench.timetoloss.steps_to_loss import steps_to, whole_rounds
 from trainingkit.cluster.machine import cpu_name, has_fast_bf16
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.section import Section
-from trainingkit.netlab.rates import parse_rate
+from trainingkit.netlab.spec import parse_rate
 
 VERSION = 1
 SLOW, FAST, FREE = "10mbit", "100mbit", "unshaped"

@@ -17,7 +17,7 @@ from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.status import Pace, Show, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.rates import UNSHAPED, parse_rate
+from trainingkit.netlab.spec import UNSHAPED, parse_rate
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 
 WORKER = "trainingkit.bench.network.worker"

@@ -7,7 +7,7 @@ import time
 
 from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.rank import Rank, Replica
-from trainingkit.netlab.rates import parse_rate
+from trainingkit.netlab.spec import parse_rate
 
 CLOSING_S = 10.0
 """Time reserved for the final evaluation, shutdown and the result."""

@@ -20,7 +20,7 @@ from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import check
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.netlab.rates import UNSHAPED
+from trainingkit.netlab.spec import UNSHAPED
 from trainingkit.sync.section import AUTO_CODEC
 
 FEWEST_FOR_BOUNDS = 5

@@ -20,7 +20,7 @@ from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.planner.cluster import Cluster, probed_cluster
 from trainingkit.planner.launch import as_overrides, recipe_settings
-from trainingkit.planner.planfile import plan_table
+from trainingkit.planner.output import plan_table
 from trainingkit.trainer.setup.planning import plan_recipe
 
 FIXED = {

@@ -14,13 +14,13 @@ from trainingkit.bench.parallel.errors import WORST, worst_error
 from trainingkit.bench.result import Check, Result, make_check, make_result, read
 from trainingkit.bench.stats import Interval
 from trainingkit.core.errors import ConfigError
-from trainingkit.planner.alternatives import FASTEST_ALONE
 from trainingkit.planner.calibration import ObservedRun, calibrate
 from trainingkit.planner.cluster import Cluster, probed_cluster
-from trainingkit.planner.cluster.hosts import fastest_hosts
+from trainingkit.planner.cluster.spec import fastest_hosts
+from trainingkit.planner.explain import FASTEST_ALONE
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.search import Plan
-from trainingkit.planner.search.search import timed_plan
+from trainingkit.planner.search.ranking import timed_plan
 
 ERROR_GOAL, REGRET_GOAL = "<= 0.15", "<= 0.05"
 NOTES = [

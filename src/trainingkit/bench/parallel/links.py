@@ -19,7 +19,7 @@ from trainingkit.bench.parallel.steps import Loop
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.planner.alternatives import CODEC, EVERY, FASTEST_ALONE, LORA_RANK, TAU
+from trainingkit.planner.explain import CODEC, EVERY, FASTEST_ALONE, LORA_RANK, TAU
 from trainingkit.planner.launch import as_overrides, recipe_settings
 from trainingkit.planner.layout import Layout
 from trainingkit.sync.auto.levels import Level

@@ -16,7 +16,7 @@ from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.core.status import Show, Status, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.rates import UNSHAPED
+from trainingkit.netlab.spec import UNSHAPED
 
 WORKER = "trainingkit.bench.parallel.worker"
 REPLICATED, SHARDED = "4 x replicate", "4 x shard"

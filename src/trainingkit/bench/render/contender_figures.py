@@ -7,15 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from trainingkit.core.units import format_seconds
-from trainingkit.report.figures.style import (
-    BYTES_COLOUR,
-    PHASE_COLOURS,
-    THROUGHPUT_COLOUR,
-    Figure,
-    axes,
-    label,
-    numbers,
-)
+from trainingkit.report.figures.style import BYTES_COLOR, PHASE_COLORS, THROUGHPUT_COLOR, Figure, axes, label, numbers
 
 Row = Mapping[str, Any]
 ROW_PX = 44
@@ -28,7 +20,7 @@ GOAL_SHARE = 0.95
 def kept_shares(rows: Sequence[Row]) -> Figure:
     """Plot each contender's speed relative to no communication, with its 90 % interval."""
     shown = [row for row in rows if row.get("kept_share") is not None]
-    data = [_bars(shown, "kept_share", "relative speed", THROUGHPUT_COLOUR)] if shown else []
+    data = [_bars(shown, "kept_share", "relative speed", THROUGHPUT_COLOR)] if shown else []
     for trace in data:
         trace["error_x"] = _interval(shown, "kept_share", "kept_low", "kept_high")
     layout: dict[str, Any] = _rows_layout("speed relative to no communication")
@@ -44,7 +36,7 @@ def step_times(rows: Sequence[Row], limit_s: float | None) -> Figure:
     shown = [row for row in rows if row.get("step_s") is not None]
     data: list[dict[str, Any]] = []
     if shown and limit_s is not None:
-        parts = (("computing", PHASE_COLOURS["backward"]), ("communication overhead", PHASE_COLOURS["stall"]))
+        parts = (("computing", PHASE_COLORS["backward"]), ("communication overhead", PHASE_COLORS["stall"]))
         seconds = [[min(row["step_s"], limit_s) for row in shown], [max(0.0, row["step_s"] - limit_s) for row in shown]]
         for (name, colour), values in zip(parts, seconds, strict=True):
             data.append(_trace(shown, values, name, colour) | {"hovertemplate": f"{name} %{{x:.3s}}s<extra></extra>"})
@@ -57,7 +49,7 @@ def sent_bytes(rows: Sequence[Row]) -> Figure:
     """Plot the bytes sent per host and step, both as counted by the interface and as reported."""
     shown = [row for row in rows if row.get("said_bytes")]
     data = []
-    for name, key, colour in (("interface counters", "wire_bytes", BYTES_COLOUR), ("said", "said_bytes", "#999999")):
+    for name, key, colour in (("interface counters", "wire_bytes", BYTES_COLOR), ("said", "said_bytes", "#999999")):
         if any(row.get(key) for row in shown):
             values = [row.get(key) or 0.0 for row in shown]
             data.append(_trace(shown, values, name, colour) | {"hovertemplate": f"{name} %{{x:.3s}}B<extra></extra>"})

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from trainingkit.bench.result import Result
-from trainingkit.report.figures.style import TEXT_COLOUR, Figure, axes, capped_range, label, numbers
+from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
 
 Row = Mapping[str, Any]
@@ -149,7 +149,7 @@ def _frontier_trace(rows: Sequence[Row]) -> dict[str, Any]:
         "name": "frontier",
         "x": numbers(row["bits"] for row in rows),
         "y": numbers(row["gap"] for row in rows),
-        "line": {"color": TEXT_COLOUR, "width": 1.5, "shape": "hv"},
+        "line": {"color": TEXT_COLOR, "width": 1.5, "shape": "hv"},
         "hoverinfo": "skip",
     }
 

@@ -24,10 +24,9 @@ from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.report.assets import asset, plotly, template
+from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure
-from trainingkit.report.headline import Card
-from trainingkit.report.page import drawing, script_json
+from trainingkit.report.page import asset, drawing, plotly, script_json, template
 
 
 def render_bench(result: Result) -> str:

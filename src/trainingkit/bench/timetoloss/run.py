@@ -24,7 +24,7 @@ from trainingkit.bench.timetoloss.times import GROUPS, time_missing
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.status import Show, ignore
-from trainingkit.netlab.rates import parse_rate
+from trainingkit.netlab.spec import parse_rate
 
 PARTS = ("curves", "bits", "times", "confirm", "every30", "compose")
 TIMED = ("times", "confirm")

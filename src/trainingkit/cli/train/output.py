@@ -96,7 +96,7 @@ def report_changes(run: RunFolder, changes: Sequence[SettingChange], *, record: 
 
 def conclude(run: RunFolder, verdict: Verdict) -> int:
     """Print the result and the next command, write the HTML report, and return the exit code."""
-    from trainingkit.report.print_paths import print_page, print_where
+    from trainingkit.report.page import print_page, print_where
 
     if verdict.exit_code == exitcodes.DONE:
         for line in itertools.chain(sample_lines(run), traffic_lines(run)):

@@ -3,9 +3,8 @@
 `load_cluster` reads a cluster file, and `gpu_named` looks up a GPU in the catalogue.
 """
 
-from trainingkit.planner.cluster.catalogue import gpu_named, gpu_names
-from trainingkit.planner.cluster.gpu import Gpu
+from trainingkit.planner.cluster.catalog import gpu_named, gpu_names
 from trainingkit.planner.cluster.loading import cluster_of, load_cluster, probed_cluster
-from trainingkit.planner.cluster.spec import Cluster
+from trainingkit.planner.cluster.spec import Cluster, Gpu
 
 __all__ = ["Cluster", "Gpu", "cluster_of", "gpu_named", "gpu_names", "load_cluster", "probed_cluster"]

@@ -1,8 +1,15 @@
-"""Load a cluster.toml that was written by hand or by `trainingkit probe`."""
+"""Load a cluster from a shorthand, or from a cluster.toml that was written by hand or by `trainingkit probe`.
+
+A file may use alternative spellings and units, such as `hosts`, "400 Gbit/s" and BF16.
+
+The shorthand "h100:16x8" means 16 hosts with 8 H100s each and their typical network. "2x8 H100", "A100 80GB:2x8" and
+"8xH100" (one host) are understood, too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -10,14 +17,117 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.core import toml
+from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import S, Section, check
-from trainingkit.planner.cluster.catalogue import gpu_named
-from trainingkit.planner.cluster.gpu import Gpu
-from trainingkit.planner.cluster.hosts import with_hosts
-from trainingkit.planner.cluster.spec import TCP_SHARE, Cluster, Host
-from trainingkit.planner.cluster.typed import plain_values
-from trainingkit.planner.cluster.workers import LOCAL_MESSAGES, workers_of
+from trainingkit.core.units import (
+    parse_count,
+    parse_device_gib,
+    parse_number,
+    parse_rate,
+    parse_seconds,
+    report_reading,
+)
+from trainingkit.planner.cluster.catalog import find_gpu, gpu_named
+from trainingkit.planner.cluster.spec import (
+    LOCAL_MESSAGES,
+    TCP_SHARE,
+    WIDER,
+    Cluster,
+    Gpu,
+    Host,
+    with_hosts,
+    workers_of,
+)
+
+SAME_KEY = {"hosts": "nodes", "num_nodes": "nodes", "n_nodes": "nodes", "machines": "nodes", "gpu_type": "gpu"}
+SAME_KEY |= dict.fromkeys(("gpus_per_node", "devices_per_node", "gpus_per_host", "devices_per_host"), "per_node")
+PRECISIONS = (*WIDER, "fp32")
+_CURRENCY = re.compile(r"[$\u20ac\u00a3]|\b(?:usd|eur|gbp)\b|/\s*h(?:our|r)?\b|per hour", re.IGNORECASE)
+
+Reader = Callable[[str, str], float]
+
+
+def _rate(scale: float) -> Reader:
+    return lambda text, field: parse_rate(text, field=field) / scale
+
+
+def _price(text: str, field: str) -> float:
+    return parse_count(_CURRENCY.sub(" ", text), field=field)
+
+
+READERS: dict[str, Reader] = {
+    "node_gbit": _rate(1e9),
+    "far_gbit": _rate(1e9),
+    "near_gbps": _rate(8e9),
+    "memory_gbps": _rate(8e9),
+    "memory_gib": lambda text, field: parse_device_gib(text, field=field),
+    "latency_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
+    "near_latency_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
+    "host_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
+    "price_per_gpu_hour": _price,
+    **dict.fromkeys(("nodes", "per_node", "island", "units"), lambda text, field: parse_count(text, field=field)),
+}
+"""For each key, a parser that converts a quantity with a unit to the key's own unit."""
+
+
+def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
+    """Return the table with canonical keys and with quantities converted to numbers.
+
+    Raises:
+        ConfigError: If a quantity cannot be parsed or a key is given twice.
+    """
+    found: dict[str, Any] = {}
+    for typed, value in table.items():
+        plain = re.sub(r"[\s-]", "_", typed.strip().lower())
+        key = SAME_KEY.get(plain, plain)
+        if key in found:
+            raise ConfigError(
+                "A setting is given twice.",
+                field=f"{field}.{key}",
+                found=repr(typed),
+                expected="each setting once",
+                next_step="Remove one of them.",
+            )
+        if key != plain:
+            report_reading(typed, key)
+        found[key] = _value(key, value, f"{field}.{typed}")
+    return found
+
+
+def _value(key: str, value: Any, field: str) -> Any:
+    if isinstance(value, str) and key in READERS:
+        number = parse_number(value)
+        read = float(number) if number is not None else READERS[key](value, field)
+        if number is None:
+            report_reading(f'{key} = "{value}"', f"{read:g}")
+        return int(read) if read == int(read) and key in ("nodes", "per_node", "island", "units") else read
+    if isinstance(value, Mapping) and key in ("peak", "achievable"):
+        return {_precision(name, field): _teraflops(rate, f"{field}.{name}") for name, rate in value.items()}
+    return value
+
+
+def _precision(name: str, field: str) -> str:
+    """Normalize a precision name. Unknown names are rejected because they would otherwise be ignored."""
+    found = match_choice(name, PRECISIONS)
+    if found is None:
+        close = nearest(name.lower(), PRECISIONS)
+        raise ConfigError(
+            f"There is no precision called {name!r}.",
+            field=field,
+            found=repr(name),
+            expected="one of " + ", ".join(PRECISIONS),
+            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
+        )
+    return found
+
+
+def _teraflops(rate: Any, field: str) -> Any:
+    """Parse a TFLOP/s value given as a number or a string."""
+    if not isinstance(rate, str):
+        return rate
+    return parse_count(re.sub(r"(?i)\s*t(?:era)?flops?(?:/s)?$", "", rate), field=field)
+
 
 EXAMPLE = 'gpu = "h100"\nnodes = 16\nper_node = 8\nnode_gbit = 3200'
 MAX_LISTED_HOSTS = 256
@@ -229,3 +339,46 @@ def _median_link(links: list[Mapping[str, Any]]) -> tuple[float, float]:
         return 1.0, 100.0
     rate = median(link["bandwidth_bps"] for link in links) / 8e9
     return rate, max(1.0, 1e6 * median(link["latency_s"] for link in links))
+
+
+SHORTHAND_FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
+DEFAULT_PER_HOST = 8
+"""The assumed number of GPUs per host if only the total is given."""
+_SPELLED = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
+_SHORTHANDS = tuple(
+    re.compile(form, re.IGNORECASE)
+    for form in (
+        r"(?P<gpu>.*\S)\s*:\s*(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
+        r"(?P<gpu>.*\S)[\s,]+(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
+        r"(?P<nodes>\d+)\s*x\s*(?P<each>\d+)\s*(?:x\s*)?(?P<gpu>\D.*)",
+        r"(?P<total>\d+)\s*(?:x\s*|\s)(?P<gpu>\S.*)",
+        r"(?P<gpu>.*\S)\s*(?::\s*|\sx\s*|\bx)(?P<total>\d+)",
+    )
+)
+
+
+def from_shorthand(text: str) -> Cluster | None:
+    """Parse a shorthand, or return None if `text` is not one.
+
+    Raises:
+        ConfigError: If the GPU is unknown or a count is zero.
+    """
+    plain = _SPELLED.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
+    found = [match for form in _SHORTHANDS if (match := form.fullmatch(plain))]
+    if not found or (not _has_known_gpu(found) and "nodes" not in found[0].groupdict()):
+        return None
+    match = next((one for one in found if find_gpu(one["gpu"])), found[0])
+    sizes = match.groupdict()
+    total = int(sizes.get("total") or 0)
+    if total > DEFAULT_PER_HOST and total % DEFAULT_PER_HOST:
+        return None
+    hosts = (total // DEFAULT_PER_HOST, DEFAULT_PER_HOST) if total > DEFAULT_PER_HOST else (1, total)
+    nodes, each = (int(sizes["nodes"]), int(sizes["each"])) if "nodes" in sizes else hosts
+    cluster = cluster_of({"gpu": match["gpu"], "nodes": nodes, "per_node": each})
+    if "nodes" not in sizes:
+        report_reading(text, f"{cluster.gpu.name}:{nodes}x{each}")
+    return cluster
+
+
+def _has_known_gpu(found: list[re.Match[str]]) -> bool:
+    return any(find_gpu(match["gpu"]) for match in found)

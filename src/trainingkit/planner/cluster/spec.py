@@ -1,12 +1,177 @@
-"""The description of a cluster: device type and count, links and price."""
+"""The description of a cluster: its devices, hosts, links and price.
+
+A GPU is described by its data sheet and by the throughput that large matmuls and copies achieve on it. CPU workers,
+several per host, are described by the measurements of `trainingkit probe`. Hosts may differ in speed, memory, device
+count and link rate.
+"""
 
 from __future__ import annotations
 
-from pydantic import Field
+import math
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import Annotated, Any
+
+from pydantic import Field, model_validator
 
 from trainingkit.core.section import Section
-from trainingkit.planner.cluster.gpu import Gpu
-from trainingkit.planner.cluster.workers import Workers
+
+Rate = Annotated[float, Field(gt=0)]
+
+BOARD_GPUS = 8
+"""GPUs on one server board. A catalogue entry with a larger island is a rack, such as the GB200 NVL72."""
+
+
+class Gpu(Section):
+    """A GPU model. Rates are dense TFLOP/s. Bandwidths are in GB/s (10^9 bytes), and capacity in GiB."""
+
+    name: str = Field(min_length=1, description="name in the catalogue")
+    also: list[str] = Field(default=[], description="alternative names")
+    memory_gib: float = Field(gt=0, description="memory of one device")
+    memory_gbps: float = Field(gt=0, description="data-sheet memory bandwidth, GB/s")
+    peak: dict[str, Rate] = Field(description="data-sheet TFLOP/s by precision")
+    achievable: dict[str, Rate] = Field(description="TFLOP/s of the fastest large matmuls, by precision")
+    units: int = Field(gt=0, description="multiprocessors")
+    near_gbps: float = Field(gt=0, description="bus bandwidth of a collective inside the island, GB/s")
+    near_latency_us: float = Field(default=8.0, gt=0, description="latency of one hop inside the island")
+    far_gbit: float = Field(gt=0, description="usual network rate of one device, Gbit/s")
+    island: int = Field(default=8, gt=0, description="number of devices connected by fast links such as NVLink")
+    host_us: float = Field(default=5.0, gt=0, description="host time to launch one kernel of a compiled layer")
+    flash: bool = Field(default=True, description="whether its software stack has fused attention by default")
+
+    @model_validator(mode="after")
+    def _within_the_data_sheet(self) -> Gpu:
+        for precision, rate in self.achievable.items():
+            if precision in self.peak and rate > self.peak[precision]:
+                raise ValueError(f"achievable.{precision} at most peak.{precision}, which is {self.peak[precision]:g}")
+        return self
+
+    def __hash__(self) -> int:
+        rates = tuple(sorted(self.achievable.items()))
+        return hash((self.name, self.memory_gib, self.memory_gbps, self.units, self.near_gbps, rates))
+
+    def rate(self, precision: str) -> float:
+        """Return the achievable FLOP/s in `precision`, or in the next wider precision that the GPU supports."""
+        return 1e12 * _rate_or_wider(self.achievable, precision)
+
+    def peak_rate(self, precision: str) -> float:
+        """Return the data-sheet FLOP/s in `precision`."""
+        return 1e12 * _rate_or_wider(self.peak, precision)
+
+    @property
+    def memory_bytes(self) -> float:
+        """The memory capacity in bytes."""
+        return self.memory_gib * 2**30
+
+    def island_size(self, per_node: int) -> int:
+        """Return how many GPUs share fast links. These links end at the host, except in rack-scale systems."""
+        return max(self.island, per_node) if self.island > BOARD_GPUS else per_node
+
+    def has(self, precision: str) -> bool:
+        """Return whether the GPU has matmul hardware for `precision`."""
+        return precision in self.achievable
+
+
+WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
+
+
+def _rate_or_wider(rates: dict[str, float], precision: str) -> float:
+    while precision not in rates and precision in WIDER:
+        precision = WIDER[precision]
+    return rates[precision]
+
+
+ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
+"""The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
+LOCAL_MESSAGES = {"reduce": (2e-3, 1e-9), "send": (2e-3, 2e-9), "shard": (0.008, 8e-9), "split": (0.07, 5e-8)}
+"""Typical CPU seconds per call and per byte for two ranks. They replace measurements that include a network."""
+
+
+class Workers(Section):
+    """The median compute and communication speeds of the workers."""
+
+    precision: str = Field(description="compute precision of the workers")
+    widths: tuple[int, ...] = Field(description="size of the transformer blocks that were timed")
+    start_s: tuple[float, ...] = Field(description="fixed seconds per block, independent of the token count")
+    flops: tuple[float, ...] = Field(description="FLOP/s, excluding the fixed time")
+    update_s: float = Field(gt=0, description="seconds of an AdamW step per million parameters")
+    ranks: int = Field(ge=1, description="number of ranks in the timed collectives")
+    messages: dict[str, tuple[float, float]] = Field(description="seconds per call and per byte, by collective")
+    alone: float = Field(ge=1, description="workers that share one core")
+
+    def __hash__(self) -> int:
+        return hash((self.flops, self.start_s, self.update_s, self.alone))
+
+    def rate(self, width: float) -> float:
+        """Return the FLOP/s for transformer blocks of the given width."""
+        return self._interpolate(self.flops, width)
+
+    def start(self, width: float) -> float:
+        """Return the fixed overhead of a block's forward and backward pass, in seconds. It grows with the weights."""
+        low, high = self.widths[0] ** 2, self.widths[-1] ** 2
+        place = min(1.0, max(0.0, (width**2 - low) / (high - low)))
+        return self.start_s[0] + place * (self.start_s[-1] - self.start_s[0])
+
+    def move(self, kind: str, n_bytes: float, ranks: int) -> float:
+        """Return the seconds needed to communicate `n_bytes` among `ranks` ranks.
+
+        Args:
+            kind: "reduce", "send", "shard" or "split" (see `cluster.probe_training`).
+        """
+        if ranks == 1 or "reduce" not in self.messages:
+            return 0.0
+        times = 1.0 if kind in self.messages else ALL_REDUCE_EQUIVALENTS[kind]
+        one, each = (times * figure for figure in self.messages.get(kind, self.messages["reduce"]))
+        ring_factor = 1.0 if kind == "send" else (1 - 1 / ranks) / (1 - 1 / self.ranks)
+        return one + each * n_bytes * ring_factor
+
+    def _interpolate(self, values: Sequence[float], width: float) -> float:
+        """Interpolate in the logarithm of the width, clamped to the measured range."""
+        low, high = math.log(self.widths[0]), math.log(self.widths[-1])
+        place = min(1.0, max(0.0, (math.log(max(1.0, width)) - low) / (high - low)))
+        return values[0] + place * (values[-1] - values[0])
+
+
+def typical_workers(precision: str) -> Workers:
+    """Return the figures of one server core, as a starting point for calibration."""
+    return Workers(
+        precision=precision,
+        widths=(128, 512),
+        start_s=(0.004, 0.02),
+        flops=(4e10, 6.5e10),
+        update_s=0.01,
+        ranks=2,
+        messages=LOCAL_MESSAGES,
+        alone=1.0,
+    )
+
+
+def workers_of(
+    training: Sequence[Mapping[str, Any]], collectives: Sequence[Mapping[str, Any]], alone: float
+) -> Workers:
+    """Aggregate the probe's per-rank measurements.
+
+    Args:
+        collectives: The all-reduce timings, ordered by message size.
+        alone: The speedup of a worker while the other workers on its host are idle.
+    """
+    blocks = range(len(training[0]["widths"]))
+    messages = {kind: tuple(each) for kind, each in training[0]["messages"].items()}
+    if not messages and len(collectives) > 1:
+        small, large = collectives[0], collectives[-1]
+        each = max(0.0, large["seconds"] - small["seconds"]) / (large["n_bytes"] - small["n_bytes"])
+        messages = {"reduce": (max(0.0, small["seconds"] - each * small["n_bytes"]), each)}
+    return Workers(
+        precision=training[0]["precision"],
+        widths=tuple(training[0]["widths"]),
+        start_s=tuple(alone * median(rank["start_s"][block] for rank in training) for block in blocks),
+        flops=tuple(median(rank["flops"][block] for rank in training) / alone for block in blocks),
+        update_s=alone * median(rank["update_s"] for rank in training),
+        ranks=len(training),
+        messages=messages,
+        alone=alone,
+    )
+
 
 FAR_SHARE = 0.8
 """The fraction of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
@@ -77,3 +242,53 @@ class Cluster(Section):
     def far_bytes_s(self) -> float:
         """The network bandwidth per device, in bytes per second."""
         return self.far_gbit * 1e9 / 8
+
+
+def hosts_of(cluster: Cluster) -> tuple[Host, ...]:
+    """Return the hosts in rank order, also for a cluster that does not list them."""
+    gbit = cluster.far_gbit * cluster.per_node
+    return cluster.hosts or tuple(
+        Host(name=f"host {index}", gpu=cluster.gpu, devices=cluster.per_node, gbit=gbit, speed=cluster.speed)
+        for index in range(cluster.nodes)
+    )
+
+
+def with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
+    """Replace a cluster's hosts, and set its common figures to the slowest device and link and the smallest memory.
+
+    Hosts with different device counts are divided into equal nodes, none of which spans two hosts.
+    """
+    slowest = min(hosts, key=lambda host: host.device_rate)
+    per_node = math.gcd(*(host.devices for host in hosts))
+    return cluster.model_copy(
+        update={
+            "gpu": slowest.gpu.model_copy(update={"memory_gib": min(host.gpu.memory_gib for host in hosts)}),
+            "speed": slowest.speed,
+            "nodes": sum(host.devices for host in hosts) // per_node,
+            "per_node": per_node,
+            "island": per_node if cluster.island == cluster.per_node else cluster.island,
+            "far_gbit": min(host.gbit for host in hosts) / per_node,
+            "hosts": tuple(hosts),
+        }
+    )
+
+
+def with_link(cluster: Cluster, gbit: float) -> Cluster:
+    """Set the network rate of every host, in Gbit/s."""
+    hosts = tuple(host.model_copy(update={"gbit": gbit}) for host in cluster.hosts)
+    return cluster.model_copy(update={"far_gbit": gbit / cluster.per_node, "hosts": hosts})
+
+
+def fastest_hosts(cluster: Cluster, count: int) -> Cluster:
+    """Keep the `count` hosts with the highest total throughput. The link rate and then the memory break ties."""
+    if not cluster.hosts:
+        return cluster.model_copy(update={"nodes": count})
+    ranked = sorted(cluster.hosts, key=lambda h: (h.devices * h.device_rate, h.gbit, h.gpu.memory_gib), reverse=True)
+    kept = {id(host) for host in ranked[:count]}
+    return with_hosts(cluster, [host for host in cluster.hosts if id(host) in kept])
+
+
+def describe_hosts(cluster: Cluster) -> str:
+    """Describe the devices, for example "2 x 8 h100" or "2 x a100-80g + 1 x t4"."""
+    names = [f"{host.devices} x {host.gpu.name}" for host in cluster.hosts]
+    return " + ".join(names) if len(set(names)) > 1 else f"{cluster.nodes} x {cluster.per_node} {cluster.gpu.name}"

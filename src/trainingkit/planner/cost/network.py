@@ -1,16 +1,98 @@
-"""Estimate the traffic of model parallelism between hosts, which bounds the step time from below.
+"""Estimate the time of collectives and of model-parallel traffic from the latency and bandwidth of their links.
+
+With ring algorithms, an all-reduce sends 2(n-1)/n of the bytes, and a reduce-scatter or all-gather half as much. As in
+NCCL, a group that spans hosts uses one NIC for each of its ranks on a host. Latency counts the hops of a tree across
+hosts plus those of a ring within a host, because NCCL switches to trees for small messages.
 
 A schedule treats a message as a delay, and layers hide a fixed fraction of their collectives. Both are too optimistic
-on a slow link, which carries one message at a time.
+on a slow link, which carries one message at a time. The traffic between hosts therefore bounds the step time from
+below.
 """
 
 from __future__ import annotations
 
+import math
+from dataclasses import dataclass
+
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.collective import group_of, send_seconds
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
+
+BUCKET_BYTES = 2e8
+"""The typical size of a gradient or parameter message."""
+HOP_S = 1.5e-6
+"""The latency of one ring hop within an island."""
+
+
+@dataclass(frozen=True)
+class Group:
+    """A process group, described by its size and its number of ranks per island."""
+
+    size: int
+    near: int
+
+    @property
+    def islands(self) -> int:
+        """The number of islands that the group spans."""
+        return math.ceil(self.size / self.near)
+
+
+def group_of(cluster: Cluster, size: int, stride: int) -> Group:
+    """Describe the group of ranks `0, stride, 2 * stride, ...` along one mesh axis."""
+    near = max(1, min(size, cluster.island // stride))
+    if near == size and cluster.island % (size * stride) and cluster.devices > cluster.island:
+        near = (size + 1) // 2  # the groups do not tile an island, so one of them spans two
+    return Group(size, near)
+
+
+def _bandwidth(cluster: Cluster, group: Group) -> float:
+    near = cluster.gpu.near_gbps * 1e9
+    if group.islands == 1:
+        return near
+    return min(near, group.near * cluster.far_bytes_s * cluster.far_share)
+
+
+def _latency(cluster: Cluster, group: Group) -> float:
+    near = cluster.gpu.near_latency_us * 1e-6 * (1 + 0.25 * (group.near - 1))
+    return near + 2e-6 * cluster.far_latency_us * math.log2(group.islands) if group.islands > 1 else near
+
+
+def gather_seconds(cluster: Cluster, group: Group, n_bytes: float, messages: float = 1.0) -> float:
+    """Estimate an all-gather or reduce-scatter whose full tensor has `n_bytes`.
+
+    Only ring algorithms exist for these collectives, so every message pays the latency of every hop. At least one
+    message is sent per `BUCKET_BYTES`.
+    """
+    if group.size <= 1:
+        return 0.0
+    far = group.islands if group.islands > 1 else 0
+    hops = HOP_S * (group.size - far) + 0.5e-6 * cluster.far_latency_us * far
+    count = max(messages, n_bytes / BUCKET_BYTES)
+    return n_bytes * (group.size - 1) / group.size / _bandwidth(cluster, group) + count * hops
+
+
+def reduce_seconds(cluster: Cluster, group: Group, n_bytes: float) -> float:
+    """Estimate an all-reduce of `n_bytes`."""
+    if group.size <= 1:
+        return 0.0
+    return 2.0 * n_bytes * (group.size - 1) / group.size / _bandwidth(cluster, group) + _latency(cluster, group)
+
+
+def exchange_seconds(cluster: Cluster, group: Group, far_bytes: float, near_bytes: float) -> float:
+    """Estimate an all-to-all in which a rank sends `far_bytes` across islands and `near_bytes` within one."""
+    if group.size <= 1:
+        return 0.0
+    near = near_bytes * (group.near - 1) / group.near / (cluster.gpu.near_gbps * 1e9)
+    far = far_bytes * (1 - 1 / group.islands) / (cluster.far_bytes_s * cluster.far_share)
+    return max(near, far) + _latency(cluster, group)
+
+
+def send_seconds(cluster: Cluster, n_bytes: float, *, far: bool) -> float:
+    """Estimate a point-to-point transfer over one link."""
+    if far:
+        return n_bytes / (cluster.far_bytes_s * cluster.far_share) + cluster.far_latency_us * 1e-6
+    return n_bytes / (cluster.gpu.near_gbps * 1e9) + cluster.gpu.near_latency_us * 1e-6
 
 
 def stage_stride(job: Job, layout: Layout) -> int:

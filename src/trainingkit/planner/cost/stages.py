@@ -10,15 +10,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cluster.workers import Workers
+from trainingkit.planner.cluster.spec import Cluster, Workers
 from trainingkit.planner.cost import workers as cost_workers
-from trainingkit.planner.cost.chip import chip_of
-from trainingkit.planner.cost.collective import group_of, reduce_seconds, send_seconds
-from trainingkit.planner.cost.convnet import conv_time
-from trainingkit.planner.cost.gemm import gemm_seconds, stream_seconds
-from trainingkit.planner.cost.layer import LayerTime, layer_time
-from trainingkit.planner.cost.network import boundary_bytes, pipeline_islands, stage_stride
+from trainingkit.planner.cost.chip import chip_of, gemm_seconds, stream_seconds
+from trainingkit.planner.cost.layer import LayerTime, conv_time, layer_time
+from trainingkit.planner.cost.network import (
+    boundary_bytes,
+    group_of,
+    pipeline_islands,
+    reduce_seconds,
+    send_seconds,
+    stage_stride,
+)
 from trainingkit.planner.cost.update import trained_params
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import Transformer
@@ -29,7 +32,7 @@ ADAPTER_SHARE = 0.15
 
 
 @lru_cache(maxsize=5000)
-def deal(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[tuple[int, ...], ...]:
+def assign_layers(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[tuple[int, ...], ...]:
     """Return layer counts by stage and chunk. With `folded`, the second chunk runs back from the last stage."""
     pieces = stages * chunks
     base, more = divmod(layers, pieces)
@@ -43,7 +46,7 @@ def deal(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[t
 def layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
     """Return a layout's layer counts by stage and chunk."""
     assert isinstance(job.model, Transformer)
-    return deal(job.model.layers, layout.pp, layout.virtual, SCHEDULES.get(layout.schedule).folded)
+    return assign_layers(job.model.layers, layout.pp, layout.virtual, SCHEDULES.get(layout.schedule).folded)
 
 
 def dense_layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
@@ -58,7 +61,7 @@ def dense_layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
 def _dense_counts(
     layers: int, dense: int, first: bool, stages: int, chunks: int, folded: bool
 ) -> tuple[tuple[int, ...], ...]:
-    counts = deal(layers, stages, chunks, folded)
+    counts = assign_layers(layers, stages, chunks, folded)
     found, depth = [[0] * chunks for _ in range(stages)], 0
     for chunk in range(chunks):
         way = range(stages - 1, -1, -1) if folded and chunk else range(stages)

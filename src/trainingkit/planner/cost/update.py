@@ -1,19 +1,69 @@
-"""Estimate the gradient exchange between replicas and the optimizer update."""
+"""Estimate the exchange between replicas, also with a codec or local steps, and the optimizer update."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 
+from trainingkit.codec.size import is_low_rank, matrix_bytes, message_bytes
+from trainingkit.codec.spec import parse
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.chip import chip_of
-from trainingkit.planner.cost.collective import Group, gather_seconds, group_of, reduce_seconds
-from trainingkit.planner.cost.compression import bytes_per_parameter, codec_seconds, input_embedding_share
-from trainingkit.planner.cost.gemm import stream_seconds
-from trainingkit.planner.cost.network import tied_seconds
+from trainingkit.planner.cost.chip import chip_of, stream_seconds
+from trainingkit.planner.cost.network import Group, gather_seconds, group_of, reduce_seconds, tied_seconds
 from trainingkit.planner.cost.workers import exchange_seconds, update_seconds
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Job, Layout, trainable_of
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
+
+EXEMPT_BYTES = 2
+"""Embeddings, the head and small tensors are sent in bf16."""
+CPU_CODEC_S = 1.2e-8
+"""Seconds per parameter that a CPU worker spends on encoding and decoding."""
+GPU_CODEC_BYTES = 40
+"""Memory traffic per parameter of encoding and decoding on a GPU. This is an estimate, not a measurement."""
+TYPICAL_HIDDEN = 1024
+ROUND_FACTOR = 2.0
+"""A sync round of local steps also computes and applies the weight difference."""
+
+
+def bytes_per_parameter(job: Job, layout: Layout) -> float:
+    """Return the mean message size per trained parameter."""
+    if layout.codec == "none":
+        stored = job.trainer.weight_bytes if job.trainer and layout.every == 1 and not job.lora_rank else None
+        return stored or job.grad_bytes
+    counts = trainable_of(job)
+    exempt = (counts.small + (0 if job.compress_embeddings else counts.embeddings)) / counts.parameters
+    if not is_low_rank(layout.codec):
+        return exempt * EXEMPT_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
+    # A typical matrix of a transformer or adapter. All-gather sends replicas / 2 times as much as a ring.
+    hidden = getattr(job.model, "hidden", TYPICAL_HIDDEN)
+    rows, columns = job.lora_rank or hidden, max(1, 2 * hidden // layout.tp)
+    matrices = matrix_bytes(parse(layout.codec), rows, columns) / (rows * columns)
+    return (exempt * EXEMPT_BYTES + (1 - exempt) * matrices) * max(1.0, layout.replicas / 2)
+
+
+def input_embedding_share(job: Job, layout: Layout) -> float:
+    """Return the fraction of the message that holds the input embedding, whose gradient is ready last."""
+    counts = trainable_of(job)
+    share = min(counts.embeddings, getattr(job.model, "embedding_params", 0)) / counts.parameters
+    exempt = layout.codec != "none" and not job.compress_embeddings
+    return share * EXEMPT_BYTES / bytes_per_parameter(job, layout) if exempt else share
+
+
+def codec_seconds(cluster: Cluster, layout: Layout, parameters: float) -> float:
+    """Estimate the mean time per step that a rank spends on encoding and decoding its parameters."""
+    if layout.codec == "none" and layout.every == 1:
+        return 0.0
+    each = CPU_CODEC_S if cluster.workers is not None else GPU_CODEC_BYTES / (cluster.gpu.memory_gbps * 1e9)
+    rounds = ROUND_FACTOR / layout.every if layout.every > 1 else 1.0
+    return parameters * each * rounds * cluster.calibration.codec
+
+
+@lru_cache(maxsize=100)
+def _codec_bytes(codec: str) -> float:
+    sample = 1 << 20
+    return message_bytes(codec, sample) / sample
+
 
 UPDATE_PASSES = 1.6
 """The factor by which unscaling, the norm and clipping increase an update's memory traffic."""

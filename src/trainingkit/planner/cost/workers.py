@@ -6,7 +6,7 @@ together, so a pipeline stage runs faster while others wait; see `schedule.share
 
 from __future__ import annotations
 
-from trainingkit.planner.cluster.workers import Workers
+from trainingkit.planner.cluster.spec import Workers
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import Transformer
 

@@ -3,10 +3,8 @@
 `find_model` accepts a preset name, a Hugging Face `config.json`, or a module with such a config.
 """
 
-from trainingkit.planner.models.convnet import ConvNet
-from trainingkit.planner.models.find_model import find_model
-from trainingkit.planner.models.presets import preset_names
-from trainingkit.planner.models.transformer import Transformer
+from trainingkit.planner.models.lookup import find_model, preset_names
+from trainingkit.planner.models.shapes import ConvNet, Transformer
 
 Model = Transformer | ConvNet
 

@@ -1,13 +1,243 @@
-"""Convert a Hugging Face `config.json` to a model shape, using the reader in `kinds` for its `model_type`."""
+"""Convert a Hugging Face `config.json` to a model shape.
+
+The sizes are validated first. The reader that `model_types` registers for the config's `model_type` then builds the
+shape, whose output head is the one that `architectures` names, such as a classifier instead of an LM head.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
 from trainingkit.core.errors import ModelError
-from trainingkit.planner.models.checking import check_sizes, whole_numbers
-from trainingkit.planner.models.config import MODEL_TYPES, Config
-from trainingkit.planner.models.convnet import ConvNet
-from trainingkit.planner.models.heads import decoder_head
-from trainingkit.planner.models.transformer import Transformer
+from trainingkit.core.registry import Registry
+from trainingkit.planner.models.shapes import ConvNet, Transformer
+
+EXPERTS = ("num_local_experts", "num_experts", "n_routed_experts")
+SIZES = (
+    "num_attention_heads",
+    "n_head",
+    "n_heads",
+    "hidden_size",
+    "n_embd",
+    "n_embed",
+    "dim",
+    "num_hidden_layers",
+    "n_layer",
+    "n_layers",
+    "num_key_value_heads",
+    "intermediate_size",
+    "intermediate_size_mlp",
+    "moe_intermediate_size",
+    "n_inner",
+    "hidden_dim",
+    "ffn_dim",
+    "vocab_size",
+    "max_position_embeddings",
+    "n_positions",
+    "seq_length",
+    "patch_size",
+    "image_size",
+    "num_channels",
+    "head_dim",
+    "qk_nope_head_dim",
+    "v_head_dim",
+    "kv_lora_rank",
+    "q_lora_rank",
+    "word_embed_proj_dim",
+    "decoder_sparse_step",
+    "interleave_moe_layer_step",
+)
+COUNTS = (
+    *EXPERTS,
+    "num_experts_per_tok",
+    "shared_expert_intermediate_size",
+    "n_shared_experts",
+    "first_k_dense_replace",
+    "qk_rope_head_dim",
+    "type_vocab_size",
+    "topk_group",
+)
+LISTS = ("depths", "mlp_only_layers", "moe_layers", "hidden_sizes")
+MAX_SIZE = 10**9
+
+
+def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert sizes written as floats, such as 4096.0, to integers."""
+    return {
+        key: int(value) if type(value) is float and value.is_integer() and key in (*SIZES, *COUNTS) else value
+        for key, value in config.items()
+    }
+
+
+def check_sizes(config: Mapping[str, Any]) -> None:
+    """Raise ModelError if a size is not an integer in range, or is inconsistent with another size."""
+    for names, least in ((SIZES, 1), (COUNTS, 0)):
+        for name in names:
+            value = config.get(name)
+            if value is not None and not (type(value) is int and least <= value <= MAX_SIZE):
+                _refuse(name, repr(value), f"a whole number from {least} to {MAX_SIZE:,}")
+    for name in LISTS:
+        value = config.get(name)
+        if value is not None and not (isinstance(value, list) and all(type(one) is int and one >= 0 for one in value)):
+            _refuse(name, repr(value), "a list of whole numbers")
+    experts = next((config[name] for name in EXPERTS if config.get(name)), 0)
+    active = config.get("num_experts_per_tok") or 0
+    if experts and not 1 <= active <= experts:
+        _refuse("num_experts_per_tok", str(active or "nothing"), f"1 to {experts}, the number of experts")
+
+
+def check_groups(heads: int, groups: int) -> None:
+    """Raise ModelError if the number of key/value heads does not divide the number of attention heads."""
+    if heads % groups:
+        _refuse("num_key_value_heads", str(groups), f"a divisor of the {heads} attention heads")
+
+
+def _refuse(name: str, found: str, expected: str) -> None:
+    raise ModelError(
+        "A size in the configuration cannot be used.",
+        field=f"model.{name}",
+        found=found,
+        expected=expected,
+        next_step="Change it in config.json.",
+    )
+
+
+Config = Mapping[str, Any]
+Reader = Callable[[str, Config], Transformer | ConvNet]
+MODEL_TYPES: Registry[Reader] = Registry("model type", "trainingkit.planner.models.model_types")
+MAX_DEFAULT_SEQ = 8192
+"""The cap on the default sequence length."""
+
+
+def gated(
+    name: str,
+    c: Config,
+    *,
+    kv_heads: int | None = None,
+    head_dim: int | None = None,
+    tied: bool = False,
+    qkv_bias: bool = False,
+    out_bias: bool = False,
+    mlp_bias: bool = False,
+    norms: int = 2,
+    layer_other: int = 0,
+) -> Transformer:
+    """Build the shape of a decoder with gated MLPs, RMSNorm and rotary embeddings.
+
+    Args:
+        kv_heads, head_dim, tied: Defaults for missing keys. None derives the value from the number of heads.
+        qkv_bias, out_bias, mlp_bias: Which projections have a bias.
+        norms: Norm weight vectors of size `hidden` per layer.
+        layer_other: Any additional parameters per layer.
+    """
+    hidden, heads, ffn = c["hidden_size"], c["num_attention_heads"], c["intermediate_size"]
+    groups = c.get("num_key_value_heads", kv_heads) or heads
+    check_groups(heads, groups)
+    biases = (hidden if out_bias else 0) + (2 * ffn + hidden if mlp_bias else 0)
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=c["num_hidden_layers"],
+        hidden=hidden,
+        ffn=ffn,
+        heads=heads,
+        kv_heads=groups,
+        head_dim=c.get("head_dim", head_dim) or hidden // heads,
+        vocab=c["vocab_size"],
+        seq=min(c.get("max_position_embeddings") or 2048, MAX_DEFAULT_SEQ),
+        gated=True,
+        tied=bool(c.get("tie_word_embeddings", tied)),
+        qkv_bias=qkv_bias,
+        rms=True,
+        layer_other=layer_other + biases + (norms - 2) * hidden,
+    )
+
+
+def first_of(c: Config, *keys: str) -> int:
+    """Return the value of the first key that is set. If none is, the error names the first key."""
+    for key in keys:
+        if c.get(key) is not None:
+            return c[key]
+    raise KeyError(keys[0])
+
+
+def head_norms(c: Config, head_dim: int | None = None) -> int:
+    """Return the parameter count of one layer's per-head query and key norms."""
+    return 2 * (c.get("head_dim", head_dim) or c["hidden_size"] // c["num_attention_heads"])
+
+
+def labels_of(c: Config) -> int:
+    """Return the number of classes of a classification head."""
+    return int(c.get("num_labels") or len(c.get("id2label") or {}) or 2)
+
+
+_HEAD = re.compile(r"For([A-Z]\w*)$|(LMHead|DoubleHeads|)Model$")
+LM_HEADS = ("CausalLM", "MaskedLM", "LMHead")
+
+
+def head_of(c: Config) -> str:
+    """Return the head type, such as "CausalLM". "" means the default head, and "Model" means no head."""
+    for name in c.get("architectures") or ():
+        found = _HEAD.search(str(name))
+        if found:
+            return found[1] or found[2] or "Model"
+    return ""
+
+
+def decoder_head(shape: Transformer, c: Config) -> Transformer:
+    """Replace the LM head of a decoder shape with the head that the config names."""
+    head, hidden, labels = head_of(c), shape.hidden, labels_of(c)
+    if head in ("", *LM_HEADS):
+        return shape
+    sizes = {
+        "Model": (0, 0),
+        "SequenceClassification": (labels, hidden * labels),
+        "TokenClassification": (labels, hidden * labels + labels),
+        "QuestionAnswering": (2, 2 * hidden + 2),
+    }
+    return _with_head(shape, c, head, sizes)
+
+
+def encoder_head(shape: Transformer, c: Config) -> Transformer:
+    """Add the head that the config names to a bare encoder shape."""
+    head, hidden, labels = head_of(c) or "MaskedLM", shape.hidden, labels_of(c)
+    square = hidden * hidden + hidden
+    bare = c["model_type"] == "distilbert"
+    words = square + 2 * hidden + shape.vocab * (1 if shape.tied or bare else 2)
+    if head in LM_HEADS:
+        return replace(shape, other_params=shape.other_params + words)
+    if head == "PreTraining":
+        return replace(shape, other_params=shape.other_params + words + square + 2 * hidden + 2)
+    sizes = {
+        "Model": (0, 0 if bare else square),
+        "SequenceClassification": (labels, square + hidden * labels + labels),
+        "TokenClassification": (labels, hidden * labels + labels),
+        "QuestionAnswering": (labels, hidden * labels + labels),
+        "MultipleChoice": (1, square + hidden + 1),
+        "NextSentencePrediction": (2, square + 2 * hidden + 2),
+    }
+    return _with_head(shape, c, head, sizes)
+
+
+def _with_head(shape: Transformer, c: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
+    if head not in sizes:
+        raise unknown_head(c)
+    classes, params = sizes[head]
+    return replace(shape, classes=classes, other_params=shape.other_params + params)
+
+
+def unknown_head(c: Config) -> ModelError:
+    """Build the error for a head that the planner cannot size."""
+    return ModelError(
+        "The head of this model is not known to the planner.",
+        field="model.architectures",
+        found=", ".join(str(name) for name in c.get("architectures") or ()),
+        expected="a language model, or a sequence or token classifier",
+        next_step="Remove `architectures` from config.json to plan with the default head.",
+    )
 
 
 def from_config(name: str, config: Config) -> Transformer | ConvNet:

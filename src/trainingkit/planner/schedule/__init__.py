@@ -3,10 +3,8 @@
 `makespan` returns the total time of all micro-batches. `simulate` returns the start and end of every pass.
 """
 
-from trainingkit.planner.schedule.makespan import makespan
 from trainingkit.planner.schedule.registry import SCHEDULES, Schedule, Work, trained_schedules
-from trainingkit.planner.schedule.shared import shared_makespan
-from trainingkit.planner.schedule.simulate import Event, PipeCosts, simulate
+from trainingkit.planner.schedule.simulation import Event, PipeCosts, makespan, shared_makespan, simulate
 
 __all__ = [
     "SCHEDULES",

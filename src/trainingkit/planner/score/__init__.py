@@ -4,7 +4,7 @@
 with a constant-MFU baseline, and with corrections fitted on other rows.
 """
 
-from trainingkit.planner.score.outcome import Score
+from trainingkit.planner.score.results import Score
 from trainingkit.planner.score.scoring import score_file
 
 __all__ = ["Score", "score_file"]

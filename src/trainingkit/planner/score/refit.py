@@ -9,8 +9,8 @@ import argparse
 from collections import defaultdict
 from pathlib import Path
 
-from trainingkit.planner.residuals import STORED, Residuals, write_residuals
-from trainingkit.planner.score.outcome import Score
+from trainingkit.planner.error_bars import STORED, Residuals, write_residuals
+from trainingkit.planner.score.results import Score
 from trainingkit.planner.score.scoring import score_file
 
 

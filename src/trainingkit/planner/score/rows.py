@@ -1,18 +1,249 @@
-"""Read a CSV file of measured training runs."""
+"""Read a CSV file of measured training runs, as a spreadsheet exports it.
+
+The file may have any delimiter, a `sep=` line and title lines. Free-form headers are mapped to column names, such as
+"GPUs" to n_gpus and "Step time (ms)" to step_time_s. Cells such as "8,192", "6.6 s", "ZeRO-2" and "oom" are normalized,
+and those that cannot be parsed are flagged.
+"""
 
 from __future__ import annotations
 
 import csv
+import io
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from trainingkit.core.errors import DataError
+from trainingkit.core.choices import match_choice
+from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
-from trainingkit.planner.score.cells import plain_cells
-from trainingkit.planner.score.sheet import read_sheet
+from trainingkit.core.units import (
+    parse_count,
+    parse_device_gib,
+    parse_number,
+    parse_rate,
+    parse_seconds,
+    report_reading,
+    split_quantity,
+)
+
+UNREADABLE = "unreadable"
+"""The extra column that describes a row's first unparsable cell."""
+WHOLE = (
+    *("layers", "hidden", "ffn_hidden", "heads", "kv_heads", "vocab", "seq_len", "n_gpus", "gpus_per_node"),
+    *("tp", "pp", "dp", "cp", "ep", "virtual_pp", "micro_batch", "global_batch"),
+)
+NUMBERS = ("tflops_6nd", "tokens_per_s_per_gpu", "samples_per_s_per_gpu")
+MISSING = {"", "-", "--", "?", "n/a", "na", "null", "unknown", "\u2013", "\u2014"}
+_UNIT_PARSERS: dict[str, Callable[[str, str], float]] = {
+    "params_b": lambda text, field: parse_count(text, field=field) / 1e9,
+    "params_active_b": lambda text, field: parse_count(text, field=field) / 1e9,
+    "inter_node_gbps": lambda text, field: parse_rate(text, field=field) / 1e9,
+    "step_time_s": lambda text, field: parse_seconds(text, field=field),
+    "peak_mem_gib": lambda text, field: parse_device_gib(text, field=field),
+}
+_NOTE = re.compile(r"\s*\([^()]*\)$")
+_STAGE = re.compile(r"(?:zero|stage|deepspeed)[\s_-]*(?:stage[\s_-]*)?([0-3])\b")
+
+
+def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
+    """Return a row's cells in canonical form. `decimal` is the decimal separator assumed for ambiguous numbers."""
+    found = {column: (text or "").strip() for column, text in cells.items()}
+    for column in (*WHOLE, *NUMBERS, *_UNIT_PARSERS):
+        text = found.get(column, "")
+        if text.lower() in MISSING:
+            found[column] = ""
+            continue
+        number = _number(column, text, decimal)
+        if number is None:
+            found.setdefault(UNREADABLE, f"{column} is {text!r}, which cannot be read")
+        else:
+            found[column] = number
+    for column in ("sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"):
+        if column in found and found[column].lower() in MISSING:
+            found[column] = ""
+    for column, word in _WORDS.items():
+        if found.get(column):
+            found[column] = word(found[column])
+    return found
+
+
+def _number(column: str, text: str, decimal: str) -> str | None:
+    """Return a cell as text that `float` can parse, or None if it is not a number."""
+    try:
+        value = float("" if decimal == "," and "." in text else text)  # with decimal commas, "1.024" means 1024
+    except ValueError:
+        parsed = _quantity(column, _NOTE.sub("", text), decimal)
+        if parsed is None:
+            return None
+        value, text = parsed, repr(parsed)
+    if column in WHOLE and math.isfinite(value) and value != int(value):
+        return None
+    return text
+
+
+def _quantity(column: str, text: str, decimal: str) -> float | None:
+    whole = parse_number(text, decimal=decimal)
+    if whole is not None:
+        return float(whole)
+    try:
+        if column in _UNIT_PARSERS:
+            return float(_UNIT_PARSERS[column](text, column))
+        split = split_quantity(text)
+        return float(parse_count(text, field=column)) if split and column in WHOLE else None
+    except ConfigError:
+        return None
+
+
+def _sharding(text: str) -> str:
+    """Normalize a sharding mode: 'ZeRO-2', 'stage 2' and '2' become 'zero2', and FSDP modes 'fsdp(MODE)'."""
+    low = text.lower()
+    if low in ("0", "1", "2", "3"):
+        return f"zero{low}"
+    stage = _STAGE.search(low)
+    if stage:
+        return low[: stage.start()] + f"zero{stage[1]}" + low[stage.end() :]
+    mode = re.fullmatch(r"fsdp[\s:(_-]*(full[_ ]shard|shard[_ ]grad[_ ]op)\)?", low)
+    return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else low
+
+
+def _precision(text: str) -> str:
+    return match_choice(text, ("fp8", "bf16", "fp16", "tf32", "fp32")) or text
+
+
+def _outcome(text: str) -> str:
+    word = re.sub(r"[^a-z]", "", text.lower())
+    return "OOM" if word in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
+
+
+_WORDS: dict[str, Callable[[str], str]] = {
+    "zero_or_fsdp": _sharding,
+    "precision": _precision,
+    "recompute": lambda text: text.lower(),
+    "fp8_scaling": lambda text: "" if text.lower() == "none" else text,
+    "outcome": _outcome,
+}
+
+MEANINGS = {
+    "source": ("reference", "paper", "origin"),
+    "model": ("model_name", "architecture"),
+    "params_b": ("params", "parameters", "model_size", "n_params", "num_params"),
+    "layers": ("n_layers", "num_layers", "num_hidden_layers", "depth"),
+    "hidden": ("hidden_size", "d_model", "hidden_dim", "width", "embedding_size"),
+    "ffn_hidden": ("ffn", "ffn_size", "intermediate_size", "d_ff", "feed_forward"),
+    "heads": ("n_heads", "num_heads", "attention_heads", "num_attention_heads"),
+    "kv_heads": ("n_kv_heads", "num_kv_heads", "num_key_value_heads"),
+    "vocab": ("vocab_size", "vocabulary", "vocabulary_size"),
+    "seq_len": ("seq", "seqlen", "seq_length", "sequence_length", "context", "context_length", "tokens_per_sample"),
+    "gpu": ("gpu_type", "gpu_model", "gpu_name", "accelerator", "device", "hardware"),
+    "n_gpus": ("gpus", "num_gpus", "number_of_gpus", "gpu_count", "no_of_gpus", "world_size", "devices"),
+    "gpus_per_node": ("gpus_per_host", "gpus_node", "gpus_per_server"),
+    "inter_node_gbps": ("network", "inter_node", "inter_node_bandwidth", "network_bandwidth", "interconnect"),
+    "tp": ("tensor_parallel", "tensor_parallel_size", "tensor_parallelism"),
+    "pp": ("pipeline_parallel", "pipeline_parallel_size", "pipeline_parallelism"),
+    "dp": ("data_parallel", "data_parallel_size", "data_parallelism"),
+    "cp": ("context_parallel", "context_parallel_size", "context_parallelism"),
+    "ep": ("expert_parallel", "expert_parallel_size", "expert_parallelism"),
+    "zero_or_fsdp": ("zero", "fsdp", "sharding", "zero_stage", "zero_fsdp"),
+    "micro_batch": ("mbs", "micro_batch_size", "microbatch", "microbatch_size", "per_device_batch_size"),
+    "global_batch": ("gbs", "global_batch_size", "batch", "batch_size", "total_batch_size"),
+    "precision": ("dtype", "data_type", "number_format"),
+    "recompute": ("recomputation", "activation_checkpointing", "gradient_checkpointing", "activation_recomputation"),
+    "step_time_s": ("step_time", "time_per_step", "iteration_time", "iter_time", "time_per_iteration"),
+    "tokens_per_s_per_gpu": ("tokens_s_gpu", "tokens_per_second_per_gpu", "tokens_per_sec_per_gpu", "tgs"),
+    "samples_per_s_per_gpu": ("samples_s_gpu", "samples_per_second_per_gpu", "samples_per_sec_per_gpu"),
+    "peak_mem_gib": ("peak_memory", "peak_mem", "memory", "max_memory", "memory_per_gpu", "peak_memory_per_gpu"),
+    "compile": ("compiled", "torch_compile"),
+    "flash": ("flash_attention", "flash_attn"),
+    "sequence_parallel": ("sequence_parallelism",),
+    "tp_overlap": ("async_tp", "tp_comm_overlap", "tensor_parallel_overlap"),
+    "fp8_scaling": ("fp8_recipe",),
+    "fused_loss": ("fused_cross_entropy",),
+    "outcome": ("result", "status"),
+}
+"""The aliases of each column, normalized by `plain_header`."""
+_COLUMN_OF = {other: column for column, others in MEANINGS.items() for other in others}
+_UNIT = re.compile(r"(.*?)\s*[(\[]\s*(?:in\s+)?([^)\]]+?)\s*[)\]]\s*")
+_UNIT_AT_END = re.compile(
+    r"(.+?)[\s_]+(?:in[\s_]+)?(us|ms|s|sec|secs|seconds|min|minutes|[mg]i?b|[mg]bps|[mg]bit)", re.I
+)
+_COLUMNS_WITH_UNIT = ("params_b", "inter_node_gbps", "step_time_s", "peak_mem_gib")
+
+
+def plain_header(header: str) -> str:
+    """Normalize a header: 'Step time (s)' becomes 'step_time_s'."""
+    return re.sub(r"[^a-z0-9]+", "_", header.strip().lower()).strip("_")
+
+
+def read_headers(headers: Sequence[str]) -> list[tuple[str, str]]:
+    """Return (column, unit or "") for each header. A column's exact name takes precedence over its aliases."""
+    taken = {plain_header(header) for header in headers} & MEANINGS.keys()
+    found: list[tuple[str, str]] = []
+    for header in headers:
+        column, unit = _meaning(header)
+        if column in taken and plain_header(header) != column:
+            column, unit = plain_header(header), ""
+        taken.add(column)
+        found.append((column, unit))
+    return found
+
+
+def report_headers(headers: Sequence[str]) -> None:
+    """Tell the user which headers were read as aliases."""
+    for header, (column, unit) in zip(headers, read_headers(headers), strict=True):
+        if column in MEANINGS and plain_header(header) != column:
+            report_reading(header.strip(), f"{column}, in {unit}" if unit else column)
+
+
+def _meaning(header: str) -> tuple[str, str]:
+    plain = plain_header(header)
+    if plain in MEANINGS:
+        return plain, ""
+    if plain in _COLUMN_OF:
+        return _COLUMN_OF[plain], ""
+    split = _UNIT.fullmatch(header) or _UNIT_AT_END.fullmatch(header.strip())
+    base = plain_header(split[1]) if split else ""
+    column = base if base in MEANINGS else _COLUMN_OF.get(base, plain)
+    return column, split[2] if split and column in _COLUMNS_WITH_UNIT else ""
+
+
+SEPARATORS = ",;\t|"
+TITLES = 10
+"""The maximum number of title lines above the header."""
+
+
+def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[str, str]], str]:
+    """Return the columns, the rows and the decimal separator.
+
+    Args:
+        known: The column names that identify the header line.
+    """
+    lines = text.lstrip("\ufeff").splitlines(keepends=True)
+    best: tuple[int, int, str] = (-1, 0, ",")
+    for place, line in enumerate(lines[:TITLES]):
+        for separator in SEPARATORS:
+            cells = next(csv.reader([line], delimiter=separator), [])
+            found = len({column for column, _ in read_headers(cells)} & set(known))
+            best = max(best, (found, -place, separator), key=lambda x: x[:2])
+    _, start, separator = best
+    table = list(csv.reader(io.StringIO("".join(lines[-start:]), newline=""), delimiter=separator))
+    headers = read_headers(table[0]) if table else []
+    report_headers(table[0] if table else [])
+    rows = [
+        {column: _with_unit(cell, unit) for (column, unit), cell in zip(headers, line, strict=False)}
+        for line in table[1:]
+        if any(cell.strip() for cell in line)
+    ]
+    commas = any(re.fullmatch(r"\d+,\d{1,2}( \D+)?", cell.strip()) for row in rows for cell in row.values())
+    return [column for column, _ in headers], rows, "," if commas and separator != "," else "."
+
+
+def _with_unit(cell: str, unit: str) -> str:
+    """Append the header's unit to a bare number: '6600' under "Step time (ms)" becomes '6600 ms'."""
+    return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
+
 
 NEEDED = ("source", "model", "gpu", "n_gpus", "seq_len", "global_batch", "step_time_s")
 LAYOUT_COLUMNS = (

@@ -1,22 +1,288 @@
-"""Predict the step time and memory of each run in a file."""
+"""Predict the step time and memory of each run in a file, and summarize the errors.
+
+Errors are averaged per source, and overall as the mean of the per-source means. They are compared with two baselines,
+the variation between repeated runs and a constant MFU per class of runs, and with corrected predictions.
+
+Correction factors are fitted by ridge regression of log(measured / predicted) on features of a run. Every source has
+the same weight, regardless of its number of rows. Validation is leave-one-source-out: each source's rows are predicted
+with coefficients fitted on the other sources.
+
+Regret is how much slower the planner's chosen layout is than the best measured one of a sweep. A sweep is a set of
+layouts that one source measured with the same model, device count, sequence length, batch size and precision. Repeated
+runs are reduced to their median. Regret is reported for the top choice and the best of the top three.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean, median
+from typing import Any
+
+import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.planner.cost import predict
 from trainingkit.planner.error_bars import kind_of
 from trainingkit.planner.memory import peak_memory
-from trainingkit.planner.score.calibrate import features
-from trainingkit.planner.score.features import with_stack
-from trainingkit.planner.score.missing import WeightedConfiguration, list_configurations
-from trainingkit.planner.score.outcome import ExcludedRow, MemoryRow, PredictedRow, Score
+from trainingkit.planner.score.configurations import WeightedConfiguration, list_configurations
+from trainingkit.planner.score.results import ExcludedRow, MemoryRow, PredictedRow, Score, by_kind, coverage
 from trainingkit.planner.score.rows import Row, read_rows
-from trainingkit.planner.score.summary import summarise
+from trainingkit.planner.score.software import with_stack
 from trainingkit.planner.stack import Stack
+
+RIDGE = 10.0
+"""The ridge penalty. A feature seen in this many sources has its coefficient shrunk by half."""
+
+
+@dataclass(frozen=True)
+class Sample:
+    """One regression sample: the row's source, log(measured / predicted), and its features."""
+
+    source: str
+    log_ratio: float
+    traits: dict[str, float]
+
+
+def regression_features(row: Row, way: WeightedConfiguration) -> dict[str, float]:
+    """Return features that may explain systematic errors: GPU family, precision, software and sharding."""
+    del row
+    return {
+        "one": 1.0,
+        f"gpu {way.cluster.gpu.name[:2]}": 1.0,
+        "8 bit": float(way.job.precision == "fp8"),
+        "flash": float(way.job.software.flash),
+        "fully sharded": float(way.layout.shard == 3),
+        "conv": float(way.job.is_conv),
+    }
+
+
+def fit_corrections(samples: Sequence[Sample], ridge: float = RIDGE) -> dict[str, float]:
+    """Fit the regression and return the coefficient of each feature."""
+    names = sorted({name for sample in samples for name in sample.traits})
+    rows_of = Counter(sample.source for sample in samples)
+    weights = np.array([1.0 / rows_of[sample.source] for sample in samples])
+    matrix = np.array([[sample.traits.get(name, 0.0) for name in names] for sample in samples])
+    target = np.array([sample.log_ratio for sample in samples])
+    scaled = matrix.T * weights
+    solved = np.linalg.solve(scaled @ matrix + ridge * np.eye(len(names)), scaled @ target)
+    return dict(zip(names, solved.tolist(), strict=True))
+
+
+def shift_of(coefficients: dict[str, float], traits: dict[str, float]) -> float:
+    """Return the log correction factor for a run with these features."""
+    return sum(coefficients.get(name, 0.0) * value for name, value in traits.items())
+
+
+def leave_one_out(samples: Sequence[Sample]) -> list[float]:
+    """Return each sample's log correction factor, fitted without the sample's source."""
+    sources = {sample.source for sample in samples}
+    fitted = {s: fit_corrections(rest) if (rest := [x for x in samples if x.source != s]) else {} for s in sources}
+    return [shift_of(fitted[sample.source], sample.traits) for sample in samples]
+
+
+def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
+    """Measure the noise among repeated runs.
+
+    Return the error of predicting each configuration's median (averaged per source, then over sources), the largest
+    ratio between repeats, and the number of repeated rows.
+    """
+    groups: dict[tuple[str, ...], list[tuple[Row, float]]] = defaultdict(list)
+    for row, seconds in items:
+        groups[row.key].append((row, seconds))
+    errors: dict[str, list[float]] = defaultdict(list)
+    widest, count = 1.0, 0
+    for group in groups.values():
+        if len(group) > 1:
+            times = [seconds for _, seconds in group]
+            middle = median(times)
+            errors[group[0][0].source] += [abs(middle / t - 1) for t in times]
+            widest, count = max(widest, max(times) / min(times)), count + len(group)
+    return (mean(mean(e) for e in errors.values()) if errors else 0.0), widest, count
+
+
+def class_of(row: Row) -> tuple[Hashable, ...]:
+    """Return a run's class: its GPU, precision and activation checkpointing mode."""
+    return row.text("gpu"), row.text("precision"), row.text("recompute")
+
+
+def one_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]]:
+    """Return (source, error) for each run when one MFU per class is fitted in-sample."""
+    work = [(row, seconds, flops) for row, seconds in items if (flops := six_nd(row)) is not None]
+    rates: dict[tuple[Hashable, ...], list[float]] = defaultdict(list)
+    for row, seconds, flops in work:
+        rates[class_of(row)].append(flops / seconds)
+    middle = {kind: median(found) for kind, found in rates.items()}
+    return [(row.source, abs(flops / middle[class_of(row)] / seconds - 1)) for row, seconds, flops in work]
+
+
+def six_nd(row: Row) -> float | None:
+    """Estimate the FLOPs per device and step as 6 x active parameters x tokens."""
+    params = row.number("params_active_b") or row.number("params_b")
+    batch, seq, devices = (row.number(column) for column in ("global_batch", "seq_len", "n_gpus"))
+    return 6e9 * params * batch * seq / devices if params and batch and seq and devices else None
+
+
+SWEEP_COLUMNS = (
+    "source",
+    "params_b",
+    "layers",
+    "hidden",
+    "heads",
+    "gpu",
+    "n_gpus",
+    "seq_len",
+    "global_batch",
+    "precision",
+)
+MIN_LAYOUTS = 4
+"""The minimum number of layouts for a sweep to be scored."""
+SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
+
+
+def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
+    """Group (row, measured, predicted) items into sweeps, and return each sweep's name, layouts and regrets."""
+    groups: dict[tuple[str, ...], dict[tuple[str, ...], list[tuple[float, float]]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
+    for row, measured, predicted in items:
+        if row.source.startswith(SWEEPS):
+            groups[tuple(row.text(column) for column in SWEEP_COLUMNS)][row.key].append((measured, predicted))
+    return [_score_sweep(same, layouts) for same, layouts in groups.items() if len(layouts) >= MIN_LAYOUTS]
+
+
+def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
+    pairs = [(median(m for m, _ in found), mean(p for _, p in found)) for found in layouts.values()]
+    best = min(measured for measured, _ in pairs)
+    ranked = [measured for measured, _ in sorted(pairs, key=lambda pair: pair[1])]
+    return {
+        "source": same[0],
+        "model": f"{same[1]} B, {same[2]} layers, {same[4]} heads, {same[6]} GPUs, batch {same[8]}",
+        "layouts": len(pairs),
+        "top1": ranked[0] / best - 1,
+        "top3": min(ranked[:3]) / best - 1,
+    }
+
+
+def mean_regret(found: Sequence[dict[str, Any]], which: str) -> float:
+    """Average the regret within each source, then over sources."""
+    by_source: dict[str, list[float]] = defaultdict(list)
+    for sweep in found:
+        by_source[sweep["source"]].append(sweep[which])
+    return mean(mean(values) for values in by_source.values()) if by_source else 0.0
+
+
+BySource = dict[str, float]
+
+
+def summarize(
+    rows: Sequence[Row],
+    predictions: list[PredictedRow],
+    memory: list[MemoryRow],
+    excluded: list[ExcludedRow],
+) -> Score:
+    """Compute all summary statistics. Requires at least one prediction."""
+    pairs = [(p.row, p.measured_s) for p in predictions]
+    found = sweeps([(p.row, p.measured_s, p.predicted_s) for p in predictions])
+    peaks = [m for m in memory if m.measured_gib]
+    columns = {
+        "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
+        "bias": by_source((p.row.source, p.error) for p in predictions),
+        "factor": factors(predictions),
+        "factored": _errors_after_scaling(predictions),
+        "loso": _leave_one_out_errors(predictions),
+        "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
+        "trivial": by_source(one_mfu_errors(pairs)),
+        "coverage": by_source((p.row.source, float(p.covered)) for p in predictions),
+    }
+    checks = {
+        "mape_stock": _mean(columns["stock"]),
+        "mape_factor": _mean(columns["factored"]),
+        "mape_loso": _mean(columns["loso"]),
+        "mem_mape": _mean(columns["mem"]),
+        "coverage": coverage(predictions),
+        "coverage_by_source": _mean(columns["coverage"]),
+        "mem_coverage": coverage(memory),
+        **_verdict_checks(memory),
+        "regret_top1": mean_regret(found, "top1"),
+        "regret_top3": mean_regret(found, "top3"),
+    }
+    floor, widest, repeats = repeat_floor(pairs)
+    timed = len(predictions) + len(excluded)
+    facts = {
+        "rows": len(rows),
+        "with_step_time": timed,
+        "usable": len(predictions),
+        "excluded_share": len(excluded) / timed,
+        "floor": floor,
+        "widest_repeat": widest,
+        "rows_with_repeats": repeats,
+        "trivial": _mean(columns["trivial"]),
+        "memory_rows": len(peaks),
+        "oom_rows": sum(m.oom for m in memory),
+        "sweeps": found,
+    }
+    return Score(
+        checks, _table(predictions, columns), excluded, predictions, memory, facts, by_kind(predictions, memory)
+    )
+
+
+def by_source(items: Iterable[tuple[str, float]]) -> BySource:
+    """Return the mean value for each source."""
+    groups: dict[str, list[float]] = defaultdict(list)
+    for source, value in items:
+        groups[source].append(value)
+    return {source: mean(values) for source, values in groups.items()}
+
+
+def factors(predictions: Sequence[PredictedRow]) -> BySource:
+    """Return the median ratio of measured to predicted time for each source."""
+    groups: dict[str, list[float]] = defaultdict(list)
+    for p in predictions:
+        groups[p.row.source].append(p.measured_s / p.predicted_s)
+    return {source: median(ratios) for source, ratios in groups.items()}
+
+
+def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
+    found = factors(predictions)
+    return by_source((p.row.source, abs(p.predicted_s * found[p.row.source] / p.measured_s - 1)) for p in predictions)
+
+
+def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
+    samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
+    shifts = leave_one_out(samples)
+    errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
+    return by_source(zip((p.row.source for p in predictions), errors, strict=True))
+
+
+def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
+    """Count the OOM runs predicted to fit, and the fractions of successful runs with the other two verdicts."""
+    ran = [m.verdict for m in memory if not m.oom]
+    return {
+        "oom_called_fit": float(sum(m.fits for m in memory if m.oom)),
+        "fit_refused": ran.count("does not fit") / max(1, len(ran)),
+        "fit_tight": ran.count("tight") / max(1, len(ran)),
+    }
+
+
+def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) -> list[dict[str, Any]]:
+    """Build one table row per source, with None for missing statistics."""
+    counts: dict[str, int] = defaultdict(int)
+    for p in predictions:
+        counts[p.row.source] += 1
+    return [
+        {"source": source, "rows": count, **{name: found.get(source) for name, found in columns.items()}}
+        for source, count in counts.items()
+    ]
+
+
+def _mean(found: BySource) -> float:
+    """Return the mean over sources, or NaN if there are none."""
+    return mean(found.values()) if found else math.nan
+
 
 GIB = 2.0**30
 
@@ -51,7 +317,7 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
             expected="rows with a model, a GPU, degrees, a batch and a step time",
             next_step="Fill in what is missing.",
         )
-    return summarise(rows, predictions, memory, excluded)
+    return summarize(rows, predictions, memory, excluded)
 
 
 def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration]) -> PredictedRow:
@@ -59,7 +325,7 @@ def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration])
     times = [predict(way.job, way.cluster, way.layout).step_s for way in ways]
     middle = math.exp(sum(way.weight * math.log(t) for way, t in zip(ways, times, strict=True)))
     kind = kind_of(ways[0].job, ways[0].layout)
-    return PredictedRow(row, measured_s, middle, min(times), max(times), features(row, ways[0]), kind)
+    return PredictedRow(row, measured_s, middle, min(times), max(times), regression_features(row, ways[0]), kind)
 
 
 def _memory(row: Row, ways: Sequence[WeightedConfiguration]) -> MemoryRow:

@@ -1,7 +1,7 @@
 """Find the K best layouts under the cost model, using lower bounds to skip most candidates."""
 
 from trainingkit.planner.search.plan import Plan
-from trainingkit.planner.search.search import Found, search
+from trainingkit.planner.search.ranking import SearchResult, search
 from trainingkit.planner.search.space import Space, layouts
 
-__all__ = ["Found", "Plan", "Space", "layouts", "search"]
+__all__ = ["SearchResult", "Plan", "Space", "layouts", "search"]

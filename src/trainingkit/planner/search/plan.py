@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from trainingkit.planner.cluster.gpu import Gpu
-from trainingkit.planner.cluster.spec import Cluster
+from trainingkit.planner.cluster.spec import Cluster, Gpu
 from trainingkit.planner.cost.step import StepTime
 from trainingkit.planner.error_bars import Verdict, kind_of, time_bar
 from trainingkit.planner.layout import Job, Layout
-from trainingkit.planner.memory.rank import Memory
+from trainingkit.planner.memory import Memory
 from trainingkit.planner.models import Transformer
 
 MECHANISM_SHARE = 0.005

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-PHASE_COLOURS = {
+PHASE_COLORS = {
     "input": "#8c5a2b",
     "forward": "#56b4e9",
     "backward": "#0072b2",
@@ -23,14 +23,14 @@ PHASE_COLOURS = {
 """The Okabe-Ito palette plus brown. Adjacent phases in a stack differ in both lightness and hue."""
 PHASE_PATTERNS = {"input": ".", "stall": "/"}
 """Hatching for the two phases in which a rank waits, so that they are recognizable without color."""
-UNKNOWN_COLOUR = "#bbbbbb"
+UNKNOWN_COLOR = "#bbbbbb"
 NOTHING = "The run recorded nothing to draw here."
-TRAIN_COLOUR = "#0072b2"
-VALIDATION_COLOUR = "#d55e00"
-THROUGHPUT_COLOUR = "#009e73"
-BYTES_COLOUR = "#e69f00"
-REFERENCE_COLOUR = "#7f7f7f"
-TEXT_COLOUR = "text"
+TRAIN_COLOR = "#0072b2"
+VALIDATION_COLOR = "#d55e00"
+THROUGHPUT_COLOR = "#009e73"
+BYTES_COLOR = "#e69f00"
+REFERENCE_COLOR = "#7f7f7f"
+TEXT_COLOR = "text"
 """A placeholder color that the report's script replaces with the text color of the light or dark theme."""
 
 
@@ -55,14 +55,14 @@ class Figure:
     height: int = 340
 
 
-def phase_colour(phase: str) -> str:
+def phase_color(phase: str) -> str:
     """Return a phase's color, or gray for an unknown phase."""
-    return PHASE_COLOURS.get(phase, UNKNOWN_COLOUR)
+    return PHASE_COLORS.get(phase, UNKNOWN_COLOR)
 
 
 def phase_marker(phase: str) -> dict[str, Any]:
     """Return the Plotly marker for a phase's bars."""
-    marker: dict[str, Any] = {"color": phase_colour(phase), "line": {"width": 0}}
+    marker: dict[str, Any] = {"color": phase_color(phase), "line": {"width": 0}}
     if phase in PHASE_PATTERNS:
         hatch = {"shape": PHASE_PATTERNS[phase], "fgcolor": "#ffffff", "fgopacity": 0.75, "size": 5, "solidity": 0.25}
         marker["pattern"] = {**hatch, "fillmode": "overlay"}

@@ -32,10 +32,9 @@ from trainingkit.device import gpu_name, total_bytes
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, probed_cluster
-from trainingkit.planner.cluster.hosts import with_hosts
-from trainingkit.planner.cluster.spec import TCP_SHARE, Host
+from trainingkit.planner.cluster.spec import TCP_SHARE, Host, with_hosts
 from trainingkit.planner.launch import recipe_settings
-from trainingkit.planner.planfile import plan_table
+from trainingkit.planner.output import plan_table
 from trainingkit.planner.search import Plan
 from trainingkit.trainer.balance.stages import record_speeds
 from trainingkit.trainer.session.session import Session, build_mesh

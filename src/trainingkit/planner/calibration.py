@@ -1,0 +1,324 @@
+"""Fit a cluster's device speeds, update and codec times, link rate and fixed overheads to the phases of a short run.
+
+The trainer reads an `ObservedRun` from a run folder. Its machines are first described as a cluster, whose constants are
+then fitted. With plain replicas, each constant has its own phase. A sharded, tensor-parallel or pipeline-parallel model
+communicates within forward and backward, so such a run determines only one of the device speed and the link rate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import format_seconds
+from trainingkit.planner.cluster.catalog import find_gpu
+from trainingkit.planner.cluster.spec import (
+    TCP_SHARE,
+    Calibration,
+    Cluster,
+    Gpu,
+    Host,
+    hosts_of,
+    typical_workers,
+    with_hosts,
+    with_link,
+)
+from trainingkit.planner.cost.stages import pipe_costs, scale_pass_times
+from trainingkit.planner.cost.step import StepTime, assemble, predict
+from trainingkit.planner.cost.update import codec_seconds, optimizer_seconds, trained_params
+from trainingkit.planner.layout import Job, Layout
+
+__all__ = ["ObservedHost", "ObservedRun", "ObservedStep", "calibrate"]
+
+
+@dataclass(frozen=True)
+class ObservedStep:
+    """One step of one rank.
+
+    Args:
+        samples: The rank's share of the global batch.
+        compute_s: Input, forward and backward.
+        wait_s: Waiting for the network or for other ranks.
+        codec_s, hidden_codec_s: Encoding and decoding after backward, and during it.
+    """
+
+    samples: float
+    step_s: float
+    compute_s: float
+    update_s: float
+    wait_s: float = 0.0
+    codec_s: float = 0.0
+    hidden_codec_s: float = 0.0
+    other_s: float = 0.0
+
+
+@dataclass(frozen=True)
+class ObservedHost:
+    """A host of the run.
+
+    Args:
+        device: "cpu", the GPU's name, or "" for a GPU whose name was not recorded.
+        memory_bytes: The memory of one device, or 0 if it was not recorded.
+        ranks: The steps of each rank. All ranks of the run list the same steps.
+    """
+
+    name: str
+    device: str
+    memory_bytes: float
+    ranks: tuple[tuple[ObservedStep, ...], ...]
+
+
+@dataclass(frozen=True)
+class ObservedRun:
+    """What a run trained, and its steps after warm-up. `notes` name gaps in the measurements."""
+
+    job: Job
+    layout: Layout
+    hosts: tuple[ObservedHost, ...]
+    notes: tuple[str, ...] = ()
+
+    def typical(
+        self,
+        value: Callable[[ObservedStep], float],
+        over_ranks: Callable[[Sequence[float]], float] = fmean,
+        host: ObservedHost | None = None,
+    ) -> float:
+        """Return the interquartile mean of a value over sync rounds, which ignores steps that something disturbed.
+
+        Args:
+            over_ranks: Combines the ranks' values of one round.
+            host: Limits the ranks to this host.
+        """
+        ranks = [rank for each in ([host] if host else self.hosts) for rank in each.ranks]
+        every = self.layout.every
+        starts = range(0, len(ranks[0]) - every + 1, every)
+        rounds = sorted(over_ranks([fmean(map(value, rank[at : at + every])) for rank in ranks]) for at in starts)
+        trim = (len(rounds) + 1) // 4
+        return fmean(rounds[trim : len(rounds) - trim])
+
+
+def recorded_cluster(run: ObservedRun) -> Cluster:
+    """Build a cluster from the run's own records. Its link rate is a placeholder.
+
+    Raises:
+        ConfigError: If the records do not name a GPU of the catalogue.
+    """
+    hosts = [Host(name=host.name, gpu=_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts]
+    workers = typical_workers(run.job.precision) if run.hosts[0].device == "cpu" else None
+    one = Cluster(gpu=hosts[0].gpu, nodes=1, per_node=1, island=1, far_gbit=1.0, far_share=TCP_SHARE, workers=workers)
+    return with_hosts(one, hosts)
+
+
+def has_same_hosts(run: ObservedRun, stated: Cluster) -> bool:
+    """Return whether the run used as many hosts and devices as the cluster has."""
+    sizes = sorted(len(host.ranks) for host in run.hosts)
+    return len(sizes) == stated.host_count and sizes == sorted(host.devices for host in hosts_of(stated))
+
+
+def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
+    """Return the hosts of `stated` that the run used, in rank order. They are matched by name, or else by speed.
+
+    Raises:
+        ConfigError: If the run used other devices, or only part of a cluster with several GPU models.
+    """
+    _check_devices(run, stated)
+    if not has_same_hosts(run, stated):
+        gbit = stated.far_gbit * stated.per_node
+        hosts = [Host(name=host.name, gpu=stated.gpu, devices=len(host.ranks), gbit=gbit) for host in run.hosts]
+        return with_hosts(stated, hosts)
+    named = {(host.name, host.devices): host for host in hosts_of(stated)}
+    keys = [(host.name, len(host.ranks)) for host in run.hosts]
+    if sorted(named) == sorted(keys):
+        return with_hosts(stated, [named[key] for key in keys])
+    speeds = [(len(host.ranks), run.typical(lambda s: s.samples / s.compute_s, host=host)) for host in run.hosts]
+    order = sorted(range(len(speeds)), key=speeds.__getitem__)
+    ranked = dict(zip(order, sorted(hosts_of(stated), key=lambda h: (h.devices, h.device_rate)), strict=True))
+    return with_hosts(stated, [ranked[at].model_copy(update={"name": host.name}) for at, host in enumerate(run.hosts)])
+
+
+def _check_devices(run: ObservedRun, stated: Cluster) -> None:
+    have = {"cpu"} if stated.workers else {host.gpu.name for host in stated.hosts} or {stated.gpu.name}
+    used = {"cpu" if host.device == "cpu" else getattr(find_gpu(host.device), "name", "GPU") for host in run.hosts}
+    matches = used == have or ("GPU" in used and not stated.workers)
+    if not matches or (len(have) > 1 and not has_same_hosts(run, stated)):
+        raise ConfigError(
+            "The run did not use the devices of `--cluster`.",
+            field="--calibrate",
+            found=f"{run.layout.devices} x {', '.join(sorted(used))}",
+            expected=f"a run on {', '.join(sorted(have))}" + (" that uses all hosts" if len(have) > 1 else ""),
+            next_step="Omit --cluster to plan for the run's own machines, or calibrate with a run on that cluster.",
+        )
+
+
+def _device(host: ObservedHost) -> Gpu:
+    memory_gib = host.memory_bytes / 2**30
+    if host.device == "cpu":  # `Workers` gives the times, so these rates only scale the column "of peak"
+        rates = {"fp32": 0.1}
+        links = {"memory_gbps": 10.0, "near_gbps": 1.0, "far_gbit": 1.0}
+        return Gpu.model_validate(
+            {"name": "cpu", "memory_gib": memory_gib, "peak": rates, "achievable": rates, "units": 1, **links}
+        )
+    gpu = find_gpu(host.device)
+    if gpu is None:
+        raise ConfigError(
+            "The run's records do not name a GPU that the planner knows.",
+            field="--calibrate",
+            found=repr(host.device) if host.device else "no GPU name",
+            expected="a GPU in the catalogue",
+            next_step="Add --cluster with the most similar GPU, such as rtx4090:2x1. Calibration corrects its speed.",
+        )
+    return gpu.model_copy(update={"memory_gib": memory_gib or gpu.memory_gib})
+
+
+MIN_WAIT = 0.2
+"""A shorter wait, as a fraction of the step, may be jitter and does not replace a stated link rate."""
+MAX_STRETCH = 1.25
+"""A compressed exchange does not quite saturate a link. Within this factor, the stated rate is kept."""
+MIN_GBIT, MAX_GBIT = 1e-6, 1e4
+
+
+def calibrate(run: ObservedRun, stated: Cluster | None = None) -> Cluster:
+    """Return a cluster whose constants reproduce the run.
+
+    Args:
+        stated: The machines to plan for, by default those of the run. It may have more or fewer hosts of the same kind.
+
+    Raises:
+        ConfigError: If the run does not match `stated`, or cannot be interpreted without it.
+    """
+    cluster = recorded_cluster(run) if stated is None else matched_cluster(run, stated)
+    if cluster.workers is not None:
+        workers = cluster.workers.model_copy(update={"precision": run.job.precision})
+        cluster = cluster.model_copy(update={"workers": workers})
+    cluster = cluster.model_copy(update={"calibration": Calibration()})
+    fit = _fit_replicas if run.layout.is_plain else _fit_mesh
+    cluster, note = fit(run, cluster, link_known=stated is not None)
+    steps, step_s = len(run.hosts[0].ranks[0]), run.typical(lambda step: step.step_s)
+    speeds = ", ".join(f"{host.name} {host.speed:.2f}" for host in cluster.hosts)
+    summary = f"Calibrated on {steps} steps of {format_seconds(step_s)}. Speed relative to the cost model: {speeds}."
+    cluster = _with_constants(cluster, notes=(summary, note, *run.notes))
+    if stated is None or has_same_hosts(run, stated):
+        return cluster
+    fitted = {"speed": cluster.speed, "calibration": cluster.calibration, "workers": cluster.workers, "hosts": ()}
+    return with_link(stated.model_copy(update=fitted), cluster.far_gbit * cluster.per_node)
+
+
+def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
+    job, layout = run.job, run.layout
+    cluster = with_hosts(
+        cluster, [_fit_host(run, cluster, *pair) for pair in zip(cluster.hosts, run.hosts, strict=True)]
+    )
+    coding_s = codec_seconds(cluster, layout, trained_params(job, layout))
+    measured_coding_s = run.typical(lambda step: step.codec_s + _codec_contention_s(step))
+    cluster = _with_constants(
+        cluster,
+        update=run.typical(lambda step: step.update_s, max) / optimizer_seconds(job, cluster, layout),
+        codec=measured_coding_s / coding_s if coding_s and measured_coding_s else 1.0,
+        host_s=run.typical(lambda step: step.other_s),
+    )
+    # A short run may not have balanced its batches yet, so the measured compute time replaces the predicted one.
+    compute_s = max(run.typical(_compute_s, host=host) for host in run.hosts)
+    costs = pipe_costs(job, cluster, layout)
+    costs = scale_pass_times(costs, compute_s / costs.busiest_s / layout.micro_batches(job.global_batch))
+
+    def timed(where: Cluster) -> StepTime:
+        return assemble(job, where, layout, costs, compute_s)
+
+    step_s, note = run.typical(lambda step: step.step_s), "The run used one host, so the link rate is not calibrated."
+    if len(run.hosts) > 1:
+        jitter_s = max(0.0, run.typical(_compute_s, max) - compute_s)
+        cluster, note = _fit_link(run, cluster, lambda where: timed(where).step_s + jitter_s, link_known=link_known)
+    sync_s = max(0.0, step_s - timed(cluster).step_s) if layout.devices > 1 else 0.0
+    return _with_constants(cluster, sync_s=sync_s * layout.every), note
+
+
+def _fit_link(
+    run: ObservedRun, cluster: Cluster, predicted_s: Callable[[Cluster], float], *, link_known: bool
+) -> tuple[Cluster, str]:
+    """Attribute the rest of the step to the network, if even the last rank to arrive waits for it."""
+    step_s, wait_s = run.typical(lambda step: step.step_s), run.typical(lambda step: step.wait_s, min)
+    waited, stated = wait_s > MIN_WAIT * step_s, cluster.far_gbit * cluster.per_node
+    target_s = step_s if waited else predicted_s(with_link(cluster, MAX_GBIT)) + wait_s
+    gbit = _solve(lambda rate: predicted_s(with_link(cluster, rate)), target_s, MIN_GBIT, MAX_GBIT)
+    if not waited and link_known and gbit < stated:
+        return cluster, "The run hardly waited for the network, so the link rate is that of --cluster."
+    if not waited:
+        note = f"The run hardly waited for the network, so the link may be faster than the assumed {_mbit(gbit)}."
+        return _with_slowest_link(cluster, gbit), note
+    if link_known and run.layout.codec != "none" and gbit < stated < MAX_STRETCH * gbit:
+        note = f"The compressed exchange reached {gbit / stated:.0%} of the expected rate on {_mbit(stated)}."
+        return _with_constants(cluster, stretch=stated / gbit), note
+    return _with_slowest_link(cluster, gbit), f"The run measured a link of {_mbit(gbit)}."
+
+
+def _fit_host(run: ObservedRun, cluster: Cluster, host: Host, observed: ObservedHost) -> Host:
+    """Set a host's speed to its predicted compute time divided by the measured one, at its share of the batch."""
+    alone = with_hosts(cluster, [host.model_copy(update={"speed": 1.0})])
+    micros = run.layout.micro_batches(run.job.global_batch)
+    samples = run.typical(lambda step: step.samples, host=observed) / micros
+    whole = max(1, math.floor(samples))
+    low, high = (pipe_costs(run.job, alone, replace(run.layout, micro_batch=n)).busiest_s for n in (whole, whole + 1))
+    predicted_s = micros * (low + max(0.0, samples - whole) * (high - low))
+    return host.model_copy(update={"speed": predicted_s / run.typical(_compute_s, host=observed)})
+
+
+def _codec_contention_s(step: ObservedStep) -> float:
+    """Return the time by which the codec slowed backward. Both share the device equally while they overlap."""
+    return min(step.hidden_codec_s, step.compute_s) / 2
+
+
+def _compute_s(step: ObservedStep) -> float:
+    return step.compute_s - _codec_contention_s(step)
+
+
+def _fit_mesh(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
+    if len(run.hosts) > 1 and not link_known:
+        raise ConfigError(
+            "A model-parallel run on several hosts does not separate compute time from network time.",
+            field="--calibrate",
+            found="a run with parallel.shard, parallel.tensor or parallel.pipeline",
+            expected="a run with plain replicas, or a --cluster that states the link rate",
+            next_step="Add --cluster with a file that has `node_gbit`, or calibrate with a smaller model or with LoRA.",
+        )
+
+    def step_s(where: Cluster) -> float:
+        return predict(run.job, where, run.layout).step_s
+
+    def faster(factor: float) -> Cluster:
+        return with_hosts(cluster, [host.model_copy(update={"speed": host.speed * factor}) for host in cluster.hosts])
+
+    measured_s = run.typical(lambda step: step.step_s)
+    if step_s(cluster) > 2 * step_s(with_link(cluster, MAX_GBIT)):
+        gbit = _solve(lambda rate: step_s(with_link(cluster, rate)), measured_s, MIN_GBIT, MAX_GBIT)
+        fitted, what = _with_slowest_link(cluster, gbit), f"the link rate ({_mbit(gbit)})"
+    else:
+        fitted, what = faster(_solve(lambda factor: step_s(faster(factor)), measured_s, 1e-4, 100)), "the device speed"
+    if not math.isclose(step_s(fitted), measured_s, rel_tol=0.01):
+        return cluster, "No constant was changed, because none explains this model-parallel run. Use plain replicas."
+    return fitted, f"The run was model-parallel, so only {what} is calibrated."
+
+
+def _with_slowest_link(cluster: Cluster, gbit: float) -> Cluster:
+    """Set the rate of the slowest link. The others are at least as fast, and otherwise keep their rates."""
+    slowest = min(host.gbit for host in cluster.hosts)
+    hosts = [h.model_copy(update={"gbit": gbit if h.gbit == slowest else max(gbit, h.gbit)}) for h in cluster.hosts]
+    return with_hosts(cluster, hosts)
+
+
+def _solve(seconds: Callable[[float], float], target_s: float, low: float, high: float) -> float:
+    """Return the smallest rate at which a decreasing time reaches the target, by bisecting its logarithm."""
+    for _ in range(40):
+        middle = math.sqrt(low * high)
+        low, high = (middle, high) if seconds(middle) > target_s else (low, middle)
+    return high
+
+
+def _with_constants(cluster: Cluster, **changes: object) -> Cluster:
+    return cluster.model_copy(update={"calibration": cluster.calibration.model_copy(update=changes)})
+
+
+def _mbit(gbit: float) -> str:
+    return f"{1000 * gbit:,.1f} Mbit/s"

@@ -1,0 +1,247 @@
+"""Estimate a rank's memory: weights, gradients, optimizer states, activations, logits, buffers and overhead.
+
+Allocator and library overheads differ between versions, so the estimate is a range. A plan fits if the upper end does.
+
+The activations that a layer saves for backward extend Korthikanti et al. 2022. For 16-bit multi-head GELU layers with
+dropout, they equal the paper's s b h (10 + 24/t + 5 a s / (h t)), or s b h / t (34 + 5 a s / h) with sequence
+parallelism. Gated MLPs, grouped queries, fused attention and experts change individual terms, so each term is counted
+separately.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from trainingkit.planner.cluster.spec import Cluster
+from trainingkit.planner.cost.stages import dense_layer_counts, last_stage, layer_counts
+from trainingkit.planner.cost.update import expert_shards, experts_on_rank, layer_on_rank
+from trainingkit.planner.error_bars import Bar, Verdict, memory_bar, memory_verdict
+from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.models import ConvNet, Transformer
+from trainingkit.planner.schedule import SCHEDULES
+from trainingkit.planner.schedule.registry import Shape
+
+__all__ = ["Memory", "peak_memory", "stage_memory"]
+
+SELECTIVE_SHARE = 0.5
+"""The fraction of activations saved if every second matmul is recomputed, as in torchtitan."""
+
+WIDE_NORM_BYTES = 16
+"""The bytes per value that two unfused norms save: their inputs and normalized values in fp32."""
+
+GATHERED = 4.0
+"""The number of full-size tensors that sequence parallelism holds at once around a layer's matmuls."""
+
+
+@dataclass(frozen=True)
+class LayerBytes:
+    """A layer's bytes per micro-batch that are saved for backward (`kept`) or temporary (`working`)."""
+
+    kept: float
+    working: float
+
+
+def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
+    """Estimate one layer's activations on one rank. `dense` selects a layer without experts."""
+    model = job.model
+    assert isinstance(model, Transformer)
+    tokens = layout.micro_batch * job.seq / layout.cp
+    whole = tokens * _replicated_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    split = tokens * _split_bytes(job, model, dense) / layout.tp
+    scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
+    wide = tokens * _fp32_norm_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    full = whole + wide + split + scores
+    gathered = GATHERED * tokens * model.hidden * job.width if layout.sequence_parallel and layout.tp > 1 else 0.0
+    if layout.recompute == "full":
+        return LayerBytes(
+            tokens * job.width * model.hidden / (layout.tp if layout.sequence_parallel else 1), full + gathered
+        )
+    if layout.recompute == "selective":
+        kept = SELECTIVE_SHARE * (full - wide) if job.software.flash else whole + split
+        return LayerBytes(kept, full - kept + gathered)
+    return LayerBytes(full, 0.1 * full + gathered)
+
+
+def _replicated_bytes(job: Job, model: Transformer) -> float:
+    """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
+    return model.hidden * (4 * job.width + (2 if job.drops else 0))
+
+
+def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
+    """Return the bytes per token that unfused norms save in fp32. Selective checkpointing recomputes them."""
+    return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
+
+
+def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
+    """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
+    wide, narrow = model.heads * model.head_size, model.kv_heads * model.head_size
+    eager = 0 if not job.software.wide_norms or not model.rms else wide + narrow + model.ffn // 2
+    used = model.experts_per_token if model.experts and not dense else 1
+    inside = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * used + model.shared_ffn)
+    sent = 2 * model.hidden * used if model.experts and not dense else 0
+    return job.width * (2 * wide + 2 * narrow + inside + sent + eager)
+
+
+def conv_bytes(job: Job, layout: Layout) -> float:
+    """Estimate the activation bytes of a convolutional network."""
+    model = job.model
+    assert isinstance(model, ConvNet)
+    return float(layout.micro_batch * model.activation_values * job.width)
+
+
+GIB = 2.0**30
+CONTEXT_BYTES = 1.0 * GIB
+"""The memory of the CUDA context, kernel code and library workspaces."""
+GROUP_BYTES = 0.65 * GIB
+"""The buffer memory of one process group."""
+PROCESS_BYTES = 0.45 * GIB
+"""The memory of a CPU worker without its model: Python, PyTorch and transformers."""
+FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14, 0.12)}
+"""Allocator overhead as a fraction of temporary tensors and of persistent tensors."""
+BUCKET_BYTES = 2.0 * GIB
+"""The size of a sharded optimizer's communication buffers."""
+CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
+"""Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
+
+
+@dataclass(frozen=True)
+class Memory:
+    """A breakdown of one rank's memory in bytes, with the error bar of its total."""
+
+    weights: float
+    gradients: float
+    states: float
+    activations: float
+    logits: float
+    buffers: float
+    outside: float
+    bar: Bar
+
+    @property
+    def total(self) -> float:
+        """The sum of all parts."""
+        parts = self.weights + self.gradients + self.states + self.activations + self.logits + self.buffers
+        return parts + self.outside
+
+    @property
+    def low(self) -> float:
+        """The lower end of the estimate."""
+        return self.bar.low * self.total
+
+    @property
+    def high(self) -> float:
+        """The upper end of the estimate."""
+        return self.bar.high * self.total
+
+    def verdict(self, capacity_bytes: float) -> Verdict:
+        """Return "fits", "does not fit", or "tight" if the estimate fits but its upper end does not."""
+        return memory_verdict(self.total, self.high, capacity_bytes)
+
+
+def peak_memory(job: Job, cluster: Cluster, layout: Layout) -> Memory:
+    """Estimate the memory of the stage that needs the most."""
+    candidates = (stage_memory(job, cluster, layout, stage) for stage in _peak_candidates(job, layout))
+    return max(candidates, key=lambda memory: memory.total)
+
+
+def _peak_candidates(job: Job, layout: Layout) -> tuple[int, ...]:
+    """Return the stages that may need the most memory, because of activations, logits or layer count."""
+    if not isinstance(job.model, Transformer):
+        return (0,)
+    counts = [sum(line) for line in layer_counts(job, layout)]
+    return tuple(sorted({0, min(1, layout.pp - 1), counts.index(max(counts)), layout.pp - 1}))
+
+
+def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memory:
+    """Estimate the memory of one rank in a stage."""
+    params, largest = _stage_params(job, layout, stage)
+    owned = _owned_params(job, layout, stage, params)
+    held = owned if layout.shard >= 3 else params
+    trained = job.trained_share
+    weights = held * (trained * job.width + (1 - trained) * job.frozen_bytes)
+    grads = trained * (owned if layout.shard >= 2 else params) * job.kept_grad_bytes
+    own_copy = 4 if job.grad_bytes < 4 else 0
+    states = trained * owned * (job.state_bytes + own_copy)
+    kept, working = _activations(job, layout, stage)
+    logits = _logits(job, layout, stage)
+    era = "classic" if job.software.double_grads else "plain" if job.software.wide_norms else "modern"
+    temporary_overhead, persistent_overhead = FRAGMENTATION[era]
+    buckets = BUCKET_BYTES if layout.shard in (1, 2) and era == "classic" else 0.0
+    gathered = 2 * largest * job.width + trained * largest * job.grad_bytes if layout.shard >= 3 else 0.0
+    degrees = (layout.tp, layout.pp, layout.dp * layout.cp, layout.cp, layout.ep, layout.devices)
+    groups = sum(degree > 1 for degree in degrees)
+    persistent = weights + grads + states
+    temporary = kept + working + logits
+    return Memory(
+        weights=weights,
+        gradients=grads,
+        states=states,
+        activations=kept + working,
+        logits=logits,
+        buffers=gathered
+        + trained * held * _exchange_bytes(cluster, layout)
+        + min(buckets, 2 * held)
+        + temporary_overhead * temporary
+        + persistent_overhead * persistent,
+        outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
+        bar=memory_bar(job, layout),
+    )
+
+
+def _owned_params(job: Job, layout: Layout, stage: int, params: float) -> float:
+    """Count the parameters in a rank's shard, out of the `params` that it computes with."""
+    if layout.ep == 1 or not isinstance(job.model, Transformer):
+        return params / layout.shard_over
+    layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
+    experts = layers * experts_on_rank(job.model, layout)
+    return (params - experts) / layout.shard_over + experts / expert_shards(layout)
+
+
+def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:
+    """Return a codec's extra bytes per trained parameter. It is 0 on GPUs, which offload to the host as needed."""
+    if cluster.workers is None or (layout.codec == "none" and layout.every == 1):
+        return 0
+    return LOCAL_STEPS_BYTES if layout.every > 1 else CODEC_BYTES
+
+
+def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
+    """Count the parameters per rank of a stage and of its largest layer, before sharding."""
+    model = job.model
+    if not isinstance(model, Transformer):
+        return float(model.params()), float(model.params()) / 50
+    layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
+    layer, plain = layer_on_rank(model, layout), model.dense_layer_params / layout.tp
+    total = (layers - dense) * layer + dense * plain
+    if stage == 0:
+        total += (model.embedding_params + model.other_params) / layout.tp
+    if stage == last_stage(layout):
+        shares = model.tied and model.classes is None and last_stage(layout) > 0
+        tied_copy = model.vocab * model.hidden if shares else 0
+        total += (model.head_params + tied_copy) / layout.tp
+    return total, max(layer, plain) if dense else layer
+
+
+def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
+    """Return a stage's peak bytes of saved and of temporary activations."""
+    if job.is_conv:
+        return conv_bytes(job, layout), 0.0
+    model = job.model
+    assert isinstance(model, Transformer)
+    one = layer_bytes(job, layout)
+    layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
+    micros = layout.micro_batches(job.global_batch)
+    held = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
+    kept = held * layers * one.kept
+    if dense:
+        kept += held * dense * (layer_bytes(job, layout, dense=True).kept - one.kept)
+    if stage == 0:
+        kept += held * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
+    return kept, one.working
+
+
+def _logits(job: Job, layout: Layout, stage: int) -> float:
+    model = job.model
+    if not isinstance(model, Transformer) or model.family == "vit" or stage != last_stage(layout):
+        return 0.0
+    rows = model.outputs / layout.tp * (0.15 if model.family == "encoder" else 1.0)
+    return job.software.logit_bytes * layout.micro_batch * job.seq / layout.cp * rows

@@ -1,0 +1,487 @@
+"""Readers that convert a `config.json` to a model shape, one per Hugging Face `model_type`.
+
+Each reader supplies the defaults that transformers uses for missing keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from trainingkit.core.errors import ModelError
+from trainingkit.planner.models.huggingface import (
+    EXPERTS,
+    MAX_DEFAULT_SEQ,
+    MODEL_TYPES,
+    Config,
+    check_groups,
+    encoder_head,
+    first_of,
+    gated,
+    head_norms,
+    head_of,
+    labels_of,
+    unknown_head,
+)
+from trainingkit.planner.models.shapes import DEPTHS, EXPANSION, STAGE_WIDTHS, ConvNet, Transformer
+
+
+@MODEL_TYPES.register("llama")
+@MODEL_TYPES.register("granite")
+def llama(name: str, c: Config) -> Transformer:
+    """Read the config of Llama 1 to 3 or of a model saved in that format."""
+    bias = bool(c.get("attention_bias"))
+    return gated(name, c, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+
+
+@MODEL_TYPES.register("smollm3")
+def smollm3(name: str, c: Config) -> Transformer:
+    """Read a SmolLM 3 config, which is Llama with tied embeddings."""
+    bias = bool(c.get("attention_bias"))
+    return gated(name, c, kv_heads=4, tied=True, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+
+
+@MODEL_TYPES.register("mistral")
+@MODEL_TYPES.register("ministral")
+def mistral(name: str, c: Config) -> Transformer:
+    """Read a Mistral config, which has no biases."""
+    return gated(name, c, kv_heads=8)
+
+
+@MODEL_TYPES.register("phi3")
+def phi3(name: str, c: Config) -> Transformer:
+    """Read a Phi 3 or 4 config, which has a fused QKV projection."""
+    return gated(name, c)
+
+
+@MODEL_TYPES.register("qwen2")
+def qwen2(name: str, c: Config) -> Transformer:
+    """Read a Qwen 2 or 2.5 config, which has QKV biases."""
+    return gated(name, c, kv_heads=32, qkv_bias=True)
+
+
+@MODEL_TYPES.register("qwen3")
+def qwen3(name: str, c: Config) -> Transformer:
+    """Read a Qwen 3 config, which has QK norms."""
+    bias = bool(c.get("attention_bias"))
+    norms = head_norms(c, 128)
+    return gated(name, c, kv_heads=32, head_dim=128, qkv_bias=bias, out_bias=bias, layer_other=norms)
+
+
+@MODEL_TYPES.register("gemma")
+def gemma(name: str, c: Config) -> Transformer:
+    """Read a Gemma config, which has wide heads and tied embeddings."""
+    bias = bool(c.get("attention_bias"))
+    return gated(name, c, kv_heads=16, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias)
+
+
+@MODEL_TYPES.register("gemma2")
+def gemma2(name: str, c: Config) -> Transformer:
+    """Read a Gemma 2 config, which has norms before and after both attention and MLP."""
+    bias = bool(c.get("attention_bias"))
+    return gated(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4)
+
+
+@MODEL_TYPES.register("gemma3_text")
+def gemma3(name: str, c: Config) -> Transformer:
+    """Read the text model of a Gemma 3 config, which adds QK norms to Gemma 2."""
+    bias, norms = bool(c.get("attention_bias")), head_norms(c, 256)
+    return gated(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4, layer_other=norms)
+
+
+@MODEL_TYPES.register("olmo2")
+@MODEL_TYPES.register("olmo3")
+def olmo2(name: str, c: Config) -> Transformer:
+    """Read an OLMo 2 or 3 config, whose QK norms span all heads."""
+    bias, plain = bool(c.get("attention_bias")), gated(name, c)
+    norms = (plain.heads + plain.kv_heads) * plain.head_size
+    return gated(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
+
+
+def with_experts(
+    shape: Transformer,
+    *,
+    experts: int,
+    used: int,
+    ffn: int,
+    dense: Collection[int] = (),
+    dense_ffn: int = 0,
+    shared_ffn: int = 0,
+    other: int = 0,
+) -> Transformer:
+    """Return `shape` with experts in all layers except those in `dense`.
+
+    Args:
+        ffn, dense_ffn, shared_ffn: Widths of a routed expert, a dense MLP and the shared expert.
+        other: Extra parameters per expert layer.
+    """
+    if not experts or len(dense) == shape.layers:
+        return replace(shape, ffn=dense_ffn or ffn)
+    return replace(
+        shape,
+        ffn=ffn,
+        experts=experts,
+        experts_per_token=used,
+        shared_ffn=shared_ffn,
+        dense_layers=len(dense),
+        dense_ffn=dense_ffn if dense else 0,
+        dense_first=not dense or max(dense) < len(dense),
+        expert_other=other,
+    )
+
+
+def experts_of(c: Config, usual: int) -> int:
+    """Return the number of experts per layer, whichever key the config uses for it."""
+    return next((c[name] for name in EXPERTS if c.get(name) is not None), usual)
+
+
+@MODEL_TYPES.register("mixtral")
+def mixtral(name: str, c: Config) -> Transformer:
+    """Read a Mixtral config, which has experts in every layer."""
+    shape = gated(name, c, kv_heads=8)
+    experts, used = experts_of(c, 8), c.get("num_experts_per_tok", 2)
+    return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
+
+
+@MODEL_TYPES.register("olmoe")
+def olmoe(name: str, c: Config) -> Transformer:
+    """Read an OLMoE config, which has experts in every layer and QK norms that span all heads."""
+    bias, plain = bool(c.get("attention_bias")), gated(name, c)
+    norms = (plain.heads + plain.kv_heads) * plain.head_size
+    shape = gated(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    experts, used = experts_of(c, 64), c.get("num_experts_per_tok", 8)
+    return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
+
+
+@MODEL_TYPES.register("gpt_oss")
+def gpt_oss(name: str, c: Config) -> Transformer:
+    """Read a GPT-OSS config, which has experts in every layer, biases, and one attention sink per head."""
+    bias = bool(c.get("attention_bias", True))
+    sinks = c["num_attention_heads"]
+    shape = gated(name, c, kv_heads=8, head_dim=64, qkv_bias=bias, out_bias=bias, layer_other=sinks)
+    experts, used = experts_of(c, 128), c.get("num_experts_per_tok", 4)
+    biases = experts * (2 * shape.ffn + shape.hidden + 1)
+    return with_experts(shape, experts=experts, used=used, ffn=shape.ffn, other=biases)
+
+
+@MODEL_TYPES.register("qwen2_moe")
+def qwen2_moe(name: str, c: Config) -> Transformer:
+    """Read a Qwen 1.5 or 2 MoE config, which has a gated shared expert."""
+    shape = gated(name, c, kv_heads=16, qkv_bias=bool(c.get("qkv_bias", True)))
+    return with_experts(
+        shape,
+        experts=experts_of(c, 60),
+        used=c.get("num_experts_per_tok", 4),
+        ffn=c.get("moe_intermediate_size", 1408),
+        dense=_dense_layer_indices(c),
+        dense_ffn=shape.ffn,
+        shared_ffn=c.get("shared_expert_intermediate_size", 5632),
+        other=shape.hidden,
+    )
+
+
+@MODEL_TYPES.register("qwen3_moe")
+def qwen3_moe(name: str, c: Config) -> Transformer:
+    """Read a Qwen 3 MoE config."""
+    bias = bool(c.get("attention_bias"))
+    shape = gated(name, c, kv_heads=4, qkv_bias=bias, out_bias=bias, layer_other=head_norms(c))
+    return with_experts(
+        shape,
+        experts=experts_of(c, 128),
+        used=c.get("num_experts_per_tok", 8),
+        ffn=c.get("moe_intermediate_size", 768),
+        dense=_dense_layer_indices(c),
+        dense_ffn=shape.ffn,
+    )
+
+
+def _dense_layer_indices(c: Config) -> list[int]:
+    """Return the indices of the dense layers of a Qwen MoE model."""
+    named, step = c.get("mlp_only_layers") or (), c.get("decoder_sparse_step", 1)
+    return [layer for layer in range(c["num_hidden_layers"]) if layer in named or (layer + 1) % step]
+
+
+@MODEL_TYPES.register("llama4_text")
+def llama4(name: str, c: Config) -> Transformer:
+    """Read the text model of a Llama 4 config, which has routed and shared experts in every n-th layer."""
+    bias, layers = bool(c.get("attention_bias")), range(c["num_hidden_layers"])
+    shape = gated(name, c, kv_heads=8, head_dim=128, qkv_bias=bias, out_bias=bias)
+    step, named = c.get("interleave_moe_layer_step", 1), c.get("moe_layers")
+    sparse = layers[step - 1 :: step] if named is None else named
+    return with_experts(
+        shape,
+        experts=experts_of(c, 16),
+        used=c.get("num_experts_per_tok", 1),
+        ffn=shape.ffn,
+        dense=[layer for layer in layers if layer not in sparse],
+        dense_ffn=c.get("intermediate_size_mlp", 16384),
+        shared_ffn=shape.ffn,
+    )
+
+
+@MODEL_TYPES.register("glm4_moe")
+def glm4_moe(name: str, c: Config) -> Transformer:
+    """Read the config of GLM 4.5 or later, whose first layers are dense."""
+    norms = head_norms(c) if c.get("use_qk_norm") else 0
+    shape = gated(name, c, kv_heads=8, qkv_bias=bool(c.get("attention_bias")), layer_other=norms)
+    return _with_experts_after_dense(shape, c, first=1, experts=128, used=8, ffn=1408, shared=1)
+
+
+@MODEL_TYPES.register("deepseek_v2")
+def deepseek_v2(name: str, c: Config) -> Transformer:
+    """Read a DeepSeek V2 config, which has latent attention and dense first layers."""
+    bias = bool(c.get("mlp_bias"))
+    return _with_experts_after_dense(
+        _latent(name, c, mlp_bias=bias), c, first=0, experts=64, used=0, ffn=1407, shared=2, bias=bias
+    )
+
+
+@MODEL_TYPES.register("deepseek_v3")
+def deepseek_v3(name: str, c: Config) -> Transformer:
+    """Read a DeepSeek V3 or R1 config, excluding the multi-token prediction layers."""
+    return _with_experts_after_dense(_latent(name, c), c, first=3, experts=256, used=8, ffn=2048, shared=1)
+
+
+def _with_experts_after_dense(
+    shape: Transformer, c: Config, *, first: int, experts: int, used: int, ffn: int, shared: int, bias: bool = False
+) -> Transformer:
+    """Add experts to all layers after the first dense ones. The numeric arguments are defaults for missing keys.
+
+    `bias` says that dense MLPs have a bias, which `shape` already counts.
+    """
+    width = c.get("moe_intermediate_size", ffn)
+    shared_ffn = width * (c.get("n_shared_experts", shared) or 0)
+    return with_experts(
+        shape,
+        experts=experts_of(c, experts),
+        used=c.get("num_experts_per_tok", used),
+        ffn=width,
+        dense=range(min(c.get("first_k_dense_replace", first) or 0, shape.layers)),
+        dense_ffn=shape.ffn,
+        shared_ffn=shared_ffn,
+        other=2 * (shared_ffn - shape.ffn) if bias else 0,
+    )
+
+
+def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
+    """Build the shape of a decoder with multi-head latent attention."""
+    size, values = c.get("qk_nope_head_dim", 128), c.get("v_head_dim", 128)
+    rank, rope, queries = c.get("kv_lora_rank", 512), c.get("qk_rope_head_dim", 64), c.get("q_lora_rank", 1536) or 0
+    heads, hidden = c["num_attention_heads"], c["hidden_size"]
+    biases = queries + rank + rope + hidden if c.get("attention_bias") else 0
+    wider = (values - size) * heads * (rank + hidden)
+    usual = {**c, "head_dim": size, "num_key_value_heads": heads}
+    plain = gated(name, usual, mlp_bias=mlp_bias, layer_other=biases + wider)
+    return replace(plain, q_rank=queries, kv_rank=rank, rope_dim=rope, expert_islands=c.get("topk_group") or 0)
+
+
+@MODEL_TYPES.register("gpt2")
+def gpt2(name: str, c: Config) -> Transformer:
+    """Read a GPT-2 config."""
+    hidden, heads = first_of(c, "n_embd", "hidden_size"), first_of(c, "n_head", "num_attention_heads")
+    positions = first_of(c, "n_positions", "max_position_embeddings")
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=first_of(c, "n_layer", "num_hidden_layers"),
+        hidden=hidden,
+        ffn=c.get("n_inner") or 4 * hidden,
+        heads=heads,
+        kv_heads=heads,
+        vocab=c["vocab_size"],
+        seq=positions,
+        positions=positions,
+        tied=bool(c.get("tie_word_embeddings", True)),
+        bias=True,
+        dropout=True,
+    )
+
+
+@MODEL_TYPES.register("gpt_neox")
+def gpt_neox(name: str, c: Config) -> Transformer:
+    """Read a GPT-NeoX or Pythia config."""
+    hidden = c["hidden_size"]
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=c["num_hidden_layers"],
+        hidden=hidden,
+        ffn=c["intermediate_size"],
+        heads=c["num_attention_heads"],
+        kv_heads=c["num_attention_heads"],
+        vocab=c["vocab_size"],
+        seq=min(c.get("max_position_embeddings") or 2048, MAX_DEFAULT_SEQ),
+        tied=bool(c.get("tie_word_embeddings", False)),
+        bias=True,
+        layer_other=0 if c.get("attention_bias", True) else -4 * hidden,
+    )
+
+
+@MODEL_TYPES.register("opt")
+def opt(name: str, c: Config) -> Transformer:
+    """Read an OPT config. OPT-350M has a separate embedding width and no final norm."""
+    hidden, narrow, vocab = c["hidden_size"], c.get("word_embed_proj_dim") or c["hidden_size"], c["vocab_size"]
+    bias, tied = bool(c.get("enable_bias", True)), bool(c.get("tie_word_embeddings", True))
+    ffn, layers = c["ffn_dim"], c["num_hidden_layers"]
+    scaled = c.get("layer_norm_elementwise_affine", True)
+    last = c.get("do_layer_norm_before", True) and not c.get("_remove_final_layer_norm")
+    projections = (narrow - hidden) * vocab * (1 if tied else 2) + 2 * hidden * narrow if narrow != hidden else 0
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=layers,
+        hidden=hidden,
+        ffn=ffn,
+        heads=c["num_attention_heads"],
+        kv_heads=c["num_attention_heads"],
+        vocab=vocab,
+        seq=c["max_position_embeddings"],
+        positions=c["max_position_embeddings"] + 2,
+        tied=tied,
+        bias=True,
+        dropout=True,
+        final_norm=bool(last),
+        layer_other=(0 if bias else -5 * hidden - ffn) + (0 if scaled else -4 * hidden),
+        other_params=projections + (0 if scaled or not last else -2 * hidden),
+    )
+
+
+@MODEL_TYPES.register("bloom")
+def bloom(name: str, c: Config) -> Transformer:
+    """Read a BLOOM config. BLOOM uses ALiBi and a norm after the embedding."""
+    hidden, heads = first_of(c, "hidden_size", "n_embed"), first_of(c, "n_head", "num_attention_heads")
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=first_of(c, "n_layer", "num_hidden_layers"),
+        hidden=hidden,
+        ffn=4 * hidden,
+        heads=heads,
+        kv_heads=heads,
+        vocab=c["vocab_size"],
+        seq=min(c.get("seq_length") or 2048, MAX_DEFAULT_SEQ),
+        tied=bool(c.get("tie_word_embeddings", True)),
+        bias=True,
+        other_params=2 * hidden,
+    )
+
+
+@MODEL_TYPES.register("starcoder2")
+def starcoder2(name: str, c: Config) -> Transformer:
+    """Read a StarCoder 2 config, which has grouped-query attention."""
+    hidden, heads, ffn = c["hidden_size"], c["num_attention_heads"], c["intermediate_size"]
+    groups = c.get("num_key_value_heads", 2) or heads
+    check_groups(heads, groups)
+    biases = 2 * hidden + ffn + hidden + 2 * groups * (hidden // heads)
+    return Transformer(
+        name=name,
+        family="decoder",
+        layers=c["num_hidden_layers"],
+        hidden=hidden,
+        ffn=ffn,
+        heads=heads,
+        kv_heads=groups,
+        vocab=c["vocab_size"],
+        seq=min(c.get("max_position_embeddings") or 4096, MAX_DEFAULT_SEQ),
+        tied=bool(c.get("tie_word_embeddings", True)),
+        bias=True,
+        layer_other=0 if c.get("use_bias", True) else -biases,
+    )
+
+
+@MODEL_TYPES.register("bert")
+@MODEL_TYPES.register("roberta")
+@MODEL_TYPES.register("xlm-roberta")
+@MODEL_TYPES.register("camembert")
+def bert(name: str, c: Config) -> Transformer:
+    """Read a BERT or RoBERTa config."""
+    return _encoder(
+        name,
+        c,
+        layers=c["num_hidden_layers"],
+        hidden=c["hidden_size"],
+        ffn=c["intermediate_size"],
+        heads=c["num_attention_heads"],
+        types=c.get("type_vocab_size", 2),
+    )
+
+
+@MODEL_TYPES.register("distilbert")
+def distilbert(name: str, c: Config) -> Transformer:
+    """Read a DistilBERT config, which has no token types and no pooler."""
+    return _encoder(name, c, layers=c["n_layers"], hidden=c["dim"], ffn=c["hidden_dim"], heads=c["n_heads"], types=0)
+
+
+def _encoder(name: str, c: Config, *, layers: int, hidden: int, ffn: int, heads: int, types: int) -> Transformer:
+    """Build an encoder shape. Its embedding norm is counted in place of the final norm, which encoders lack."""
+    positions = c.get("max_position_embeddings", 512)
+    plain = Transformer(
+        name=name,
+        family="encoder",
+        layers=layers,
+        hidden=hidden,
+        ffn=ffn,
+        heads=heads,
+        kv_heads=heads,
+        vocab=c["vocab_size"],
+        seq=positions,
+        positions=positions,
+        tied=bool(c.get("tie_word_embeddings", True)),
+        bias=True,
+        dropout=True,
+        other_params=types * hidden,
+    )
+    return encoder_head(plain, c)
+
+
+@MODEL_TYPES.register("vit")
+def vit(name: str, c: Config) -> Transformer:
+    """Read a ViT config, with or without a classification head."""
+    hidden, patch, head = c["hidden_size"], c["patch_size"], head_of(c)
+    if head not in ("", "ImageClassification", "Model"):
+        raise unknown_head(c)
+    pooler = (hidden + 1) * (c.get("pooler_output_size") or hidden) if head == "Model" else 0
+    patches = (c["image_size"] // patch) ** 2
+    return Transformer(
+        name=name,
+        family="vit",
+        layers=c["num_hidden_layers"],
+        hidden=hidden,
+        ffn=c["intermediate_size"],
+        heads=c["num_attention_heads"],
+        kv_heads=c["num_attention_heads"],
+        vocab=0 if head == "Model" else labels_of(c),
+        seq=patches + 1,
+        positions=patches + 1,
+        bias=True,
+        patch_values=c.get("num_channels", 3) * patch**2,
+        layer_other=0 if c.get("qkv_bias", True) else -3 * hidden,
+        other_params=hidden + pooler,
+    )
+
+
+@MODEL_TYPES.register("resnet")
+def resnet(name: str, c: Config) -> ConvNet:
+    """Read a ResNet-50, -101 or -152 config."""
+    depths = tuple(c["depths"])
+    found = next((depth for depth, blocks in DEPTHS.items() if blocks == depths), None)
+    if found is None or c.get("layer_type", "bottleneck") != "bottleneck":
+        raise _unknown_resnet(
+            "depths", list(depths), "bottleneck blocks, " + ", ".join(str(list(b)) for b in DEPTHS.values())
+        )
+    usual = {"embedding_size": 64, "hidden_sizes": [width * EXPANSION for width in STAGE_WIDTHS], "num_channels": 3}
+    for key, value in usual.items():
+        if c.get(key, value) != value:
+            raise _unknown_resnet(key, c[key], str(value))
+    return ConvNet(name=name, depth=found, classes=0 if head_of(c) == "Model" else labels_of(c))
+
+
+def _unknown_resnet(key: str, found: Any, expected: str) -> ModelError:
+    return ModelError(
+        "This ResNet is not known to the planner.",
+        field=f"model.{key}",
+        found=found,
+        expected=expected,
+        next_step="Plan with the nearest: resnet-50, resnet-101 or resnet-152.",
+    )

@@ -1,0 +1,202 @@
+"""Convert plans to plain values and sentences for plan.toml, JSON output and HTML reports.
+
+docs/planner.md has the schema of plan.toml. `[layout]` holds only integers, names and booleans. The keys in
+`[predicted]` include their unit.
+
+The stated limits are upper bounds at 100% of the data-sheet FLOP/s. They assume six FLOPs per token and trained
+parameter, and four per frozen one. Attention is ignored, so real training is always slower.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from trainingkit.planner.cluster.spec import Cluster
+from trainingkit.planner.cost.stages import layer_counts
+from trainingkit.planner.failures import MODEL_NOTE
+from trainingkit.planner.interface import Answer
+from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings
+from trainingkit.planner.layout import Job
+from trainingkit.planner.models import Transformer
+from trainingkit.planner.search.plan import Plan
+from trainingkit.planner.stack import stack_table
+
+FORMAT = 1
+
+
+def plan_table(plan: Plan) -> dict[str, Any]:
+    """Return a plan as nested tables of plain values."""
+    job, layout, cluster = plan.job, plan.layout, plan.cluster
+    low, high = plan.bar_s
+    table: dict[str, Any] = {
+        "format": FORMAT,
+        "runs_with_train": runs_with_train(plan),
+        "model": {"name": job.model.name, "parameters": job.model.params()},
+        "job": {"sequence": job.seq, "global_batch": job.global_batch, "precision": job.precision},
+        "cluster": {"gpu": cluster.gpu.name, "nodes": cluster.nodes, "per_node": cluster.per_node},
+        "stack": stack_table(job.software, job.precision),
+        "layout": asdict(layout),
+        "predicted": {
+            "step_s": plan.step_s,
+            "step_low_s": low,
+            "step_high_s": high,
+            "tokens_per_s": plan.tokens_per_s,
+            "share_of_peak": plan.mfu,
+            "memory_bytes": int(plan.memory.total),
+            "memory_low_bytes": int(plan.memory.low),
+            "memory_high_bytes": int(plan.memory.high),
+            "memory_verdict": plan.verdict,
+            "kind": plan.kind,
+            **{f"time_{name}": value for name, value in asdict(plan.time).items()},
+        },
+    }
+    if runs_with_train(plan):
+        table |= _recipe_tables(plan)
+        table["parallel"] = recipe_settings(table)["parallel"]
+    if cluster.hosts:
+        table["cluster"]["hosts"] = [
+            {**host.model_dump(exclude={"gpu"}), "gpu": host.gpu.name} for host in cluster.hosts
+        ]
+    if cluster.calibration.notes:
+        table["calibration"] = cluster.calibration.model_dump(mode="json")
+    if isinstance(job.model, Transformer):
+        table["layout"]["layers"] = [list(line) for line in layer_counts(job, layout)]
+    return table
+
+
+def _recipe_tables(plan: Plan) -> dict[str, Any]:
+    """Return the recipe settings besides the mesh that the prediction depends on."""
+    job, layout = plan.job, plan.layout
+    sync: dict[str, Any] = {}
+    if layout.replicas > 1 and not (job.trainer and job.trainer.keeps_sync):
+        if layout.every > 1:
+            sync["codec"] = f"every({layout.every}{f', tau={layout.tau}' if layout.tau else ''})|{layout.codec}"
+        elif layout.codec != "none" or job.trainer:
+            sync["codec"] = layout.codec
+    if layout.codec != "none" and (job.compress_embeddings or "codec" in sync):
+        sync["embeddings"] = job.compress_embeddings  # False overrides a recipe that enables it.
+    tables: dict[str, Any] = {"sync": sync}
+    if job.lora_rank or (job.trainer and job.trainer.pretrained):
+        tables["lora"] = {"rank": job.lora_rank}
+    if job.lora_rank and job.frozen_bytes == 2:
+        tables["precision"] = {"weights": "bf16"}
+    return tables
+
+
+def train_options(plan: Plan) -> str:
+    """Return the options of `trainingkit train RECIPE` on the first host, for a plan that it can run."""
+    cluster, settings = plan.cluster, recipe_settings(plan_table(plan))
+    words = ["--hosts", str(cluster.host_count)] if cluster.host_count > 1 else []
+    words += ["--workers", str(cluster.hosts[0].devices if cluster.hosts else cluster.per_node)]
+    mesh = ",".join(f"{key}={json.dumps(value)}" for key, value in settings["parallel"].items())
+    others = [each for each in as_overrides(settings) if not each.startswith(("workers=", "parallel."))]
+    for override in (f"parallel={{auto=false,{mesh}}}", *others):  # one table, which also replaces parallel = "auto"
+        words += ["--set", override]
+    return shlex.join(words)
+
+
+def runs_with_train(plan: Plan) -> bool:
+    """Return whether `trainingkit train --plan` can run the plan."""
+    return obstacle(asdict(plan.layout), plan.job.global_batch) is None
+
+
+def train_sentence(plan: Plan) -> str:
+    """Return a sentence that says whether `trainingkit train` can run the plan."""
+    why = obstacle(asdict(plan.layout), plan.job.global_batch)
+    if why is None:
+        layout, text = plan.layout, "`trainingkit train RECIPE --plan FILE` runs this layout."
+        differs = layout.shard in (1, 2) or (layout.pp > 1 and layout.dp > 1)
+        if differs and plan.cluster.host_count > 1 and not plan.job.trainer:
+            text += (
+                " It may send more between hosts than predicted here; pass the recipe as --model to account for that."
+            )
+        return text
+    return f"`trainingkit train` cannot run this layout: {why}."
+
+
+@dataclass(frozen=True)
+class PeakThroughput:
+    """A cluster's theoretical peak throughput for one model."""
+
+    flops_per_s: float
+    flops_per_token: float
+
+    @property
+    def tokens_per_s(self) -> float:
+        """Tokens per second at peak FLOP/s."""
+        return self.flops_per_s / self.flops_per_token
+
+    def tokens_in(self, hours: float) -> float:
+        """Return the number of tokens processed in `hours` at peak FLOP/s."""
+        return 3600 * hours * self.tokens_per_s
+
+    def days_for(self, tokens: float) -> float:
+        """Return the days needed for `tokens` at peak FLOP/s."""
+        return tokens / self.tokens_per_s / 86400
+
+
+def ceiling(job: Job, cluster: Cluster) -> PeakThroughput:
+    """Return the theoretical peak throughput of a job on a cluster."""
+    params = job.model.params(active=True) if isinstance(job.model, Transformer) else job.model.params()
+    per_token = (
+        (4 + 2 * job.trained_share) * params if isinstance(job.model, Transformer) else 3.0 * job.model.forward_flops(1)
+    )
+    return PeakThroughput(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)
+
+
+HEADLINE_HOURS = 36.0
+
+
+def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:
+    """Return the ranked plans, the alternatives to the best one, the explanations and the cluster's limits."""
+    table: dict[str, Any] = {
+        "plans": [plan_table(plan) for plan in answer.plans],
+        "reasons": answer.reasons(),
+        "neighbours": [asdict(neighbour) for neighbour in answer.neighbours()],
+        "alternatives": [
+            {"name": each.name, "note": each.note, "plan": each.plan and plan_table(each.plan)}
+            for each in answer.alternatives()
+        ],
+        "limits": limits(answer, target_tokens),
+    }
+    if target_tokens:
+        table["target"] = {
+            "tokens": target_tokens,
+            "days": [plan.days_to(target_tokens) for plan in answer.plans],
+            "price": [plan.price_to(target_tokens) for plan in answer.plans],
+        }
+    if mtbf_s is not None:
+        estimates = [asdict(each) for each in answer.failures(mtbf_s)]
+        table["failure_model"] = {"note": MODEL_NOTE, "mtbf_s": mtbf_s, "estimates": estimates}
+    return table
+
+
+def limits(answer: Answer, target_tokens: float | None) -> list[str]:
+    """Describe the upper bound on throughput, assuming 100% of the GPUs' peak FLOP/s."""
+    if answer.cluster.workers is not None or len({host.gpu.name for host in answer.cluster.hosts}) > 1:
+        return []
+    top = ceiling(answer.job, answer.cluster)
+    devices, gpu = answer.cluster.devices, answer.cluster.gpu
+    unit = "images" if answer.job.is_conv else "tokens"
+    precision = answer.job.precision
+    text = [
+        f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1000000000000.0:.0f} TFLOP/s), {devices:,} x "
+        f"{gpu.name} process {_abbreviate(top.tokens_in(HEADLINE_HOURS))} {unit} in {HEADLINE_HOURS:.0f} hours. "
+        "This is a hard upper limit.",
+        f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
+        "prediction exceeds this.",
+    ]
+    if target_tokens:
+        days = top.days_for(target_tokens)
+        text.append(f"{_abbreviate(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
+    return text
+
+
+def _abbreviate(value: float) -> str:
+    for size, letter in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
+        if value >= size:
+            return f"{value / size:.3g} {letter}"
+    return f"{value:.3g}"

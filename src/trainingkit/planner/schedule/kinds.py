@@ -1,0 +1,223 @@
+"""The registered pipeline schedules. Their formulas are for p stages, m micro-batches and v chunks per stage."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work, folded_dependency
+
+
+class GPipe:
+    """Runs all forward passes before any backward pass."""
+
+    splits = False
+    folded = False
+    needs_chunks = False
+    trained = None
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return all forward passes, then all backward passes."""
+        del stage
+        return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the number of micro-batches, since all of their activations are held."""
+        del stage
+        return float(shape.micros)
+
+    def legal(self, shape: Shape) -> bool:
+        """Return whether each stage has one chunk."""
+        return shape.chunks == 1
+
+
+SCHEDULES.register("gpipe")(GPipe())
+
+
+def _require_full_pipeline(stages: int, micros: int) -> str | None:
+    return f"at least {stages}, the number of stages" if micros < stages else None
+
+
+class OneForwardOneBackward:
+    """Alternates forward and backward passes, after one warm-up forward pass per later stage."""
+
+    splits = False
+    folded = False
+    needs_chunks = False
+    trained = TrainerSchedule("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return a stage's passes: warm-up, steady state and cool-down."""
+        m = shape.micros
+        warm = min(m, shape.stages - stage - 1)
+        found = [Work("F", micro, 0) for micro in range(warm)]
+        for micro in range(warm, m):
+            found += [Work("F", micro, 0), Work("B", micro - warm, 0)]
+        return found + [Work("B", micro, 0) for micro in range(m - warm, m)]
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the peak number of micro-batches in flight: one for this and each later stage."""
+        return float(min(shape.micros, shape.stages - stage))
+
+    def legal(self, shape: Shape) -> bool:
+        """Return whether each stage has one chunk."""
+        return shape.chunks == 1
+
+
+SCHEDULES.register("1f1b")(OneForwardOneBackward())
+
+
+def _require_whole_rounds(stages: int, micros: int) -> str | None:
+    rounds = max(1, micros // stages)
+    return f"a multiple of {stages}, the ranks of a pipeline" if micros % rounds else None
+
+
+class Interleaved:
+    """Sends micro-batches through the chunks in groups whose size is the number of stages."""
+
+    splits = False
+    folded = False
+    needs_chunks = True
+    trained = TrainerSchedule("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_whole_rounds)
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""
+        total = shape.micros * shape.chunks
+        warm = self._warmup_passes(shape, stage)
+        found = [self._pass_at(shape, "F", place) for place in range(warm)]
+        for place in range(warm, total):
+            found += [self._pass_at(shape, "F", place), self._pass_at(shape, "B", place - warm)]
+        return found + [self._pass_at(shape, "B", place) for place in range(total - warm, total)]
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the peak number of chunks in flight, divided by the chunks per stage."""
+        total = shape.micros * shape.chunks
+        return min(total, self._warmup_passes(shape, stage) + 1) / shape.chunks
+
+    def legal(self, shape: Shape) -> bool:
+        """Return whether there are several stages and chunks, and the stage count divides the micro-batches."""
+        return shape.chunks > 1 and shape.stages > 1 and shape.micros % shape.stages == 0
+
+    def _warmup_passes(self, shape: Shape, stage: int) -> int:
+        p, v, m = shape.stages, shape.chunks, shape.micros
+        return m * v if m == p else min(m * v, 2 * (p - stage - 1) + (v - 1) * p)
+
+    def _pass_at(self, shape: Shape, kind: str, place: int) -> Work:
+        p, v = shape.stages, shape.chunks
+        group, within = divmod(place, p * v)
+        chunk, offset = divmod(within, p)
+        return Work(kind, group * p + offset, chunk if kind == "F" else v - 1 - chunk)
+
+
+SCHEDULES.register("interleaved")(Interleaved())
+
+
+class ZeroBubbleH1:
+    """Runs 1F1B with separate passes for input and weight gradients."""
+
+    splits = True
+    folded = False
+    needs_chunks = False
+    trained = None
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return the 1F1B order, with weight gradients delayed by `stage` micro-batches."""
+        m = shape.micros
+        warm = min(m, shape.stages - stage - 1)
+        found = [Work("F", micro, 0) for micro in range(warm)]
+        done = 0
+        for micro in range(m):
+            if micro + warm < m:
+                found.append(Work("F", micro + warm, 0))
+            found.append(Work("B", micro, 0))
+            if micro >= stage:
+                found.append(Work("W", done, 0))
+                done += 1
+        return found + [Work("W", micro, 0) for micro in range(done, m)]
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the peak of 1F1B's first stage, which delayed weight gradients make every stage reach."""
+        del stage
+        return float(min(shape.micros, shape.stages))
+
+    def legal(self, shape: Shape) -> bool:
+        """Return whether each stage has one chunk."""
+        return shape.chunks == 1
+
+
+SCHEDULES.register("zb-h1")(ZeroBubbleH1())
+
+
+class ZeroBubbleV:
+    """Arranges two chunks per stage in a V shape, and computes input and weight gradients separately."""
+
+    splits = True
+    folded = True
+    needs_chunks = True
+    trained = TrainerSchedule("zbv", "ScheduleZBVZeroBubble", chunks=2)
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return a stage's passes in the greedy order."""
+        return list(_orders(shape)[stage])
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the peak number of micro-batches in flight, at most one per stage."""
+        del stage
+        return float(min(shape.micros, shape.stages))
+
+    def legal(self, shape: Shape) -> bool:
+        """Return whether there are at least two stages with two chunks each."""
+        return shape.chunks == 2 and shape.stages > 1
+
+
+@dataclass
+class _Stage:
+    """A stage's progress: finished passes by (kind, chunk), pending weight gradients and live activations."""
+
+    done: dict[tuple[str, int], int] = field(default_factory=lambda: {(k, c): 0 for k in "FB" for c in (0, 1)})
+    weights: list[Work] = field(default_factory=list)
+    live: int = 0
+    order: list[Work] = field(default_factory=list)
+
+
+@lru_cache(maxsize=256)
+def _orders(shape: Shape) -> tuple[tuple[Work, ...], ...]:
+    p, m = shape.stages, shape.micros
+    stages = [_Stage() for _ in range(p)]
+    ended: set[tuple[int, Work]] = set()
+    while any(len(stage.order) < 6 * m for stage in stages):
+        taken = [(place, work) for place in range(p) if (work := _choose(shape, place, stages[place], ended))]
+        assert taken, "the greedy order waits for itself"
+        for place, work in taken:
+            _take(stages[place], work)
+            ended.add((place, work))
+    return tuple(tuple(stage.order) for stage in stages)
+
+
+def _choose(shape: Shape, place: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
+    """Return the pass that a stage runs in this tick, or None if it is idle."""
+    full = stage.live >= 2 * shape.stages - 1
+    for kind, chunk in (("B", 0), ("B", 1), ("F", 1), ("F", 0)):
+        work = Work(kind, stage.done[kind, chunk], chunk)
+        if work.micro == shape.micros or (kind == "F" and chunk == 0 and full):
+            continue
+        need = folded_dependency(shape, place, work)
+        if need is None or need in ended:
+            return stage.weights[0] if kind == "F" and full and stage.weights else work
+    return stage.weights[0] if stage.weights else None
+
+
+def _take(stage: _Stage, work: Work) -> None:
+    stage.order.append(work)
+    if work.kind == "W":
+        stage.weights.pop(0)
+        stage.live -= 1
+        return
+    stage.done[work.kind, work.chunk] += 1
+    if work.kind == "F":
+        stage.live += 1
+    else:
+        stage.weights.append(Work("W", work.micro, work.chunk))
+
+
+SCHEDULES.register("zb-v")(ZeroBubbleV())

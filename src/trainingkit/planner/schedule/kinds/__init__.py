@@ -1,1 +1,0 @@
-"""The registered pipeline schedules, one per file."""

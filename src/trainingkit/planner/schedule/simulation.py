@@ -1,0 +1,237 @@
+"""Simulate a pipeline in which each stage runs its next pass as soon as the inputs are available.
+
+A chunk's forward pass depends on that of the previous chunk, and its backward pass on that of the next chunk. A message
+between stages takes `send_s`. The cost is stages * micro-batches * chunks * 2 events, kept in plain lists for speed.
+Passes are encoded once per schedule and shape as (kind, slot, dependency's stage or -1, dependency's kind, dependency's
+slot). A slot is `micro * chunks + chunk`. Kinds are 0 for forward, 1 for backward and 2 for weight gradients.
+
+The makespan is the time from the first forward pass to the last backward pass. Once the pipeline of p stages is full,
+every further group of p micro-batches takes the same time. Only a few groups are therefore simulated, and the rest is
+extrapolated. If all stages are equal, the exact closed form is used instead.
+
+Stages on CPUs may share cores. Their costs are measured with all stages busy, so while some stages wait, the others get
+their cores and run faster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from operator import add
+
+from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Work, folded_dependency, looped_dependency
+
+Coded = tuple[int, int, int, int, int]
+KINDS = "FBW"
+
+
+@lru_cache(maxsize=256)
+def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
+    """Return each stage's passes in order, encoded as integer tuples."""
+    entry = SCHEDULES.get(schedule, field="schedule")
+    return tuple(
+        tuple(_code(shape, stage, work, entry.folded) for work in entry.order(shape, stage))
+        for stage in range(shape.stages)
+    )
+
+
+def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
+    need = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
+    own = KINDS.index(work.kind), work.micro * shape.chunks + work.chunk
+    if need is None:
+        return (*own, -1, 0, 0)
+    where, other = need
+    return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
+
+
+Seconds = tuple[tuple[float, ...], ...]
+
+
+def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float) -> list[list[float]]:
+    """Return the start times of each stage's passes, in order.
+
+    Args:
+        seconds: The forward, backward and weight-gradient times, each indexed by stage and chunk.
+        send_s: The delay between the end of a pass and the time when another stage can use its result.
+    """
+    orders = coded_orders(schedule, shape)
+    slots, chunks = shape.micros * shape.chunks, shape.chunks
+    ends = [[[-1.0] * slots for _ in KINDS] for _ in orders]
+    found: list[list[float]] = [[] for _ in orders]
+    clocks, waiting = [0.0] * len(orders), list(range(len(orders)))
+    while waiting:
+        moved = False
+        for stage in waiting:
+            order, begun, own, clock = orders[stage], found[stage], ends[stage], clocks[stage]
+            while len(begun) < len(order):
+                kind, slot, where, need, other = order[len(begun)]
+                start = clock
+                if where >= 0:
+                    ready = ends[where][need][other]
+                    if ready < 0:
+                        break
+                    ready += send_s if where != stage else 0.0
+                    start = max(clock, ready)
+                begun.append(start)
+                clock = start + seconds[kind][stage][slot % chunks]
+                own[kind][slot] = clock
+                moved = True
+            clocks[stage] = clock
+        waiting = [stage for stage in waiting if len(found[stage]) < len(orders[stage])]
+        assert moved, f"schedule {schedule} waits for itself"
+    return found
+
+
+@dataclass(frozen=True)
+class PipeCosts:
+    """Pass times in seconds, indexed by `[stage][chunk]`. `weight_s` is 0 unless backward is split."""
+
+    forward_s: Seconds
+    backward_s: Seconds
+    weight_s: Seconds
+    send_s: float = 0.0
+
+    @property
+    def stages(self) -> int:
+        """The number of stages."""
+        return len(self.forward_s)
+
+    @property
+    def chunks(self) -> int:
+        """The number of chunks per stage."""
+        return len(self.forward_s[0])
+
+    def duration(self, stage: int, work: Work) -> float:
+        """Return the time of one pass."""
+        table = {"F": self.forward_s, "B": self.backward_s, "W": self.weight_s}[work.kind]
+        return table[stage][work.chunk]
+
+    def busy_s(self, stage: int) -> float:
+        """Return a stage's compute time per micro-batch."""
+        return sum(self.forward_s[stage]) + sum(self.backward_s[stage]) + sum(self.weight_s[stage])
+
+    @cached_property
+    def busiest_s(self) -> float:
+        """The longest compute time per micro-batch of any stage."""
+        return max(map(self.busy_s, range(self.stages)))
+
+    @cached_property
+    def last_backward_s(self) -> float:
+        """The longest backward time per micro-batch of any stage."""
+        return max(map(add, map(sum, self.backward_s), map(sum, self.weight_s)))
+
+
+@dataclass(frozen=True)
+class Event:
+    """One pass on one stage, with its start and end in seconds."""
+
+    stage: int
+    work: Work
+    start_s: float
+    end_s: float
+
+
+def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
+    """Return all events, sorted by stage and then by time.
+
+    Raises:
+        ConfigError: If the schedule is unknown.
+    """
+    entry = SCHEDULES.get(schedule, field="schedule")
+    shape = Shape(costs.stages, micros, costs.chunks)
+    found = starts(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
+    return [
+        Event(stage, work, start, start + costs.duration(stage, work))
+        for stage, line in enumerate(found)
+        for work, start in zip(entry.order(shape, stage), line, strict=True)
+    ]
+
+
+STEADY_STATE_GROUPS = {1: 3, 2: 4}
+"""Groups of p micro-batches needed to reach the steady state, with one chunk per stage and with more.
+
+If stage times differ by as much as 1 to 30, interleaving settles later and the result is off by up to 3%.
+"""
+
+
+@lru_cache(maxsize=20_000)
+def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
+    """Return the seconds that `micros` micro-batches take under `schedule`."""
+    if costs.stages == 1:
+        return micros * costs.busy_s(0)
+    closed = _closed_form(schedule, costs, micros)
+    if closed is not None:
+        return closed
+    stages = costs.stages
+    few = STEADY_STATE_GROUPS[min(2, costs.chunks)] * stages + micros % stages
+    if micros <= few + stages:
+        return _simulated_makespan(schedule, costs, micros)
+    one, two = (_simulated_makespan(schedule, costs, count) for count in (few, few + stages))
+    return two + (micros - few - stages) / stages * (two - one)
+
+
+def _closed_form(schedule: str, costs: PipeCosts, micros: int) -> float | None:
+    """Return (m + p - 1)(F + B) for 1F1B or GPipe with equal stages and no transfer time, otherwise None."""
+    alike = len(set(costs.forward_s)) == 1 and len(set(costs.backward_s)) == 1
+    if schedule not in ("1f1b", "gpipe") or not alike or costs.send_s:
+        return None
+    return (micros + costs.stages - 1) * costs.busy_s(0)
+
+
+def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
+    """Simulate the schedule and return the time at which the last pass ends."""
+    shape = Shape(costs.stages, micros, costs.chunks)
+    seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
+    found = starts(schedule, shape, seconds, costs.send_s)
+    orders = coded_orders(schedule, shape)
+    lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(found))
+    return max(start + seconds[work[0]][stage][work[1] % costs.chunks] for start, stage, work in lasts)
+
+
+SIMULATED_GROUPS = 4
+"""The number of groups of one micro-batch per stage to simulate before extrapolating."""
+
+
+def shared_makespan(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:
+    """Return the seconds from the first forward pass to the last backward pass.
+
+    Args:
+        alone: The speedup of a stage while all other stages are idle.
+    """
+    if costs.stages == 1:
+        return micros * costs.busy_s(0)
+    few = SIMULATED_GROUPS * costs.stages + micros % costs.stages
+    if micros <= few + costs.stages:
+        return _simulate_shared(schedule, costs, micros, alone)
+    one, two = (_simulate_shared(schedule, costs, count, alone) for count in (few, few + costs.stages))
+    return two + (micros - few - costs.stages) / costs.stages * (two - one)
+
+
+def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:
+    seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
+    waiting = [list(reversed(order)) for order in coded_orders(schedule, Shape(costs.stages, micros, costs.chunks))]
+    ended: dict[tuple[int, int, int], float] = {}
+    remaining: dict[int, float] = {}
+    clock = 0.0
+    while any(waiting):
+        later = []
+        for stage, order in enumerate(waiting):
+            if stage in remaining or not order:
+                continue
+            kind, slot, where, need, other = order[-1]
+            ready = ended.get((where, need, other), float("inf")) if where >= 0 else 0.0
+            ready += costs.send_s if where not in (stage, -1) else 0.0
+            if ready <= clock:
+                remaining[stage] = seconds[kind][stage][slot % costs.chunks]
+            elif ready < float("inf"):
+                later.append(ready)
+        speed = min(alone, costs.stages / max(1, len(remaining)))
+        step = min([*(work / speed for work in remaining.values()), *(ready - clock for ready in later)])
+        clock += step
+        for stage in list(remaining):
+            remaining[stage] -= step * speed
+            if remaining[stage] <= 1e-12:
+                kind, slot, *_ = waiting[stage].pop()
+                ended[stage, kind, slot] = clock
+                del remaining[stage]
+    return clock

@@ -1,0 +1,166 @@
+"""The summary cards at the top of the report.
+
+Every report shows the loss, the time per phase, the slowest rank and the configuration. `watch` adds the current state,
+and a price adds the cost.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from trainingkit.core.units import format_count, format_seconds
+from trainingkit.report import sentences, summary
+from trainingkit.report.figures import phase_color
+from trainingkit.report.rundata import RunData
+from trainingkit.report.sentences import plural
+from trainingkit.report.slow_machine import slow_machine, slow_stage
+from trainingkit.report.steptable import StepTable
+
+
+@dataclass(frozen=True)
+class Strip:
+    """One segment of a card's stacked bar, with its width in percent."""
+
+    name: str
+    percent: float
+    colour: str
+
+
+@dataclass(frozen=True)
+class Card:
+    """A summary card: a question, a headline value with its unit, and explanatory sentences."""
+
+    question: str
+    figure: str
+    sentences: tuple[str, ...]
+    strip: tuple[Strip, ...] = ()
+    unit: str = ""
+
+
+def headline_cards(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Card]:
+    """Return the summary cards in display order."""
+    shares = summary.time_shares(run, table)
+    return [
+        _loss_card(run, table),
+        _time_card(shares, summary.snapshot_cost(run)),
+        _rank_card(run, comparison),
+        _run_card(run, table),
+    ]
+
+
+def _loss_card(run: RunData, table: StepTable) -> Card:
+    change = summary.loss_change(run, table)
+    total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
+    text = sentences.loss_sentence(change, len(table), total_s)
+    return Card("Did the loss fall?", sentences.loss_figure(change), (text,), unit=change.unit if change else "")
+
+
+def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:
+    question, figure, first = "Where did the time go?", sentences.time_figure(shares), sentences.time_sentence(shares)
+    if shares is None:
+        return Card(question, figure, (first,))
+    strip = tuple(Strip(name, 100 * share, phase_color(name)) for name, share in shares.shares.items())
+    more = (sentences.between_sentence(shares), sentences.snapshots_sentence(snapshots))
+    return Card(question, figure, (first, *(text for text in more if text)), strip)
+
+
+def _rank_card(run: RunData, comparison: summary.Comparison) -> Card:
+    longest = max((rank.own_s for rank in comparison.ranks), default=0.0)
+    several = len(comparison.ranks) > 1 and longest > 0
+    own = [f"rank {r.rank} {format_seconds(r.own_s)}" for r in comparison.ranks] if several else []
+    text = (f"Step time excluding stall: {', '.join(own)}.",) if 0 < len(own) <= 4 else ()
+    compared_ranks = {means.rank for means in comparison.ranks}
+    ranks = [rank for rank in run.ranks if rank.rank in compared_ranks]
+    slow = slow_machine(ranks) or slow_stage(run.starts, ranks)
+    more = (*text, *([] if slow is None else [slow.text]))
+    world_size = run.last_start.world_size if run.last_start else 1
+    return Card(
+        "Which rank was slowest?",
+        sentences.rank_figure(comparison, world_size),
+        (sentences.rank_sentence(comparison, world_size), *more),
+    )
+
+
+def _run_card(run: RunData, table: StepTable) -> Card:
+    start = run.last_start
+    model = start.model if start else {}
+    name, count = str(model.get("name") or model.get("kind") or "not recorded"), model.get("parameters")
+    figure = f"{name} · {format_count(count)}" if isinstance(count, (int, float)) else name
+    workers = start.world_size if start else len(run.ranks)
+    planned = start.total_steps if start else None
+    what = sentences.run_sentence(model, start.data if start else {}, workers, len(table), planned)
+    last_step = int(table.step[-1]) if len(table) else 0
+    early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
+    end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)
+    return Card("What was run?", figure, (what, end, *sentences.member_sentences(run.member_changes)))
+
+
+RECENT_CHANGES = 3
+
+
+def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) -> Card:
+    """Return the cost per million tokens or samples. Skipped steps add to the time but not to the tokens."""
+    complete = _recorded_by_all_ranks(run, table)
+    question, trained = "What did it cost?", float(table.tokens[table.committed & complete].sum())
+    if not trained:
+        return Card(question, "not known yet", ("No step has been reported by all ranks.",))
+    seconds = float(np.diff(table.elapsed_s, prepend=0.0)[complete].sum())
+    cost = price_per_hour * seconds / 3600
+    sentences = (
+        f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {_money(cost)}, "
+        f"for {format_count(trained)} {unit} that count in the loss.",
+        "Start-up, pauses between restarts and steps lost to a failure are not included.",
+    )
+    return Card(question, _money(cost / trained * 1e6), sentences, unit=f"per million {unit}")
+
+
+def state_card(run: RunData, table: StepTable) -> Card:
+    """Return the current hosts and compression level, and which hosts joined or left most recently."""
+    question, start = "Who is training?", run.last_start
+    if start is None:
+        return Card(question, "starting", ("No worker has reported yet.",))
+    told = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
+    names = told[-1] if told and isinstance(told[-1], list) else []  # other disks' records arrive only later
+    hosts = sorted({*map(str, names), *(each.host for each in run.starts if each.attempt == start.attempt)})
+    levels = [event.text for event in run.events if event.event == "rung" and event.attempt == start.attempt]
+    level = levels[-1] if levels else f"Codec: {start.sync.get('name', 'none')}."
+    sentences = (f"Hosts: {', '.join(hosts)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
+    if not _recorded_by_all_ranks(run, table)[-2:-1].all():  # ranks write the newest step at slightly different times
+        sentences += (
+            "Loss and throughput of the latest steps cover only the ranks that share this disk. "
+            "The other hosts' records arrive with each snapshot.",
+        )
+    return Card(question, plural(start.world_size, "worker"), sentences)
+
+
+def _recorded_by_all_ranks(run: RunData, table: StepTable) -> NDArray[np.bool_]:
+    """Return a mask of the table's steps for which no rank's record is missing."""
+    world_sizes = {start.attempt: start.world_size for start in run.starts}
+    counts = Counter(record.step for rank in run.ranks for record in rank.steps)
+    rows = zip(table.step.tolist(), table.attempt.tolist(), strict=True)
+    return np.array([counts[step] >= world_sizes.get(attempt, 1) for step, attempt in rows], dtype=np.bool_)
+
+
+def _host_changes(run: RunData) -> list[str]:
+    """List the changes of members, and compare the hosts around restarts once every rank's record has arrived."""
+    hosts: dict[int, list[str]] = {}
+    for start in run.starts:
+        hosts.setdefault(start.attempt, []).append(start.host)
+    complete = {start.attempt: start for start in run.starts if len(hosts[start.attempt]) == start.world_size}
+    changes = [(event.attempt, str(event.text)) for event in run.member_changes]
+    reported = {attempt for attempt, _ in changes}
+    for before, after in pairwise(complete):
+        old, new, step = set(hosts[before]), set(hosts[after]), complete[after].start_step
+        if reported.isdisjoint(range(before + 1, after + 1)):
+            changes += [(after, f"{host} left after step {step}.") for host in sorted(old - new)]
+            changes += [(after, f"{host} joined after step {step}.") for host in sorted(new - old)]
+    return [text for _, text in sorted(changes, key=lambda change: change[0])]
+
+
+def _money(amount: float) -> str:
+    return f"{amount:,.2f}" if amount >= 0.1 else f"{amount:.2g}"

@@ -1,0 +1,251 @@
+"""Plot the course of a run: its loss against steps and time, its tokens per second, and its bytes sent per step.
+
+The loss plots mark events, with vertical lines for interruptions and triangles for snapshots.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from trainingkit.core.records import EventRecord
+from trainingkit.report.figures.style import (
+    BYTES_COLOR,
+    NOTHING,
+    REFERENCE_COLOR,
+    THROUGHPUT_COLOR,
+    TRAIN_COLOR,
+    VALIDATION_COLOR,
+    Figure,
+    axes,
+    label,
+    numbers,
+)
+from trainingkit.report.rundata import RunData
+from trainingkit.report.steptable import MAX_POINTS, StepTable, bin_mean, edges, keep_extremes, place, smooth
+from trainingkit.report.summary import finite_or_none, validation_unit
+
+MAX_MARKS = 300
+_SNAPSHOT = "snapshot"
+_STYLES = {
+    "snapshot": ("#7f7f7f", "triangle-up"),
+    "resume": ("#009e73", "diamond"),
+    "leave": ("#d55e00", "triangle-down"),
+    "join": ("#009e73", "triangle-up"),
+    "abort": ("#cc79a7", "x"),
+    "preempted": ("#e69f00", "square"),
+    "early_stop": ("#56b4e9", "square"),
+    "error": ("#d55e00", "x"),
+    "loss not finite": ("#d55e00", "cross"),
+}
+
+
+@dataclass(frozen=True)
+class Mark:
+    """An event's kind, its position on the step and time axes, and its hover text."""
+
+    kind: str
+    step: int
+    elapsed_s: float
+    text: str
+
+
+def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
+    """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
+    marks = [Mark(str(e.event), e.step, place(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events]
+    reported_steps = {e.step for e in events if e.event == "abort"}
+    for row in (~table.committed).nonzero()[0]:
+        step = int(table.step[row])
+        if step not in reported_steps:
+            marks.append(Mark("abort", step, float(table.elapsed_s[row]), f"step {step} was aborted"))
+    for row in ((table.loss != table.loss) & table.committed).nonzero()[0]:
+        step = int(table.step[row])
+        marks.append(
+            Mark("loss not finite", step, float(table.elapsed_s[row]), f"step {step}: the loss was not finite")
+        )
+    return marks
+
+
+def mark_traces(marks: Sequence[Mark], *, against_time: bool) -> list[dict[str, Any]]:
+    """Return one trace per kind, with up to `MAX_MARKS` marks, on a secondary y axis from 0 to 1."""
+    kinds = list(dict.fromkeys(mark.kind for mark in marks))
+    return [_mark_trace(kind, [m for m in marks if m.kind == kind], against_time) for kind in kinds]
+
+
+def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, Any]:
+    colour, symbol = _STYLES.get(kind, ("#7f7f7f", "circle"))
+    xs: list[float | None] = []
+    ys: list[float | None] = []
+    texts: list[str] = []
+    for mark in marks[:MAX_MARKS]:
+        x = round(mark.elapsed_s, 2) if against_time else mark.step
+        xs += [x] if kind == _SNAPSHOT else [x, x, None]
+        ys += [0.03] if kind == _SNAPSHOT else [0.03, 1.0, None]
+        texts += [label(mark.text)] * (1 if kind == _SNAPSHOT else 3)
+    return {
+        "type": "scatter",
+        "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
+        "name": f"{label(kind.replace('_', ' '), 24)} ({len(marks)})",
+        "x": xs,
+        "y": ys,
+        "text": texts,
+        "hoverinfo": "text",
+        "yaxis": "y2",
+        "line": {"color": colour, "width": 1.5, "dash": "dot"},
+        "marker": {"color": colour, "symbol": symbol, "size": 8},
+        "cliponaxis": False,
+    }
+
+
+_MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
+
+
+def loss_against_step(run: RunData, table: StepTable) -> Figure:
+    """Plot the loss against the step number."""
+    return _loss_figure(run, table, "loss-step", "Loss against step", "step", against_time=False)
+
+
+def loss_against_time(run: RunData, table: StepTable) -> Figure:
+    """Plot the loss against training time, excluding pauses between attempts."""
+    return _loss_figure(run, table, "loss-time", "Loss against time", "seconds of training", against_time=True)
+
+
+def unit_scale(run: RunData) -> tuple[str, float]:
+    """Return the unit of the loss axis and the factor that converts the training loss to it.
+
+    Bits per byte are proportional to a language model's loss. The factor comes from evaluations, which record both.
+    """
+    ratios = []
+    for record in run.evals:
+        bits, loss = finite_or_none(record.metrics.get("bits_per_byte")), finite_or_none(record.metrics.get("loss"))
+        if bits is not None and loss:
+            ratios.append(bits / loss)
+    return ("bits per byte", statistics.median(ratios)) if ratios else ("loss", 1.0)
+
+
+def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title: str, *, against_time: bool) -> Figure:
+    unit, scale = unit_scale(run)
+    x = table.elapsed_s if against_time else table.step.astype(np.float64)
+    data = _training(x, table.loss * scale, unit) + _validation(run, table, unit, against_time)
+    if data:
+        data += mark_traces(marks_of(table, run.events), against_time=against_time)
+    layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
+    if not against_time:
+        layout["xaxis"]["tickformat"] = "d"
+    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else NOTHING
+    return Figure(name, title, _caption(table, unit, against_time), data, layout, empty)
+
+
+def _training(x: np.ndarray, y: np.ndarray, unit: str) -> list[dict[str, Any]]:
+    if not np.isfinite(y).any():
+        return []
+    rows = keep_extremes(y)
+    single = len(rows) < 20
+    raw = _loss_line(x[rows], y[rows], "training", f"training {unit}")
+    if single:
+        return [raw | {"mode": "lines+markers", "line": {"color": TRAIN_COLOR, "width": 2}}]
+    raw |= {"line": {"color": TRAIN_COLOR, "width": 1}, "opacity": 0.4, "name": "training, each step"}
+    trend = smooth(y, max(5, len(y) // 40))
+    shown = np.arange(0, len(y), -(-len(y) // MAX_POINTS))
+    bold = _loss_line(x[shown], trend[shown], "training, trend", f"trend of training {unit}")
+    return [raw, bold | {"line": {"color": TRAIN_COLOR, "width": 2.5}}]
+
+
+def _loss_line(x: np.ndarray, y: np.ndarray, name: str, hover: str) -> dict[str, Any]:
+    template = f"{hover} %{{y}}<br>at %{{x}}<extra></extra>"
+    shape = {"type": "scatter", "mode": "lines", "name": name, "hovertemplate": template}
+    return shape | {"x": numbers(x, 7), "y": numbers(y)}
+
+
+def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -> list[dict[str, Any]]:
+    metric = validation_unit(run)
+    if metric is None or all(finite_or_none(e.metrics.get(metric)) is None for e in run.evals):
+        return []
+    xs = [place(table, e.step) if against_time else float(e.step) for e in run.evals]
+    ys = [e.metrics.get(metric) for e in run.evals]
+    line = _loss_line(
+        np.array(xs), np.array([np.nan if finite_or_none(y) is None else y for y in ys], dtype=np.float64), "", ""
+    )
+    return [
+        line
+        | {
+            "mode": "lines+markers",
+            "name": "validation",
+            "line": {"color": VALIDATION_COLOR, "width": 2},
+            "marker": {"size": 9, "symbol": "circle", "line": {"width": 1, "color": "#ffffff"}},
+            "hovertemplate": f"validation {unit} %{{y}}<br>at %{{x}}<extra></extra>",
+        }
+    ]
+
+
+def _caption(table: StepTable, unit: str, against_time: bool) -> str:
+    text = "Lower is better. Training is the mean over ranks, weighted by their tokens; the trend is a moving mean."
+    if against_time:
+        text = "The same curves against training time, excluding pauses between attempts."
+    elif unit == "bits per byte":
+        text += " Training loss is converted to the unit of validation, bits per byte."
+    if len(table) > MAX_POINTS:
+        text += f" The faint line shows the minimum and maximum of every {-(-len(table) // (MAX_POINTS // 2))} steps."
+    return text
+
+
+def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
+    """Plot tokens or samples per second, summed over ranks."""
+    caption = f"{word.capitalize()} of all ranks, divided by the slowest rank's step time. Higher is better."
+    data, more = _binned_line(table, table.tokens_per_s, colour=THROUGHPUT_COLOR, unit=f" {word} per second")
+    layout = axes("step", f"{word} per second", rangemode="tozero", tickformat="~s")
+    return Figure("throughput", "Throughput", caption + more, data, layout, height=280)
+
+
+def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -> Figure:
+    """Plot the mean bytes sent per rank and step, with dashed lines for `plain` DDP in each dtype."""
+    caption = "Bytes sent per rank and step, mean over ranks. Lower is better on a slow network."
+    data, more = _binned_line(table, table.wire_bytes, colour=BYTES_COLOR, unit="B")
+    levels = {name: level for name, level in (plain or {}).items() if data and level > 0}
+    if levels:
+        more += " Dashed: what plain DDP would send."
+    data += [_reference_line(table, name, level) for name, level in levels.items()]
+    span = _range_from_zero(table.wire_bytes, list(levels.values()))
+    layout = axes("step", "sent per rank and step", range=span, tickformat="~s", ticksuffix="B")
+    return Figure("bytes", "Bytes on the wire", caption + more, data, layout, height=280)
+
+
+def _range_from_zero(values: np.ndarray, levels: Sequence[float]) -> list[float]:
+    """Return an axis range that starts at zero and leaves a margin above the data."""
+    return [0.0, 1.1 * max(float(np.max(values, initial=0.0)), *levels, 0.0) or 1.0]
+
+
+def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]:
+    """Return a labeled, dashed horizontal line."""
+    return {
+        "type": "scatter",
+        "mode": "lines+text",
+        "x": [int(table.step[0]), int(table.step[-1])],
+        "y": [level, level],
+        "text": ["", f"plain {name}"],
+        "textposition": "bottom left",
+        "line": {"color": REFERENCE_COLOR, "width": 1, "dash": "dash"},
+        "showlegend": False,
+        "hovertemplate": f"plain DDP, {name} wire<br>%{{y:.4s}}B<extra></extra>",
+    }
+
+
+def _binned_line(table: StepTable, values: np.ndarray, *, colour: str, unit: str) -> tuple[list[dict[str, Any]], str]:
+    if not np.isfinite(values).any():
+        return [], ""
+    borders = edges(len(values), MAX_POINTS)
+    size = int(borders[1])
+    trace = {
+        "type": "scatter",
+        "mode": "lines" if len(values) > 20 else "lines+markers",
+        "x": table.step[borders[:-1]].tolist(),
+        "y": numbers(bin_mean(values, borders)),
+        "line": {"color": colour, "width": 2},
+        "showlegend": False,
+        "hovertemplate": f"step %{{x}}<br>%{{y:.4s}}{unit}<extra></extra>",
+    }
+    return [trace], f" Each point is the mean of {size} steps." if size > 1 else ""
