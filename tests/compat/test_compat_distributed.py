@@ -1,13 +1,21 @@
-"""What this package does without the names that an older PyTorch lacks."""
+"""The wrappers work on the versions of PyTorch that lack a name, or have replaced it."""
 
 from __future__ import annotations
 
 import dataclasses
+import datetime
+import warnings
+from unittest import mock
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
 from torch.distributed.launcher import api
 
-from trainingkit.compat.distributed import launch_config
+from ranks import Context, Pool
+from trainingkit.cluster.groups import new_group
+from trainingkit.compat.distributed import launch_config, set_group_timeout
 
 
 @dataclasses.dataclass
@@ -21,3 +29,28 @@ def test_a_launch_without_shutdown_timeout(monkeypatch: pytest.MonkeyPatch) -> N
     assert launch_config(shutdown_timeout=7, min_nodes=1, max_nodes=1, nproc_per_node=1).shutdown_timeout == 7
     monkeypatch.setattr(api, "LaunchConfig", LaunchConfig211)
     assert launch_config(shutdown_timeout=7, min_nodes=1) == LaunchConfig211(1)
+
+
+def test_the_public_timeout_setter_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PyTorch 2.14 adds `set_timeout`, and warns about the private function."""
+    calls, group = [], mock.Mock()
+    monkeypatch.setattr(distributed_c10d, "set_timeout", lambda *arguments: calls.append(arguments), raising=False)
+    monkeypatch.setattr(distributed_c10d, "_set_pg_timeout", lambda *_: pytest.fail("deprecated"), raising=False)
+    set_group_timeout(group, 7.0)
+    assert calls == [(datetime.timedelta(seconds=7), group)]
+
+
+def wait_for_an_absent_rank(context: Context) -> str:
+    group, message = new_group(range(2), 600.0), ""
+    with warnings.catch_warnings(action="error"):
+        set_group_timeout(group, 0.05)
+    if context.rank == 0:
+        with pytest.raises(RuntimeError) as caught:
+            dist.all_reduce(torch.zeros(1), group=group)
+        message = str(caught.value)
+    dist.barrier(group=context.group)
+    return message
+
+
+def test_a_new_timeout_applies_without_a_warning(pool: Pool) -> None:
+    assert "Timed out waiting 50ms" in pool.run(wait_for_an_absent_rank, 2)[0]

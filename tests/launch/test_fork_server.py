@@ -15,7 +15,7 @@ from support.pretrained import tiny_chat_model, write_chats
 
 WORKER = """
 import json, os, pathlib, signal, sys, torch
-from trainingkit.launch.pool import die_with_parent
+from trainingkit.cluster.worker_exit import die_with_parent
 
 IMPORTED_BY = os.getpid()
 

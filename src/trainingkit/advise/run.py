@@ -30,7 +30,7 @@ from trainingkit.cluster.devices import find_cuda
 from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.cluster.rendezvous import join, leave
-from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.config.recipe import Recipe, load_recipe, resolved_text
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.files import write_atomic
@@ -39,7 +39,7 @@ from trainingkit.core.status import Pace, Show
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
 from trainingkit.launch.jobfolder import JobFolder, job_folder
-from trainingkit.launch.pool import die_with_parent, launch
+from trainingkit.launch.pool import launch
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link

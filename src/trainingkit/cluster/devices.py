@@ -40,18 +40,18 @@ class DeviceChoice:
     note: str = ""
 
 
-def agree_device(wanted: str, found_ranks: Rendezvous | None, *, first_index: int = 0) -> DeviceChoice:
+def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int = 0) -> DeviceChoice:
     """Choose this rank's device so that all ranks use the same type. All ranks must call this.
 
     Args:
         wanted: "cpu", "cuda", or "auto", which selects CUDA if it works.
-        found_ranks: None for a single process.
+        rendezvous: None for a single process.
         first_index: The first GPU to use, for a single process that shares its host with running workers.
 
     Raises:
         ConfigError: On all ranks, if CUDA is required and a rank has no usable device, or if only some ranks have one.
     """
-    settings = _collect(found_ranks, "device/setting", wanted)
+    settings = _collect(rendezvous, "device/setting", wanted)
     if "cpu" in settings:
         reason = f"run.device is 'cpu' on rank {settings.index('cpu')}"
         if "cuda" in settings:
@@ -62,20 +62,20 @@ def agree_device(wanted: str, found_ranks: Rendezvous | None, *, first_index: in
                 next_step="Set run.device to the same value on all hosts, or to 'auto'.",
             )
         return DeviceChoice(CPU, "" if wanted == "cpu" else f"Training on the CPU: {reason}.")
-    rank = found_ranks.place.rank if found_ranks else 0
-    found = find_cuda()
-    together = found_ranks.place.local_world_size if found_ranks else 1
-    seen = _collect(found_ranks, "cuda/seen", _identity(found.count, together))
-    index = first_index + seen[:rank].count(seen[rank])
-    problem = _problem(found, index, ranks=seen.count(seen[rank]))
-    answers = _collect(found_ranks, "cuda/tried", json.dumps([host_key().split()[0], problem]))
+    rank = rendezvous.place.rank if rendezvous else 0
+    cuda = find_cuda()
+    local_ranks = rendezvous.place.local_world_size if rendezvous else 1
+    identities = _collect(rendezvous, "cuda/seen", _identity(cuda.count, local_ranks))
+    index = first_index + identities[:rank].count(identities[rank])
+    problem = _problem(cuda, index, ranks=identities.count(identities[rank]))
+    answers = _collect(rendezvous, "cuda/tried", json.dumps([host_key().split()[0], problem]))
     problems = {at: (host, text) for at, (host, text) in enumerate(map(json.loads, answers)) if text is not None}
     if not problems:
         device = torch.device("cuda", index)
         set_current_device(device)
         return DeviceChoice(device)
     reasons = {at: (host, text) for at, (host, text) in problems.items() if text}
-    own_launch = found_ranks is None or found_ranks.place.launcher == "trainingkit"
+    own_launch = rendezvous is None or rendezvous.place.launcher == "trainingkit"
     if wanted == "cuda" or not (own_launch or len(problems) == len(answers)):
         raise _refusal(wanted, reasons or problems, len(answers))
     return DeviceChoice(CPU, f"Training on the CPU: {next(iter(reasons.values()))[1]}." if reasons else "")
@@ -92,25 +92,25 @@ def try_device(device: torch.device) -> str | None:
     return None if total == SIDE**3 else f"it computes {total:g} where {SIDE**3} is right"
 
 
-def _identity(count: int, together: int) -> str:
+def _identity(count: int, local_ranks: int) -> str:
     """Return a key that is equal on ranks that see the same devices.
 
     Under `srun --gpus-per-task=1`, each task sees a different GPU as device 0. The key therefore identifies the devices
-    if fewer are visible than the host has ranks (`together`).
+    if fewer are visible than the host has ranks (`local_ranks`).
     """
     names = []
-    if count < together:
+    if count < local_ranks:
         with contextlib.suppress(Exception):  # `try_device` reports the cause
             names = [gpu_uuid(at) for at in range(count)]
     return json.dumps([host_key(), os.environ.get("CUDA_VISIBLE_DEVICES"), names])
 
 
-def _problem(found: CudaDevices, index: int, *, ranks: int) -> str | None:
+def _problem(cuda: CudaDevices, index: int, *, ranks: int) -> str | None:
     """Explain why this rank has no usable device. Return None if it has one, and "" if the host has no GPU."""
-    if found.count == 0:
-        return f"the CUDA device cannot be used ({found.problem})" if found.problem else ""
-    if ranks > found.count:
-        return f"there are {ranks} workers and {found.count} CUDA device{'s' if found.count > 1 else ''}"
+    if cuda.count == 0:
+        return f"the CUDA device cannot be used ({cuda.problem})" if cuda.problem else ""
+    if ranks > cuda.count:
+        return f"there are {ranks} workers and {cuda.count} CUDA device{'s' if cuda.count > 1 else ''}"
     wrong = try_device(torch.device("cuda", index))
     return f"the CUDA device {index} cannot compute ({wrong})" if wrong else None
 
@@ -126,5 +126,5 @@ def _refusal(wanted: str, problems: dict[int, tuple[str, str]], ranks: int) -> C
     )
 
 
-def _collect(found_ranks: Rendezvous | None, key: str, value: str) -> list[str]:
-    return found_ranks.collect(key, value) if found_ranks else [value]
+def _collect(rendezvous: Rendezvous | None, key: str, value: str) -> list[str]:
+    return rendezvous.collect(key, value) if rendezvous else [value]

@@ -11,28 +11,28 @@ a group or a store client is being created.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import os
 import socket
 import stat
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
+from trainingkit.cluster.network import connect_default_group, connect_group
 from trainingkit.compat.distributed import (
     Store,
-    default_store,
-    master_address,
     nccl_backends,
     nccl_group_call,
     reset_group_names,
     set_group_timeout,
 )
 
+_TRACKED: list[dist.ProcessGroup] = []
+_CONNECT_S: list[float] = []
 _Socket = tuple[int, int]
 """A file descriptor, and the inode that tells whether its number has been reused."""
 
@@ -83,61 +83,14 @@ GROUP_SOCKETS = GroupSockets()
 """Process groups are global to a process, and so are their sockets."""
 
 
-def _open_sockets() -> set[_Socket]:
-    found = set()
-    for path in Path("/dev/fd").iterdir():
-        with contextlib.suppress(OSError):
-            status = os.fstat(int(path.name))
-            if stat.S_ISSOCK(status.st_mode):
-                found.add((int(path.name), status.st_ino))
-    return found
-
-
-def _shut_down(descriptor: int, inode: int) -> None:
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        copy = os.dup(descriptor)
-        stack.callback(os.close, copy)
-        if os.fstat(copy).st_ino != inode:
-            return
-        connection = socket.socket(fileno=copy)
-        stack.callback(connection.detach)
-        if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():  # listeners have none
-            connection.shutdown(socket.SHUT_RDWR)
-
-
-_MADE: list[dist.ProcessGroup] = []
-_CONNECT_S: list[float] = []
-
-
 def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backend: str) -> dist.ProcessGroup:
     """Initialize the default process group, for scripts that have not done so."""
-
-    def create(timeout: datetime.timedelta) -> object:
-        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
-        return dist.group.WORLD
-
-    if "nccl" in backend:
-        select_nccl_interface(master_address(store))
-    with reachable_interface(master_address(store)):
-        return _create(create, timeout_s)
+    return _create(partial(connect_default_group, store, rank, ranks, backend=backend), timeout_s)
 
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
-    """Create a group of the given ranks. Only its members need to call this.
-
-    Args:
-        timeout_s: The timeout of one collective.
-    """
-    if "nccl" in backend:
-        select_nccl_interface(master_address(default_store()))
-    with reachable_interface(master_address(default_store())):
-        partial = len(ranks) < dist.get_world_size()
-        return _create(
-            lambda timeout: dist.new_group(
-                list(ranks), backend=backend, timeout=timeout, use_local_synchronization=partial
-            ),
-            timeout_s,
-        )
+    """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
+    return _create(partial(connect_group, ranks, backend=backend), timeout_s)
 
 
 @contextlib.contextmanager
@@ -148,16 +101,6 @@ def connecting_within(seconds: float) -> Iterator[None]:
         yield
     finally:
         _CONNECT_S.pop()
-
-
-def _create(create: Callable[[datetime.timedelta], object], timeout_s: float) -> dist.ProcessGroup:
-    with GROUP_SOCKETS.recording():
-        made = create(datetime.timedelta(seconds=min([timeout_s, *_CONNECT_S])))
-    assert isinstance(made, dist.ProcessGroup)
-    _MADE.append(made)
-    if _CONNECT_S:
-        set_group_timeout(made, timeout_s)
-    return made
 
 
 def abort_collectives(device: torch.device) -> None:
@@ -176,20 +119,51 @@ def discard_groups() -> None:
     """Destroy all groups of this process, so that a default group with other ranks can be created."""
     if dist.is_initialized():
         dist.destroy_process_group()
-    _MADE.clear()
+    _TRACKED.clear()
     reset_group_names()
 
 
 def forget_groups() -> None:
     """Stop tracking the groups created so far, so that `close_groups` leaves them open."""
-    _MADE.clear()
+    _TRACKED.clear()
 
 
 def close_groups() -> None:
     """Destroy the tracked groups. If the default group is among them, this destroys all groups of the process."""
-    if dist.is_initialized() and dist.group.WORLD in _MADE:
+    if dist.is_initialized() and dist.group.WORLD in _TRACKED:
         dist.destroy_process_group()
-        _MADE.clear()
-    while _MADE:
+        _TRACKED.clear()
+    while _TRACKED:
         with contextlib.suppress(ValueError):  # already destroyed by its user
-            dist.destroy_process_group(_MADE.pop())
+            dist.destroy_process_group(_TRACKED.pop())
+
+
+def _create(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
+    with GROUP_SOCKETS.recording():
+        group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
+    _TRACKED.append(group)
+    if _CONNECT_S:
+        set_group_timeout(group, timeout_s)
+    return group
+
+
+def _open_sockets() -> set[_Socket]:
+    sockets = set()
+    for path in Path("/dev/fd").iterdir():
+        with contextlib.suppress(OSError):
+            status = os.fstat(int(path.name))
+            if stat.S_ISSOCK(status.st_mode):
+                sockets.add((int(path.name), status.st_ino))
+    return sockets
+
+
+def _shut_down(descriptor: int, inode: int) -> None:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        copy = os.dup(descriptor)
+        stack.callback(os.close, copy)
+        if os.fstat(copy).st_ino != inode:
+            return
+        connection = socket.socket(fileno=copy)
+        stack.callback(connection.detach)
+        if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():  # listeners have none
+            connection.shutdown(socket.SHUT_RDWR)

@@ -116,13 +116,13 @@ def _nccl_file_names_interface() -> bool:
 def _interfaces() -> dict[str, list[str]]:
     """Return the non-loopback addresses of each active interface."""
     states = psutil.net_if_stats()
-    found: dict[str, list[str]] = {}
+    interfaces: dict[str, list[str]] = {}
     for name, entries in psutil.net_if_addrs().items():
         addresses = [e.address.partition("%")[0] for e in entries if e.family in (socket.AF_INET, socket.AF_INET6)]
         outward = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
         if outward and name in states and states[name].isup:
-            found[name] = outward
-    return found
+            interfaces[name] = outward
+    return interfaces
 
 
 def _default_route(interfaces: dict[str, list[str]]) -> str | None:

@@ -32,17 +32,17 @@ class Islands:
     @staticmethod
     def from_groups(groups: Iterable[Iterable[int]], *, field: str = "islands") -> Islands:
         """Sort groups of ranks into canonical order. Raise `ConfigError` if a rank is missing or repeated."""
-        made = tuple(sorted(tuple(sorted(group)) for group in groups))
-        ranks = sorted(rank for group in made for rank in group)
-        if not made or () in made or ranks != list(range(len(ranks))):
+        ordered = tuple(sorted(tuple(sorted(group)) for group in groups))
+        ranks = sorted(rank for group in ordered for rank in group)
+        if not ordered or () in ordered or ranks != list(range(len(ranks))):
             raise ConfigError(
                 "Each rank must belong to exactly one island.",
                 field=field,
-                found=str([list(group) for group in made]),
+                found=str([list(group) for group in ordered]),
                 expected="a partition of the ranks, for example [[0, 1], [2, 3]]",
                 next_step="Name each rank once.",
             )
-        return Islands(made)
+        return Islands(ordered)
 
     @staticmethod
     def flat(ranks: int) -> Islands:

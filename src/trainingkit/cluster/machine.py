@@ -24,112 +24,12 @@ from trainingkit.core.units import parse_bytes
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 
-
-def cpu_quota(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> float | None:
-    """Return this process's CPU quota in cores, or None if it is unlimited."""
-    found = []
-    for folder in _cgroup_folders("cpu", root, own):
-        quota, _, period = _read_text(folder / "cpu.max").partition(" ")
-        quota = quota or _read_text(folder / "cpu.cfs_quota_us")
-        period = period or _read_text(folder / "cpu.cfs_period_us")
-        if quota.isdecimal() and period.isdecimal() and int(period) > 0:
-            found.append(int(quota) / int(period))
-    return min(found, default=None)
-
-
-def available_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
-    """Return the bytes available to this process, given the host's free memory and all cgroup limits."""
-    free = [psutil.virtual_memory().available]
-    for folder in _cgroup_folders("memory", root, own):
-        limit = _read_text(folder / "memory.max") or _read_text(folder / "memory.limit_in_bytes")
-        used = _read_text(folder / "memory.current") or _read_text(folder / "memory.usage_in_bytes")
-        if limit.isdecimal() and used.isdecimal():
-            free.append(max(0, int(limit) - int(used) + _page_cache_bytes(folder)))
-    return min(free)
-
-
-def _page_cache_bytes(folder: Path) -> int:
-    """Return the size of the reclaimable page cache in bytes."""
-    rows = dict(line.split(" ", 1) for line in _read_text(folder / "memory.stat").splitlines() if " " in line)
-    return int(rows.get("total_inactive_file", rows.get("inactive_file", "0")))
-
-
-def _cgroup_folders(controller: str, root: Path, own: Path) -> Iterator[Path]:
-    """List this process's cgroup folders, from its own up to the root. In a container the two may coincide."""
-    for line in _read_text(own).splitlines():
-        _, names, path = line.split(":", 2)
-        if names and controller not in names.split(","):
-            continue
-        top = root / controller if names else root
-        group = top / path.strip("/")
-        yield from (folder for folder in (group, *group.parents) if folder == top or top in folder.parents)
-
-
-def _read_text(path: Path) -> str:
-    try:
-        return path.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
-
-
-@dataclass(frozen=True)
-class OomKills:
-    """The number of processes ended by the kernel's OOM killer.
-
-    Args:
-        own: True if the count covers only this process's cgroup, and False if it covers the whole host.
-    """
-
-    count: int
-    own: bool
-
-
-def memory_kills(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS, host: Path = Path("/proc/vmstat")) -> OomKills:
-    """Count the OOM kills in this process's cgroup, or on the host if there is no count per cgroup."""
-    for folder in _cgroup_folders("memory", root, own):
-        count = _oom_kill(folder / "memory.events")
-        count = _oom_kill(folder / "memory.oom_control") if count is None else count
-        if count is not None:
-            return OomKills(count, own=True)
-    return OomKills(_oom_kill(host) or 0, own=False)
-
-
-def _oom_kill(counters: Path) -> int | None:
-    return next((int(row.split()[1]) for row in _read_text(counters).splitlines() if row.startswith("oom_kill ")), None)
-
-
-def usable_cores() -> int:
-    """Count the cores available to this process, given its affinity and CPU quota."""
-    cores, quota = len(os.sched_getaffinity(0)), cpu_quota()
-    return cores if quota is None else max(1, min(cores, int(quota)))
-
-
-def physical_cores() -> int:
-    """Count the usable cores, excluding hyper-threads if the system reports them."""
-    usable = usable_cores()
-    physical = psutil.cpu_count(logical=False) or usable
-    return max(1, min(usable, physical))
-
-
-def threads_per_worker(local_world_size: int, *, wanted: int | None = None) -> int:
-    """Return `wanted` if it is positive, otherwise one worker's share of this host's cores."""
-    if wanted:
-        return wanted
-    return _own_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
-
-
-def _own_cores(env: Mapping[str, str]) -> int | None:
-    """Count the cores that srun reserved for this task. Return None if they are shared or srun is not used."""
-    if find_place(env).launcher != "srun":
-        return None
-    asked = env.get("SLURM_CPUS_PER_TASK", "")
-    if asked.isdecimal() and int(asked) > 0:
-        return min(physical_cores(), int(asked))
-    return physical_cores() if "mask_cpu" in env.get("SLURM_CPU_BIND", "") else None
-
-
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 VERSIONED = ("trainingkit", "torch", "transformers", "numpy")
+CPU_STAGING_BYTES = 64 << 20
+"""The default limit on a CPU, where staging competes with training for memory. It is small next to the imports."""
+AVAILABLE_FRACTION = 0.5
+"""The part of a host's available memory that its ranks together may use by default."""
 
 
 def describe_machine() -> dict[str, Any]:
@@ -147,14 +47,6 @@ def describe_machine() -> dict[str, Any]:
 def describe_versions(packages: Iterable[str] = VERSIONED) -> dict[str, str]:
     """Return the versions of Python and of packages, by default those that affect numerical results."""
     return {"python": platform.python_version(), **{name: _version(name) for name in packages}}
-
-
-@functools.cache
-def _version(package: str) -> str:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return "not installed"
 
 
 def host_key() -> str:
@@ -181,15 +73,47 @@ def has_fast_bf16() -> bool:
     return bool(flags & {"avx512_bf16", "amx_bf16", "bf16"})
 
 
-def _cpuinfo() -> list[str]:
-    path = Path("/proc/cpuinfo")
-    return path.read_text(encoding="utf-8", errors="replace").splitlines() if path.exists() else []
+def cpu_quota(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> float | None:
+    """Return this process's CPU quota in cores, or None if it is unlimited."""
+    quotas = []
+    for folder in _cgroup_folders("cpu", root, own):
+        quota, _, period = _read_text(folder / "cpu.max").partition(" ")
+        quota = quota or _read_text(folder / "cpu.cfs_quota_us")
+        period = period or _read_text(folder / "cpu.cfs_period_us")
+        if quota.isdecimal() and period.isdecimal() and int(period) > 0:
+            quotas.append(int(quota) / int(period))
+    return min(quotas, default=None)
 
 
-CPU_STAGING_BYTES = 64 << 20
-"""The default limit on a CPU, where staging competes with training for memory. It is small next to the imports."""
-AVAILABLE_FRACTION = 0.5
-"""The part of a host's available memory that its ranks together may use by default."""
+def usable_cores() -> int:
+    """Count the cores available to this process, given its affinity and CPU quota."""
+    cores, quota = len(os.sched_getaffinity(0)), cpu_quota()
+    return cores if quota is None else max(1, min(cores, int(quota)))
+
+
+def physical_cores() -> int:
+    """Count the usable cores, excluding hyper-threads if the system reports them."""
+    usable = usable_cores()
+    physical = psutil.cpu_count(logical=False) or usable
+    return max(1, min(usable, physical))
+
+
+def threads_per_worker(local_world_size: int, *, wanted: int | None = None) -> int:
+    """Return `wanted` if it is positive, otherwise one worker's share of this host's cores."""
+    if wanted:
+        return wanted
+    return _own_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
+
+
+def available_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
+    """Return the bytes available to this process, given the host's free memory and all cgroup limits."""
+    free = [psutil.virtual_memory().available]
+    for folder in _cgroup_folders("memory", root, own):
+        limit = _read_text(folder / "memory.max") or _read_text(folder / "memory.limit_in_bytes")
+        used = _read_text(folder / "memory.current") or _read_text(folder / "memory.usage_in_bytes")
+        if limit.isdecimal() and used.isdecimal():
+            free.append(max(0, int(limit) - int(used) + _page_cache_bytes(folder)))
+    return min(free)
 
 
 def staging_limit(
@@ -200,7 +124,7 @@ def staging_limit(
     local_ranks: int = 1,
     available_bytes: int | None = None,
 ) -> int:
-    """Return the most bytes that one rank stages. It never stages more than it writes.
+    """Return the most host memory in which one rank stages a snapshot. It never stages more than it writes.
 
     Args:
         setting: The value of `snapshot.staging`.
@@ -213,3 +137,76 @@ def staging_limit(
     available = available_memory() if available_bytes is None else max(0, available_bytes)
     share = int(AVAILABLE_FRACTION * available / local_ranks)
     return share if on_gpu else min(share, 0 if budgeted else CPU_STAGING_BYTES)
+
+
+@dataclass(frozen=True)
+class OomKills:
+    """The number of processes ended by the kernel's OOM killer.
+
+    Args:
+        own: True if the count covers only this process's cgroup, and False if it covers the whole host.
+    """
+
+    count: int
+    own: bool
+
+
+def memory_kills(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS, host: Path = Path("/proc/vmstat")) -> OomKills:
+    """Count the OOM kills in this process's cgroup, or on the host if there is no count per cgroup."""
+    for folder in _cgroup_folders("memory", root, own):
+        count = _oom_kill(folder / "memory.events")
+        count = _oom_kill(folder / "memory.oom_control") if count is None else count
+        if count is not None:
+            return OomKills(count, own=True)
+    return OomKills(_oom_kill(host) or 0, own=False)
+
+
+@functools.cache
+def _version(package: str) -> str:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return "not installed"
+
+
+def _cpuinfo() -> list[str]:
+    path = Path("/proc/cpuinfo")
+    return path.read_text(encoding="utf-8", errors="replace").splitlines() if path.exists() else []
+
+
+def _own_cores(env: Mapping[str, str]) -> int | None:
+    """Count the cores that srun reserved for this task. Return None if they are shared or srun is not used."""
+    if find_place(env).launcher != "srun":
+        return None
+    asked = env.get("SLURM_CPUS_PER_TASK", "")
+    if asked.isdecimal() and int(asked) > 0:
+        return min(physical_cores(), int(asked))
+    return physical_cores() if "mask_cpu" in env.get("SLURM_CPU_BIND", "") else None
+
+
+def _page_cache_bytes(folder: Path) -> int:
+    """Return the size of the reclaimable page cache in bytes."""
+    rows = dict(line.split(" ", 1) for line in _read_text(folder / "memory.stat").splitlines() if " " in line)
+    return int(rows.get("total_inactive_file", rows.get("inactive_file", "0")))
+
+
+def _oom_kill(counters: Path) -> int | None:
+    return next((int(row.split()[1]) for row in _read_text(counters).splitlines() if row.startswith("oom_kill ")), None)
+
+
+def _cgroup_folders(controller: str, root: Path, own: Path) -> Iterator[Path]:
+    """List this process's cgroup folders, from its own up to the root. In a container the two may coincide."""
+    for line in _read_text(own).splitlines():
+        _, names, path = line.split(":", 2)
+        if names and controller not in names.split(","):
+            continue
+        top = root / controller if names else root
+        group = top / path.strip("/")
+        yield from (folder for folder in (group, *group.parents) if folder == top or top in folder.parents)
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="ascii").strip()
+    except OSError:
+        return ""

@@ -16,6 +16,11 @@ from dataclasses import dataclass
 
 from trainingkit.core.errors import ClusterError
 
+HOST_SLOT = "TRAININGKIT_HOST_SLOT"
+"""The environment variable that passes a `HostSlot` to the workers, as JSON."""
+OWN_LAUNCH = "TRAININGKIT_LAUNCH"
+"""The environment variable by which workers recognize TrainingKit's own launcher."""
+
 MPI_LAUNCHERS = (
     # rank, world size, local rank, local world size
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
@@ -30,116 +35,8 @@ MPI_JOB_NAMES = ("PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid", "OMPI_MCA_orte_ess
 MPI_DEFAULT_PORT = 29500
 
 
-def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
-    """Return torchrun's variables, or None unless an MPI launcher has started several ranks.
-
-    Raises:
-        ClusterError: If MASTER_ADDR is needed but unset, or the world size is unknown.
-    """
-    if "SLURM_STEP_ID" not in env:
-        _refuse_sizeless(env)
-    for rank, ranks, local_rank, local_ranks in MPI_LAUNCHERS:
-        ours = rank in env and ranks in env and (local_rank in env or "SLURM_STEP_ID" not in env)
-        if not ours or env[ranks].strip() == "1":
-            continue
-        job = next((env[name] for name in MPI_JOB_NAMES if env.get(name)), "")
-        found = {"RANK": env[rank], "WORLD_SIZE": env[ranks], "MASTER_PORT": _mpi_port(env, job), "JOB": f"mpi {job}"}
-        if local_rank in env and local_ranks in env:
-            found |= {"LOCAL_RANK": env[local_rank], "LOCAL_WORLD_SIZE": env[local_ranks]}
-        found["MASTER_ADDR"] = env.get("MASTER_ADDR") or _loopback_if_one_host(found)
-        return found
-    return None
-
-
-def _mpi_port(env: Mapping[str, str], job: str) -> str:
-    """Return MASTER_PORT, or a port derived from the job's name so that jobs on one host do not collide."""
-    return env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000 if job else MPI_DEFAULT_PORT)
-
-
-def _loopback_if_one_host(found: Mapping[str, str]) -> str:
-    if found.get("LOCAL_WORLD_SIZE") == found["WORLD_SIZE"]:
-        return "127.0.0.1"
-    raise ClusterError(
-        "MASTER_ADDR is required when MPI starts ranks on several hosts.",
-        field="MASTER_ADDR",
-        found="nothing",
-        expected="the host of rank 0",
-        next_step="Export it: mpirun -x MASTER_ADDR=HOST -x MASTER_PORT=29500 ... (mpiexec: -genv NAME VALUE).",
-    )
-
-
-def _refuse_sizeless(env: Mapping[str, str]) -> None:
-    name = next((name for name in MPI_RANKS_WITHOUT_SIZE if name in env), None)
-    if name is None or any(ranks in env for _, ranks, _, _ in MPI_LAUNCHERS):
-        return
-    raise ClusterError(
-        "This launcher does not export the world size.",
-        field="WORLD_SIZE",
-        found=f"{name}={env[name]}",
-        expected="RANK, WORLD_SIZE and MASTER_ADDR",
-        next_step=f"Set RANK from {name}, WORLD_SIZE and MASTER_ADDR; or start with torchrun or srun.",
-    )
-
-
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
 """Step IDs from this value up denote the batch script or an salloc shell, not an srun step."""
-
-
-def _slurm_variables(env: Mapping[str, str]) -> dict[str, str] | None:
-    """Return torchrun's variables, or None for a single task, a batch script or an salloc shell.
-
-    SLURM_STEP_NUM_TASKS is preferred because SLURM_NTASKS describes the whole allocation in an salloc shell.
-    """
-    step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS") or env.get("SLURM_NTASKS", "1")
-    if "SLURM_PROCID" not in env or not step or tasks.strip() == "1":
-        return None
-    if step.isdecimal() and int(step) >= FIRST_SPECIAL_STEP:
-        return None
-    job = f"slurm {env.get('SLURM_JOB_ID', '')}.{step}"
-    found = {
-        "RANK": env["SLURM_PROCID"],
-        "WORLD_SIZE": tasks,
-        "MASTER_PORT": env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000),
-        "MASTER_ADDR": env.get("MASTER_ADDR")
-        or first_host(env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST", "")),
-        "JOB": job,
-    }
-    per_node = tasks_per_node(env.get("SLURM_STEP_TASKS_PER_NODE") or env.get("SLURM_TASKS_PER_NODE", ""))
-    node = env.get("SLURM_NODEID", "0")
-    if "SLURM_LOCALID" in env and node.isdecimal() and int(node) < len(per_node):
-        found |= {"LOCAL_RANK": env["SLURM_LOCALID"], "LOCAL_WORLD_SIZE": str(per_node[int(node)])}
-    return found
-
-
-def tasks_per_node(text: str) -> list[int]:
-    """Expand SLURM's task counts, such as '2(x3),1' to [2, 2, 2, 1]. Invalid text gives an empty list."""
-    counts: list[int] = []
-    for part in filter(None, text.split(",")):
-        match = re.fullmatch(r"(\d+)(?:\(x(\d+)\))?", part.strip())
-        if match is None:
-            return []
-        counts += int(match[2] or 1) * [int(match[1])]
-    return counts
-
-
-def first_host(node_list: str) -> str:
-    """Return the first host of a SLURM node list, such as 'gpu07' for 'gpu[07-09,12],x'."""
-    match = re.match(r"([^,\[]+)(?:\[([0-9]+)[^\]]*\]([^,]*))?", node_list)
-    if not match:
-        raise ClusterError(
-            "The SLURM node list cannot be read.",
-            field="SLURM_STEP_NODELIST",
-            found=repr(node_list),
-            expected="for example node[01-04]",
-            next_step="Set MASTER_ADDR to the host of rank 0.",
-        )
-    return match[1] + (match[2] or "") + (match[3] or "")
-
-
-HOST_SLOT = "TRAININGKIT_HOST_SLOT"
-"""The environment variable that passes a `HostSlot` to the workers, as JSON."""
-OWN_LAUNCH = "TRAININGKIT_LAUNCH"
-"""The environment variable by which workers recognize TrainingKit's own launcher."""
 
 
 @dataclass(frozen=True)
@@ -149,7 +46,7 @@ class Place:
     Args:
         launcher: "none", "trainingkit", "torchrun", "srun", "mpirun", or "script" if the script created the group.
         attempt: How often the launcher has restarted this host's workers. Hosts may disagree on this, so
-            `cluster.rendezvous_round` identifies rounds instead.
+            `cluster.rendezvous` identifies rounds instead.
         max_restarts: The launcher's limit on restarts.
         agent_store: Whether the launcher serves the store, which then outlives the workers.
         hosts_known: Whether the launcher set the local rank and size. Otherwise the rendezvous determines them.
@@ -216,8 +113,8 @@ def find_place(env: Mapping[str, str] | None = None) -> Place:
     if "RANK" in env and "WORLD_SIZE" in env:
         return _from_torchrun(env, "trainingkit" if env.get(OWN_LAUNCH) else "torchrun")
     for launcher, read in (("mpirun", _mpi_variables), ("srun", _slurm_variables)):
-        if (found := read(env)) is not None:
-            return _from_torchrun(found, launcher)
+        if (variables := read(env)) is not None:
+            return _from_torchrun(variables, launcher)
     return ALONE
 
 
@@ -278,3 +175,111 @@ def _number(env: Mapping[str, str], name: str, default: int | None = None) -> in
             expected="a whole number",
             next_step="Start with torchrun or srun, or unset RANK and WORLD_SIZE for a single process.",
         ) from None
+
+
+def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
+    """Return torchrun's variables, or None unless an MPI launcher has started several ranks.
+
+    Raises:
+        ClusterError: If MASTER_ADDR is needed but unset, or the world size is unknown.
+    """
+    if "SLURM_STEP_ID" not in env:
+        _refuse_sizeless(env)
+    for rank, ranks, local_rank, local_ranks in MPI_LAUNCHERS:
+        ours = rank in env and ranks in env and (local_rank in env or "SLURM_STEP_ID" not in env)
+        if not ours or env[ranks].strip() == "1":
+            continue
+        job = next((env[name] for name in MPI_JOB_NAMES if env.get(name)), "")
+        variables = {
+            "RANK": env[rank],
+            "WORLD_SIZE": env[ranks],
+            "MASTER_PORT": _mpi_port(env, job),
+            "JOB": f"mpi {job}",
+        }
+        if local_rank in env and local_ranks in env:
+            variables |= {"LOCAL_RANK": env[local_rank], "LOCAL_WORLD_SIZE": env[local_ranks]}
+        variables["MASTER_ADDR"] = env.get("MASTER_ADDR") or _loopback_if_one_host(variables)
+        return variables
+    return None
+
+
+def _mpi_port(env: Mapping[str, str], job: str) -> str:
+    """Return MASTER_PORT, or a port derived from the job's name so that jobs on one host do not collide."""
+    return env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000 if job else MPI_DEFAULT_PORT)
+
+
+def _loopback_if_one_host(variables: Mapping[str, str]) -> str:
+    if variables.get("LOCAL_WORLD_SIZE") == variables["WORLD_SIZE"]:
+        return "127.0.0.1"
+    raise ClusterError(
+        "MASTER_ADDR is required when MPI starts ranks on several hosts.",
+        field="MASTER_ADDR",
+        found="nothing",
+        expected="the host of rank 0",
+        next_step="Export it: mpirun -x MASTER_ADDR=HOST -x MASTER_PORT=29500 ... (mpiexec: -genv NAME VALUE).",
+    )
+
+
+def _refuse_sizeless(env: Mapping[str, str]) -> None:
+    name = next((name for name in MPI_RANKS_WITHOUT_SIZE if name in env), None)
+    if name is None or any(ranks in env for _, ranks, _, _ in MPI_LAUNCHERS):
+        return
+    raise ClusterError(
+        "This launcher does not export the world size.",
+        field="WORLD_SIZE",
+        found=f"{name}={env[name]}",
+        expected="RANK, WORLD_SIZE and MASTER_ADDR",
+        next_step=f"Set RANK from {name}, WORLD_SIZE and MASTER_ADDR; or start with torchrun or srun.",
+    )
+
+
+def _slurm_variables(env: Mapping[str, str]) -> dict[str, str] | None:
+    """Return torchrun's variables, or None for a single task, a batch script or an salloc shell.
+
+    Each SLURM step is a separate job. SLURM_STEP_NUM_TASKS is preferred, because SLURM_NTASKS describes the whole
+    allocation in an salloc shell.
+    """
+    step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS") or env.get("SLURM_NTASKS", "1")
+    if "SLURM_PROCID" not in env or not step or tasks.strip() == "1":
+        return None
+    if step.isdecimal() and int(step) >= FIRST_SPECIAL_STEP:
+        return None
+    job = f"slurm {env.get('SLURM_JOB_ID', '')}.{step}"
+    variables = {
+        "RANK": env["SLURM_PROCID"],
+        "WORLD_SIZE": tasks,
+        "MASTER_PORT": env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000),
+        "MASTER_ADDR": env.get("MASTER_ADDR")
+        or first_host(env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST", "")),
+        "JOB": job,
+    }
+    per_node = tasks_per_node(env.get("SLURM_STEP_TASKS_PER_NODE") or env.get("SLURM_TASKS_PER_NODE", ""))
+    node = env.get("SLURM_NODEID", "0")
+    if "SLURM_LOCALID" in env and node.isdecimal() and int(node) < len(per_node):
+        variables |= {"LOCAL_RANK": env["SLURM_LOCALID"], "LOCAL_WORLD_SIZE": str(per_node[int(node)])}
+    return variables
+
+
+def tasks_per_node(text: str) -> list[int]:
+    """Expand SLURM's task counts, such as '2(x3),1' to [2, 2, 2, 1]. Invalid text gives an empty list."""
+    counts: list[int] = []
+    for part in filter(None, text.split(",")):
+        match = re.fullmatch(r"(\d+)(?:\(x(\d+)\))?", part.strip())
+        if match is None:
+            return []
+        counts += int(match[2] or 1) * [int(match[1])]
+    return counts
+
+
+def first_host(node_list: str) -> str:
+    """Return the first host of a SLURM node list, such as 'gpu07' for 'gpu[07-09,12],x'."""
+    match = re.match(r"([^,\[]+)(?:\[([0-9]+)[^\]]*\]([^,]*))?", node_list)
+    if not match:
+        raise ClusterError(
+            "The SLURM node list cannot be read.",
+            field="SLURM_STEP_NODELIST",
+            found=repr(node_list),
+            expected="for example node[01-04]",
+            next_step="Set MASTER_ADDR to the host of rank 0.",
+        )
+    return match[1] + (match[2] or "") + (match[3] or "")

@@ -21,7 +21,6 @@ import datetime
 import ipaddress
 import json
 import os
-import socket
 import threading
 import time
 import uuid
@@ -34,83 +33,10 @@ import torch.distributed as dist
 from trainingkit.cluster import groups
 from trainingkit.cluster.interface import GLOO_VARIABLE
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.network import Address, connect, connect_store, serve_store
 from trainingkit.cluster.rank import Place
-from trainingkit.cluster.store import serve_store
-from trainingkit.compat.distributed import PrefixStore, Store, TCPStore, default_store
+from trainingkit.compat.distributed import PrefixStore, Store, default_store
 from trainingkit.core.errors import ClusterError
-
-POLL_S = (0.02, 0.5)
-"""The initial and maximum interval between polls of the store."""
-
-Missing = Callable[[list[int]], Exception]
-
-
-def join_round(store: Store, rank: int, world_size: int, *, deadline_s: float, missing: Missing) -> str:
-    """Wait for all ranks, and return a name that is unique to this round.
-
-    Args:
-        deadline_s: How long to wait.
-        missing: Builds the exception to raise from the list of missing ranks.
-    """
-    token = uuid.uuid4().hex
-    store.set(f"here/{rank}", token)
-    looks = _poll_until_deadline(deadline_s)
-    name = _lead(store, token, world_size, looks) if rank == 0 else _follow(store, token, rank, looks)
-    if name is None:
-        raise missing(_find_absent_ranks(store, world_size))
-    return name
-
-
-def _lead(store: Store, token: str, world_size: int, looks: Iterator[None]) -> str | None:
-    keys = [f"here/{rank}" for rank in range(world_size)]
-    called: list[str] = []
-    name = ""
-    for _ in looks:
-        if not store.check(keys):
-            continue
-        tokens = [value.decode() for value in store.multi_get(keys)]
-        if tokens != called:
-            called, name = tokens, uuid.uuid4().hex
-            store.set("roll", json.dumps({"name": name, "tokens": tokens}))
-            store.set(f"{name}/answer/0", token)
-        if store.check([f"{name}/answer/{rank}" for rank in range(world_size)]):
-            store.set(f"{name}/complete", "1")
-            return name
-    return None
-
-
-def _follow(store: Store, token: str, rank: int, looks: Iterator[None]) -> str | None:
-    for _ in looks:
-        if not store.check(["roll"]):
-            continue
-        roll = json.loads(store.get("roll"))
-        if rank >= len(roll["tokens"]) or roll["tokens"][rank] != token:
-            continue
-        store.set(f"{roll['name']}/answer/{rank}", token)
-        if store.check([f"{roll['name']}/complete"]):
-            return roll["name"]
-    return None
-
-
-def _poll_until_deadline(deadline_s: float) -> Iterator[None]:
-    end = time.monotonic() + deadline_s
-    pause, longest = POLL_S
-    yield
-    while time.monotonic() < end:
-        time.sleep(pause)
-        pause = min(longest, 1.5 * pause)
-        yield
-
-
-def _find_absent_ranks(store: Store, world_size: int) -> list[int]:
-    """Return the ranks that wrote no token or, if all did, those that did not answer the latest roll call."""
-    ranks = range(world_size)
-    silent = [rank for rank in ranks if not store.check([f"here/{rank}"])]
-    if silent or not store.check(["roll"]):
-        return silent or list(ranks)
-    name = json.loads(store.get("roll"))["name"]
-    return [rank for rank in ranks if not store.check([f"{name}/answer/{rank}"])] or list(ranks)
-
 
 MET = "met"
 """The store key that is set after the job's first rendezvous."""
@@ -121,6 +47,9 @@ _OPEN: list[JoinedRanks] = []
 _HOST_NAMES: list[str] = []
 _MET = threading.Event()
 """Set once this process has completed a rendezvous."""
+POLL_S = (0.02, 0.5)
+"""The initial and maximum interval between polls of the store."""
+ASK_S = 3.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -176,8 +105,8 @@ class Rendezvous:
     def collect(self, key: str, value: str) -> list[str]:
         """Return every rank's `value` in rank order. All ranks must call this."""
         self.store.set(f"{key}/{self.place.rank}", value)
-        found = self.store.multi_get([f"{key}/{rank}" for rank in range(self.place.world_size)])
-        return [each.decode() for each in found]
+        values = self.store.multi_get([f"{key}/{rank}" for rank in range(self.place.world_size)])
+        return [each.decode() for each in values]
 
     def open(self, *, timeout_s: float, backend: str = "gloo") -> JoinedRanks:
         """Create the process group, with `timeout_s` per collective. All ranks must call this."""
@@ -204,27 +133,27 @@ def join(place: Place, *, join_s: float, timeout_s: float) -> JoinedRanks | None
     Raises:
         ClusterError: If the port is in use, rank 0's host is unreachable, or ranks are missing.
     """
-    found_ranks = find_ranks(place, join_s=join_s)
-    return found_ranks.open(timeout_s=timeout_s) if found_ranks else None
+    rendezvous = find_ranks(place, join_s=join_s)
+    return rendezvous.open(timeout_s=timeout_s) if rendezvous else None
 
 
 def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
-    """Wait for all ranks, or return None without a launcher. Raises the same errors as `join`."""
+    """Wait for all ranks, or return None without a launcher. It fails like `join`."""
     place = _as_initialized(place)
     if place.alone:
         return None
-    at_the_scripts = dist.is_initialized() and not place.agent_store
-    job_store = PrefixStore("trainingkit", default_store() if at_the_scripts else _store(place, join_s))
-    if not (at_the_scripts or place.agent_store):
+    uses_script_store = dist.is_initialized() and not place.agent_store
+    job_store = PrefixStore("trainingkit", default_store() if uses_script_store else _store(place, join_s))
+    if not (uses_script_store or place.agent_store):
         _forget_scripts_groups(place)
         _check_job(job_store, place, join_s)
     missing = partial(_missing_ranks_error, place=place, join_s=join_s)
     name = join_round(job_store, place.rank, place.world_size, deadline_s=join_s, missing=missing)
     job_store.set(MET, "1")
-    found_ranks = Rendezvous(place, PrefixStore(name, job_store), job_store)
-    hosts = found_ranks.collect("host", host_key())
+    rendezvous = Rendezvous(place, PrefixStore(name, job_store), job_store)
+    hosts = rendezvous.collect("host", host_key())
     _HOST_NAMES[:] = [host.partition(" ")[0] for host in hosts]
-    return found_ranks if place.hosts_known else dataclasses.replace(found_ranks, place=_with_local_rank(place, hosts))
+    return rendezvous if place.hosts_known else dataclasses.replace(rendezvous, place=_with_local_rank(place, hosts))
 
 
 def host_names() -> tuple[str, ...]:
@@ -245,6 +174,25 @@ def joined_before(place: Place, *, join_s: float) -> bool:
 def has_joined() -> bool:
     """Return whether this process has joined a process group, so that its peers would notice its exit."""
     return _MET.is_set()
+
+
+def is_first_on_host(place: Place, what: str) -> bool | None:
+    """Return whether this rank is its host's first to claim `what` in this attempt, or None without a store.
+
+    This elects one rank per host to print an error that several have raised. Under torchrun the agent serves the store,
+    so it outlives the ranks. Otherwise it is available from the rendezvous until rank 0 exits.
+    """
+    if not (place.agent_store or dist.is_initialized()):
+        return None
+    address = Address(place.master_addr, place.master_port)
+    try:
+        if not place.agent_store and place.rank != 0:
+            # Rank 0 may have died. TCPStore would retry its closed port and print native stack traces.
+            connect(address, timeout_s=ASK_S).close()
+        store = PrefixStore(f"trainingkit/{place.attempt}", connect_store(address, timeout_s=ASK_S))
+        return store.add(f"first/{host_key()}/{what}", 1) == 1
+    except (RuntimeError, OSError):
+        return None
 
 
 def leave() -> None:
@@ -277,14 +225,14 @@ def _check_job(store: Store, place: Place, join_s: float) -> None:
         store.set("job", own)
     try:
         store.wait(["job"], datetime.timedelta(seconds=join_s))
-        found = store.get("job").decode()
+        owner = store.get("job").decode()
     except RuntimeError:
-        found = "something else"
-    if found != own:
+        owner = "something else"
+    if owner != own:
         raise ClusterError(
             "Another job is using the rendezvous port.",
             field="MASTER_PORT",
-            found=f"{found}, at {place.master_addr}:{place.master_port}",
+            found=f"{owner}, at {place.master_addr}:{place.master_port}",
             expected=own,
             next_step="Give each job a MASTER_PORT of its own; under srun leave it unset: each step has one.",
         )
@@ -321,15 +269,7 @@ def _store(place: Place, join_s: float) -> Store:
         _serve_on_master_addr(place)
     where = f"{place.master_addr}:{place.master_port}"
     try:
-        store = TCPStore(
-            place.master_addr,
-            place.master_port,
-            place.world_size,
-            is_master=serve,
-            timeout=datetime.timedelta(seconds=join_s),
-            wait_for_workers=False,
-            multi_tenant=True,
-        )
+        store = connect_store(Address(place.master_addr, place.master_port), timeout_s=join_s, serve=serve)
     except (RuntimeError, ValueError) as error:
         text = str(error)
         if "EADDRINUSE" in text or "in use" in text:
@@ -363,24 +303,70 @@ def _missing_ranks_error(ranks: list[int], place: Place, join_s: float) -> Clust
     )
 
 
-ASK_S = 3.0
+def join_round(
+    store: Store, rank: int, world_size: int, *, deadline_s: float, missing: Callable[[list[int]], Exception]
+) -> str:
+    """Wait for all ranks, and return a name that is unique to this round.
+
+    Args:
+        deadline_s: How long to wait.
+        missing: Builds the exception to raise from the list of missing ranks.
+    """
+    token = uuid.uuid4().hex
+    store.set(f"here/{rank}", token)
+    polls = _poll_until_deadline(deadline_s)
+    name = _lead(store, token, world_size, polls) if rank == 0 else _follow(store, token, rank, polls)
+    if name is None:
+        raise missing(_find_absent_ranks(store, world_size))
+    return name
 
 
-def is_first_on_host(place: Place, what: str) -> bool | None:
-    """Return whether this rank is its host's first to claim `what` in this attempt, or None without a store."""
-    if not (place.agent_store or dist.is_initialized()):
-        return None
-    try:
-        if not place.agent_store and place.rank != 0:
-            # Rank 0 may have died. TCPStore would retry its closed port and print native stack traces.
-            socket.create_connection((place.master_addr, place.master_port), timeout=ASK_S).close()
-        store = TCPStore(
-            place.master_addr,
-            place.master_port,
-            is_master=False,
-            timeout=datetime.timedelta(seconds=ASK_S),
-            wait_for_workers=False,
-        )
-        return PrefixStore(f"trainingkit/{place.attempt}", store).add(f"first/{host_key()}/{what}", 1) == 1
-    except (RuntimeError, OSError):
-        return None
+def _lead(store: Store, token: str, world_size: int, polls: Iterator[None]) -> str | None:
+    keys = [f"here/{rank}" for rank in range(world_size)]
+    called: list[str] = []
+    name = ""
+    for _ in polls:
+        if not store.check(keys):
+            continue
+        tokens = [value.decode() for value in store.multi_get(keys)]
+        if tokens != called:
+            called, name = tokens, uuid.uuid4().hex
+            store.set("roll", json.dumps({"name": name, "tokens": tokens}))
+            store.set(f"{name}/answer/0", token)
+        if store.check([f"{name}/answer/{rank}" for rank in range(world_size)]):
+            store.set(f"{name}/complete", "1")
+            return name
+    return None
+
+
+def _follow(store: Store, token: str, rank: int, polls: Iterator[None]) -> str | None:
+    for _ in polls:
+        if not store.check(["roll"]):
+            continue
+        roll = json.loads(store.get("roll"))
+        if rank >= len(roll["tokens"]) or roll["tokens"][rank] != token:
+            continue
+        store.set(f"{roll['name']}/answer/{rank}", token)
+        if store.check([f"{roll['name']}/complete"]):
+            return roll["name"]
+    return None
+
+
+def _poll_until_deadline(deadline_s: float) -> Iterator[None]:
+    end = time.monotonic() + deadline_s
+    pause, longest = POLL_S
+    yield
+    while time.monotonic() < end:
+        time.sleep(pause)
+        pause = min(longest, 1.5 * pause)
+        yield
+
+
+def _find_absent_ranks(store: Store, world_size: int) -> list[int]:
+    """Return the ranks that wrote no token or, if all did, those that did not answer the latest roll call."""
+    ranks = range(world_size)
+    silent = [rank for rank in ranks if not store.check([f"here/{rank}"])]
+    if silent or not store.check(["roll"]):
+        return silent or list(ranks)
+    name = json.loads(store.get("roll"))["name"]
+    return [rank for rank in ranks if not store.check([f"{name}/answer/{rank}"])] or list(ranks)

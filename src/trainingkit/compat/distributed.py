@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch._C._distributed_c10d import GradBucket, PrefixStore, Store, TCPStore
+from torch._C._distributed_c10d import GradBucket, PrefixStore, ProcessGroupGloo, Store, TCPStore
 from torch._C._distributed_c10d import _broadcast_coalesced as broadcast_coalesced
 from torch._C._distributed_c10d import _register_comm_hook as register_comm_hook
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
@@ -35,7 +35,7 @@ __all__ = [
     "current_backward",
     "default_device_is_set",
     "default_store",
-    "detached_gloo_group",
+    "ProcessGroupGloo",
     "forget_meshes",
     "launch_config",
     "master_address",
@@ -132,17 +132,22 @@ def root_mesh(mesh: DeviceMesh) -> DeviceMesh:
 
 
 def set_group_timeout(group: ProcessGroup, timeout_s: float) -> None:
-    """Set the timeout of a group that PyTorch created, for example in `init_device_mesh`."""
+    """Set the timeout of an existing group's collectives.
+
+    The function for this is private up to PyTorch 2.13. Later versions have a public one, and warn about the old name.
+    """
     from torch.distributed import distributed_c10d
 
-    distributed_c10d._set_pg_timeout(datetime.timedelta(seconds=timeout_s), group)
+    set_timeout = getattr(distributed_c10d, "set_timeout", None) or distributed_c10d._set_pg_timeout
+    set_timeout(datetime.timedelta(seconds=timeout_s), group)
 
 
-def detached_gloo_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:
-    """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
-    from torch._C._distributed_c10d import ProcessGroupGloo
+def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
+    """Set the timeout of a bare Gloo backend, and return it for use as a group.
 
-    group: Any = ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s))
+    The public constructors only create groups whose members all belong to the default group.
+    """
+    group: Any = backend
     group._set_default_timeout(datetime.timedelta(seconds=timeout_s))
     return group
 

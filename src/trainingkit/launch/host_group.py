@@ -207,7 +207,7 @@ def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
 def connect_all(group: HostGroup, endpoints: Sequence[Endpoint]) -> list[Connection]:
     """Connect to all other hosts at once, and return the results of all hosts."""
 
-    def connect(target: int) -> Connection:
+    def try_host(target: int) -> Connection:
         endpoint = endpoints[target]
         if endpoint.address is None:
             return Connection(group.index, target, error="not listening")
@@ -218,7 +218,7 @@ def connect_all(group: HostGroup, endpoints: Sequence[Endpoint]) -> list[Connect
 
     targets = [index for index in range(len(endpoints)) if index != group.index]
     with ThreadPoolExecutor(len(targets)) as pool:
-        own = [asdict(connection) for connection in pool.map(connect, targets)]
+        own = [asdict(connection) for connection in pool.map(try_host, targets)]
     return [each for row in parse_body(list[list[Connection]], group.gather_from_all(own)) for each in row]
 
 
@@ -253,7 +253,8 @@ def _explain(host: str, endpoint: Endpoint, failure: str, translated: str) -> Fi
     if endpoint.forced_interface:
         return Finding(
             "interface",
-            f"{failure} That address belongs to the interface {endpoint.forced_interface}, which {GLOO_VARIABLE} selects.",
+            f"{failure} That address belongs to the interface {endpoint.forced_interface}, "
+            f"which {GLOO_VARIABLE} selects.",
             f"Unset {GLOO_VARIABLE} on {host}, or set it to an interface that the other hosts can reach.",
         )
     if translated:

@@ -27,7 +27,7 @@ from typing import Any
 
 from trainingkit.cluster.channel import CLOSED, MAX_LINE_BYTES, Channel, Message, encode, parse_body, printable
 from trainingkit.cluster.interface import host_addresses
-from trainingkit.cluster.network import Address
+from trainingkit.cluster.network import Address, bound_address, connect, listen
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.units import format_seconds
 from trainingkit.core.version import __version__
@@ -41,6 +41,9 @@ DOCTOR = "doctor"
 """The command that diagnoses hosts, and its offer in place of a recipe."""
 
 Notify = Callable[[str], None]
+
+ACCEPT_POLL_S = 0.2
+ANSWER_S = 10.0
 
 
 class Lobby:
@@ -56,7 +59,7 @@ class Lobby:
     def __init__(self, address: Address, notify: Notify) -> None:
         self._listener = _listen(address)
         self._listener.setblocking(False)
-        self.address = Address(*self._listener.getsockname()[:2])
+        self.address = bound_address(self._listener)
         self._notify = notify
         self._inbox: queue.Queue[Message] = queue.Queue()
         self._channels: set[Channel] = set()
@@ -228,61 +231,6 @@ class LobbyClient:
         )
 
 
-def _listen(address: Address) -> socket.socket:
-    own = host_addresses() or ["127.0.0.1"]
-    address = address._replace(host=address.host or own[0])
-    try:
-        ip = ipaddress.ip_address(address.host)
-        if not ip.is_unspecified:
-            return socket.create_server(address, family=socket.AF_INET6 if ip.version == 6 else socket.AF_INET)
-        reason = "a wildcard address, to which other hosts cannot connect"
-    except (OSError, ValueError) as error:
-        reason = str(error)
-    raise ConfigError(
-        f"Cannot listen on {address}.",
-        field="--listen",
-        found=reason,
-        expected=f"a free port on an IP address of this host: {', '.join(own)}",
-        next_step=f"Choose another address or port; --listen {Address(own[0], 0)} selects a free port.",
-    )
-
-
-def _connect(address: Address, notify: Notify, command: str, deadline: float) -> socket.socket:
-    remind_at = 0.0
-    while True:
-        try:
-            return socket.create_connection(address, timeout=CONNECT_S)
-        except (socket.gaierror, UnicodeError) as error:
-            raise ConfigError(
-                "The first host's name cannot be resolved.",
-                field="ADDRESS",
-                found=address.host,
-                next_step=f"Use the IP address that `trainingkit {command} --hosts N` printed.",
-            ) from error
-        except OSError as error:
-            target = f"{address} ({error.strerror or error})"
-            advice = f"Start `trainingkit {command} --hosts N` there, or check the address and the firewall."
-            if time.monotonic() >= deadline:
-                raise ClusterError(f"Cannot connect to {target}.", next_step=advice) from error
-            if time.monotonic() >= remind_at:
-                remind_at = time.monotonic() + REMINDER_S
-                notify(f"Waiting for {target}. {advice}")
-            time.sleep(RETRY_S)
-
-
-def _version_mismatch(host: str, version: str) -> ConfigError:
-    return ConfigError(
-        "The hosts run different versions of TrainingKit.",
-        field="version",
-        found=f"{version} on {host}, {__version__} on {socket.gethostname()}",
-        next_step="Install the same version on all hosts, then start again.",
-    )
-
-
-ACCEPT_POLL_S = 0.2
-ANSWER_S = 10.0
-
-
 class JoinServer:
     """Sends the current offer to each host that connects, from a background thread.
 
@@ -293,13 +241,9 @@ class JoinServer:
     """
 
     def __init__(self, address: Address, offer: Callable[[], Any], on_offer: Callable[[str], None]) -> None:
-        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        try:
-            self._listener = socket.create_server(address, family=family)
-        except OSError:
-            self._listener = socket.create_server((address.host, 0), family=family)
+        self._listener = listen(address, or_free_port=True)
         self._listener.settimeout(ACCEPT_POLL_S)
-        self.address = Address(*self._listener.getsockname()[:2])
+        self.address = bound_address(self._listener)
         self._offer = offer
         self._on_offer = on_offer
         self._closing = threading.Event()
@@ -327,3 +271,53 @@ class JoinServer:
             connection.sendall(encode("offer", [socket.gethostname(), __version__, offer]))
             if connection.recv(4096):  # closing with the unread hello would reset the connection
                 self._on_offer(peer)
+
+
+def _listen(address: Address) -> socket.socket:
+    own = host_addresses() or ["127.0.0.1"]
+    address = address._replace(host=address.host or own[0])
+    try:
+        if not ipaddress.ip_address(address.host).is_unspecified:
+            return listen(address)
+        reason = "a wildcard address, to which other hosts cannot connect"
+    except (OSError, ValueError) as error:
+        reason = str(error)
+    raise ConfigError(
+        f"Cannot listen on {address}.",
+        field="--listen",
+        found=reason,
+        expected=f"a free port on an IP address of this host: {', '.join(own)}",
+        next_step=f"Choose another address or port; --listen {Address(own[0], 0)} selects a free port.",
+    )
+
+
+def _connect(address: Address, notify: Notify, command: str, deadline: float) -> socket.socket:
+    remind_at = 0.0
+    while True:
+        try:
+            return connect(address, timeout_s=CONNECT_S)
+        except (socket.gaierror, UnicodeError) as error:
+            raise ConfigError(
+                "The first host's name cannot be resolved.",
+                field="ADDRESS",
+                found=address.host,
+                next_step=f"Use the IP address that `trainingkit {command} --hosts N` printed.",
+            ) from error
+        except OSError as error:
+            target = f"{address} ({error.strerror or error})"
+            advice = f"Start `trainingkit {command} --hosts N` there, or check the address and the firewall."
+            if time.monotonic() >= deadline:
+                raise ClusterError(f"Cannot connect to {target}.", next_step=advice) from error
+            if time.monotonic() >= remind_at:
+                remind_at = time.monotonic() + REMINDER_S
+                notify(f"Waiting for {target}. {advice}")
+            time.sleep(RETRY_S)
+
+
+def _version_mismatch(host: str, version: str) -> ConfigError:
+    return ConfigError(
+        "The hosts run different versions of TrainingKit.",
+        field="version",
+        found=f"{version} on {host}, {__version__} on {socket.gethostname()}",
+        next_step="Install the same version on all hosts, then start again.",
+    )

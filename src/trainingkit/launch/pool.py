@@ -19,8 +19,8 @@ from typing import Any
 import psutil
 
 from trainingkit.cluster.interface import LOOPBACK, interface_variables
+from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
-from trainingkit.cluster.store import serve_store
 from trainingkit.compat.distributed import launch_config
 from trainingkit.core.errors import ClusterError
 from trainingkit.launch.fork_server import forked_workers
@@ -218,21 +218,6 @@ def _interrupts(on_interrupt: Callable[[], None]) -> Iterator[None]:
 def _second_interrupt(_number: int, _frame: FrameType | None) -> None:
     _kill_children()
     raise KeyboardInterrupt
-
-
-def die_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
-    """Ask the kernel to send a signal when our launcher dies, so that a killed command line leaves no worker.
-
-    Linux only (prctl PR_SET_PDEATHSIG); elsewhere it does nothing.
-    """
-    if not sys.platform.startswith("linux"):
-        return
-    import ctypes
-
-    parent = os.environ.get(OWN_LAUNCH)
-    ctypes.CDLL(None, use_errno=True).prctl(1, number)
-    if parent is not None and os.getppid() != int(parent):
-        os.kill(os.getpid(), number)
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,8 @@ from trainingkit.cluster.garbage_collection import freeze_imports
 from trainingkit.cluster.interface import LOOPBACK
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
-from trainingkit.cluster.store import serve_store
 from trainingkit.config.compatibility import continues_in_process, restart_world_size
 from trainingkit.core import decisions, exitcodes, outcome
 from trainingkit.core.outcome import Outcome, Verdict

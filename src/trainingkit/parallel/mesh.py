@@ -6,11 +6,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.interface import reachable_interface
-from trainingkit.compat.distributed import default_store, forget_meshes, master_address, set_group_timeout
+from trainingkit.cluster.network import connect_mesh
+from trainingkit.compat.distributed import forget_meshes
 from trainingkit.parallel.degrees import AXES, Degrees
 
 EXPERT_AXES = ("replicate", "pipeline", "expert_shard", "expert")
@@ -30,16 +30,12 @@ class Mesh:
         self.degrees = degrees
         self._timeout_s = timeout_s
         self._backend = "nccl" if device_type == "cuda" else "gloo"
-        with reachable_interface(master_address(default_store())):
-            sizes = tuple(getattr(degrees, axis) for axis in AXES)
-            self.devices: DeviceMesh = init_device_mesh(device_type, sizes, mesh_dim_names=AXES)
-            self._experts = self.devices
-            if degrees.expert > 1:
-                rest = degrees.shard * degrees.tensor // degrees.expert
-                sizes = (degrees.replicate, degrees.pipeline, rest, degrees.expert)
-                self._experts = init_device_mesh(device_type, sizes, mesh_dim_names=EXPERT_AXES)
-        for group in (*self.devices.get_all_groups(), *self._experts.get_all_groups()):
-            set_group_timeout(group, timeout_s)
+        sizes = tuple(getattr(degrees, axis) for axis in AXES)
+        self.devices = self._experts = connect_mesh(device_type, sizes, AXES, timeout_s=timeout_s)
+        if degrees.expert > 1:
+            rest = degrees.shard * degrees.tensor // degrees.expert
+            sizes = (degrees.replicate, degrees.pipeline, rest, degrees.expert)
+            self._experts = connect_mesh(device_type, sizes, EXPERT_AXES, timeout_s=timeout_s)
         on_gpu = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
         self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in on_gpu}
 

@@ -6,10 +6,9 @@ import faulthandler
 import sys
 from pathlib import Path
 
-from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.pool import die_with_parent
 from trainingkit.trainer.trainer import Trainer
 
 AGAIN = "again"

@@ -26,10 +26,10 @@ if __name__ == "__main__":  # before the slow imports
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.rank import apply_host_slot, find_place
 from trainingkit.cluster.rendezvous import has_joined
+from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.pool import die_with_parent
 from trainingkit.trainer.trainer import Trainer
 
 

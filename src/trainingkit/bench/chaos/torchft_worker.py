@@ -21,7 +21,7 @@ import torch
 
 from trainingkit.bench.chaos.spec import RUN_FOLDER
 from trainingkit.cluster.machine import has_fast_bf16
-from trainingkit.cluster.store import serve_store
+from trainingkit.cluster.network import serve_store
 from trainingkit.compat.distributed import TCPStore
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import RecordWriter, StartRecord, StepRecord

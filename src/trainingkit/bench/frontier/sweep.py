@@ -30,11 +30,11 @@ from trainingkit.bench.cache import keep, read_kept, require_writable
 from trainingkit.bench.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
 from trainingkit.bench.frontier.simulate import simulate
 from trainingkit.bench.frontier.tasks import Job, Metric, Task, task_of
+from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status, ignore
-from trainingkit.launch.pool import die_with_parent
 
 VERSION = 1
 """Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""

@@ -12,10 +12,9 @@ from pathlib import Path
 from trainingkit.bench.gpu import kernels, steps, training
 from trainingkit.bench.gpu.spec import FULL, QUICK
 from trainingkit.cluster.rank import find_place
-from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.core.logging import capture_output
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.launch.pool import die_with_parent
 
 STACK_DUMP_LEAD_S = 2.0
 """How long before its deadline a worker prints its stacks, so that the report shows where it hung."""

@@ -15,9 +15,8 @@ from typing import Any
 from trainingkit.cli.train.elastic_host import run_elastic_host
 from trainingkit.cli.train.output import conclude, ignore_stop_signals, print_line, report_changes
 from trainingkit.cluster.channel import parse_body, printable
-from trainingkit.cluster.network import DEFAULT_PORT
+from trainingkit.cluster.network import DEFAULT_PORT, serve_store
 from trainingkit.cluster.rank import HostSlot
-from trainingkit.cluster.store import serve_store
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of, restart_hosts
 from trainingkit.config.recipe import Recipe, resolved_text, save_recipe

@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 
 from trainingkit.cluster.interface import source_address
 from trainingkit.cluster.membership.roster import Member, Status
-from trainingkit.cluster.network import Address
+from trainingkit.cluster.network import Address, connect, connect_stream, listen
 from trainingkit.compat.distributed import Store
 from trainingkit.core.errors import PeerLost, TrainingKitError
 from trainingkit.core.logging import LOG
@@ -121,7 +121,7 @@ class Heartbeats:
         Raises:
             OSError, ValueError: If no worker answers there.
         """
-        with socket.create_connection(address, timeout=self._patience_s) as connection:
+        with connect(address, timeout_s=self._patience_s) as connection:
             connection.sendall(_MEMBER.dump_json(self.status.member) + b"\n")
             with connection.makefile("rb") as file:
                 status = _STATUS.validate_json(file.readline(MAX_LINE_BYTES))
@@ -239,7 +239,9 @@ class Heartbeats:
     async def _read(self, peer: Peer) -> None:
         opened_at = time.monotonic()
         async with asyncio.timeout(self._patience_s):
-            reader, writer = await asyncio.open_connection(peer.member.ip, peer.member.port, limit=MAX_LINE_BYTES)
+            reader, writer = await connect_stream(
+                Address(peer.member.ip, peer.member.port), max_line_bytes=MAX_LINE_BYTES
+            )
         self._connections.add(writer)
         try:
             writer.write(_MEMBER.dump_json(self.status.member) + b"\n")
@@ -324,12 +326,12 @@ class PeerWatch:
         self._closing, self._close = socket.socketpair()
         if rank == 0:
             self._token = secrets.token_bytes(TOKEN_BYTES)
-            self._listener = _listen(address)
+            self._listener = listen(Address(address, 0))
             store.set(KEY, json.dumps([address, self._listener.getsockname()[1], self._token.hex()]))
         else:
             host, port, token = json.loads(store.get(KEY))
             self._token = bytes.fromhex(token)
-            self._listener = _listen(source_address(host) or "127.0.0.1")
+            self._listener = listen(Address(source_address(host) or "127.0.0.1", 0))
             self._connect(_Peer(0, host, port))
         _drop_in_forks(self)
         self._thread = threading.Thread(target=self._watch, name="peerwatch", daemon=True)
@@ -370,7 +372,7 @@ class PeerWatch:
     def _connect(self, first: _Peer) -> socket.socket | None:
         """Connect to rank 0."""
         try:
-            peer = socket.create_connection((first.host, first.port), timeout=CONNECT_S)
+            peer = connect(Address(first.host, first.port), timeout_s=CONNECT_S)
             peer.sendall(_HELLO.pack(self._token, self._rank, self._listener.getsockname()[1]))
         except OSError as error:
             LOG.warning("cannot reach rank 0 at %s: only timeouts will detect a lost rank (%s)", first.host, error)
@@ -458,15 +460,11 @@ def lost_rank_error(rank: int) -> PeerLost:
     )
 
 
-def _listen(address: str) -> socket.socket:
-    return socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
-
-
 def _has_ended(peer: _Peer) -> bool:
     """Return whether a rank's port refuses connections. A timeout is not a refusal."""
     for _ in range(3):
         try:
-            with socket.create_connection((peer.host, peer.port), timeout=CONNECT_S) as probe:
+            with connect(Address(peer.host, peer.port), timeout_s=CONNECT_S) as probe:
                 probe.settimeout(ENDING_S)
                 probe.recv(1)
         except ConnectionRefusedError:

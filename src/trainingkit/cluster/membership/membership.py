@@ -37,8 +37,7 @@ from trainingkit.cluster.membership.roster import (
     next_status,
     was_dropped,
 )
-from trainingkit.cluster.network import Address
-from trainingkit.cluster.store import serve_store
+from trainingkit.cluster.network import Address, bound_address, listen, serve_store
 from trainingkit.compat.distributed import TCPStore
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.files import write_atomic
@@ -49,6 +48,13 @@ ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
 """The environment variable that passes an `Elastic` to the workers, as JSON."""
 JOIN = "TRAININGKIT_JOIN"
 """The environment variable that makes a script join a running job, at a member's IP:PORT."""
+
+NAME_AFTER_S = 3.0
+"""The silence after which a peer is named on screen."""
+POLL_S = 0.25
+REMINDER_S = 60.0
+Notify = Callable[[str, Sequence[str]], None]
+"""Receives a message, and the names of the hosts that it is about."""
 
 
 @dataclass(frozen=True)
@@ -83,9 +89,9 @@ class Elastic:
     def shortage(self, members: Sequence[Member]) -> str | None:
         """Say why these members are too few to train, or return None."""
         hosts = len({member.host_id for member in members})
-        for found, least, unit in ((hosts, self.min_hosts, "hosts"), (len(members), self.min_workers, "workers")):
-            if found < least:
-                return f"{found} of at least {least} {unit}"
+        for count, least, unit in ((hosts, self.min_hosts, "hosts"), (len(members), self.min_workers, "workers")):
+            if count < least:
+                return f"{count} of at least {least} {unit}"
         return None
 
     def has_room(self, members: Sequence[Member], joiner: Member) -> bool:
@@ -103,15 +109,6 @@ class Elastic:
         with contextlib.suppress(OSError, ValueError):
             return json.loads(Path(self.reports, f"{pid}.{kind}").read_bytes())
         return None
-
-
-NAME_AFTER_S = 3.0
-"""The silence after which a peer is named on screen."""
-POLL_S = 0.25
-REMINDER_S = 60.0
-
-Notify = Callable[[str, Sequence[str]], None]
-"""Receives a message, and the names of the hosts that it is about."""
 
 
 class Dropped(PeerLost):
@@ -316,17 +313,13 @@ class Membership:
         GROUP_SOCKETS.reset(enabled=False)
 
     def _listen(self) -> Heartbeats:
-        family = socket.AF_INET6 if ":" in self._ip else socket.AF_INET
-        try:
-            listener = socket.create_server((self._ip, self._port), family=family, backlog=socket.SOMAXCONN)
-        except OSError:
-            listener = socket.create_server((self._ip, 0), family=family, backlog=socket.SOMAXCONN)
+        listener = listen(Address(self._ip, self._port), or_free_port=True, backlog=socket.SOMAXCONN)
         member = Member(
             id=uuid.uuid4().hex[:12],
             host=socket.gethostname(),
             host_id=(self.elastic and self.elastic.host_id) or host_key(),
             ip=self._ip,
-            port=listener.getsockname()[1],
+            port=bound_address(listener).port,
             store_port=own_store(self._ip).port if self.elastic else 0,
         )
         status = Status(member, Phase.STARTING)

@@ -22,15 +22,14 @@ from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands, 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import max_over_ranks
 
-PINGS = 12
 BLOCKS = 8
-FIRST_BYTES = 256 << 10
-MOST_BYTES = 64 << 20
-ENOUGH_S = 0.3
-LONG_TRANSFERS = 3
 COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
 COLLECTIVE_TRIES = 3
 COLLECTIVE_LIMIT_S = 3.0
+
+ISLAND_SWEEPS = 3
+ISLAND_BUDGET_S = 15.0
+"""The time limit of `probe_islands`. If it is exceeded, all ranks are treated as one island."""
 
 
 @dataclass(frozen=True)
@@ -44,14 +43,15 @@ class ProbeEffort:
         transfers: The number of transfers at the final size. The fastest is used.
     """
 
-    pings: int = PINGS
-    first_bytes: int = FIRST_BYTES
-    most_bytes: int = MOST_BYTES
-    enough_s: float = ENOUGH_S
-    transfers: int = LONG_TRANSFERS
+    pings: int = 12
+    first_bytes: int = 256 << 10
+    most_bytes: int = 64 << 20
+    enough_s: float = 0.3
+    transfers: int = 3
 
 
 THOROUGH = ProbeEffort()
+QUICK = ProbeEffort(pings=5, first_bytes=32 << 10, most_bytes=1 << 20, enough_s=0.04, transfers=2)
 
 
 @dataclass(frozen=True)
@@ -85,28 +85,28 @@ def measure_links(group: dist.ProcessGroup, *, budget_s: float) -> tuple[list[Pa
     rank, ranks = dist.get_rank(group), dist.get_world_size(group)
     pairs = [(a, b) for a in range(ranks) for b in range(a + 1, ranks)]
     own: list[PairLink] = []
-    left: list[tuple[int, int]] = []
+    skipped: list[tuple[int, int]] = []
     began_s = time.monotonic()
     for one, other in pairs:
         if max_over_ranks(group, time.monotonic() - began_s)[0] > budget_s:
-            left.append((one, other))
+            skipped.append((one, other))
             continue
         if rank in (one, other):
             own += measure_pair(group, one, other, THOROUGH)
-    return gather_links(group, own), left
+    return gather_links(group, own), skipped
 
 
 def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
     """Time fp32 all-reduces of increasing size, skipping those that would take too long. All ranks must call this."""
-    found: list[AllReduceTiming] = []
+    timings: list[AllReduceTiming] = []
     for n_bytes in COLLECTIVE_BYTES:
-        if found and COLLECTIVE_TRIES * found[-1].seconds * n_bytes / found[-1].n_bytes > COLLECTIVE_LIMIT_S:
+        if timings and COLLECTIVE_TRIES * timings[-1].seconds * n_bytes / timings[-1].n_bytes > COLLECTIVE_LIMIT_S:
             break
         values = torch.ones(n_bytes // 4)
         tries = [_timed_all_reduce(group, values) for _ in range(COLLECTIVE_TRIES)]
         seconds = max_over_ranks(group, statistics.median(tries))[0]
-        found.append(AllReduceTiming(n_bytes, seconds, 8 * n_bytes / seconds))
-    return found
+        timings.append(AllReduceTiming(n_bytes, seconds, 8 * n_bytes / seconds))
+    return timings
 
 
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
@@ -194,23 +194,19 @@ def gather_links(group: dist.ProcessGroup, own: list[PairLink]) -> list[PairLink
     for link in own:
         table[link.source, link.target] = torch.tensor([link.latency_s, link.bandwidth_bps], dtype=torch.float64)
     dist.all_reduce(table, group=group)
-    found = []
+    links = []
     for source in range(ranks):
         for target in range(ranks):
             latency_s, bandwidth_bps = table[source, target].tolist()
             if bandwidth_bps > 0:
-                found.append(PairLink(source, target, latency_s, bandwidth_bps))
-    return found
-
-
-QUICK = ProbeEffort(pings=5, first_bytes=32 << 10, most_bytes=1 << 20, enough_s=0.04, transfers=2)
-SWEEPS = 3
-BUDGET_S = 15.0
-"""The time limit of the probe. If it is exceeded, all ranks are treated as one island."""
+                links.append(PairLink(source, target, latency_s, bandwidth_bps))
+    return links
 
 
 def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
     """Measure the links and group the ranks into islands. All ranks must call this, and get the same result.
+
+    Nothing is measured if all ranks are on one host.
 
     Args:
         group: A Gloo group that is not in use during the call.
@@ -220,9 +216,11 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
         return DetectedIslands(Islands.flat(ranks), f"{ranks} ranks are too few for islands of several ranks each")
     if _on_one_host(group):
         return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
-    links = measure_quickly(group, budget_s=BUDGET_S)
+    links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
     if links is None:
-        return DetectedIslands(Islands.flat(ranks), f"the links are too slow to be measured within {BUDGET_S:g} s")
+        return DetectedIslands(
+            Islands.flat(ranks), f"the links are too slow to be measured within {ISLAND_BUDGET_S:g} s"
+        )
     return find_islands(cost_matrix(links, ranks))
 
 
@@ -231,7 +229,7 @@ def measure_quickly(group: dist.ProcessGroup, *, budget_s: float) -> list[PairLi
     rank, ranks = dist.get_rank(group), dist.get_world_size(group)
     began_s = time.monotonic()
     own: list[PairLink] = []
-    for pairs in SWEEPS * tournament(ranks):
+    for pairs in ISLAND_SWEEPS * tournament(ranks):
         if max_over_ranks(group, time.monotonic() - began_s)[0] > budget_s:
             return None
         for one, other in pairs:
@@ -242,13 +240,13 @@ def measure_quickly(group: dist.ProcessGroup, *, budget_s: float) -> list[PairLi
 
 def best_measurements(links: Sequence[PairLink]) -> list[PairLink]:
     """Keep the lowest latency and highest bandwidth seen in each direction, since noise only slows a link down."""
-    found: dict[tuple[int, int], PairLink] = {}
+    best: dict[tuple[int, int], PairLink] = {}
     for link in links:
         way = (link.source, link.target)
-        seen = found.get(way, link)
+        seen = best.get(way, link)
         latency_s = min(seen.latency_s, link.latency_s)
-        found[way] = PairLink(*way, latency_s, max(seen.bandwidth_bps, link.bandwidth_bps))
-    return list(found.values())
+        best[way] = PairLink(*way, latency_s, max(seen.bandwidth_bps, link.bandwidth_bps))
+    return list(best.values())
 
 
 def cost_matrix(links: Sequence[PairLink], ranks: int) -> list[list[float]]:
@@ -266,13 +264,13 @@ def tournament(ranks: int) -> list[list[tuple[int, int]]]:
     [[(0, 3), (1, 2)], [(0, 2), (1, 3)], [(0, 1), (2, 3)]]
     """
     seats = list(range(ranks + ranks % 2))
-    turns = []
+    rounds = []
     for _ in range(len(seats) - 1):
         half = len(seats) // 2
         pairs = zip(seats[:half], reversed(seats[half:]), strict=True)
-        turns.append([(min(pair), max(pair)) for pair in pairs if max(pair) < ranks])
+        rounds.append([(min(pair), max(pair)) for pair in pairs if max(pair) < ranks])
         seats = [seats[0], seats[-1], *seats[1:-1]]
-    return turns
+    return rounds
 
 
 def _on_one_host(group: dist.ProcessGroup) -> bool:

@@ -34,6 +34,18 @@ GEMM_SIDE = 768
 COPY_BYTES = 64 << 20
 HOST_TRIAL_S = 0.15
 
+WIDTHS = (128, 512)
+TOKENS = (32, 256)
+HEAD = 64
+SEQ = 32
+"""The sequence length. It is short because the cost of attention is estimated from matmul speed instead."""
+TRAINING_TRIAL_S = 0.5
+MESSAGE_BYTES = (64 << 10, 4 << 20)
+MESSAGES = 7
+"""The number of messages timed per size."""
+MIN_RUNS = 5
+"""The minimum number of runs per measurement. The median is used."""
+
 
 @dataclass(frozen=True)
 class HostRates:
@@ -93,19 +105,6 @@ def fastest(work: Callable[[], object], try_s: float) -> float:
     return best
 
 
-WIDTHS = (128, 512)
-TOKENS = (32, 256)
-HEAD = 64
-SEQ = 32
-"""The sequence length. It is short because the cost of attention is estimated from matmul speed instead."""
-TRAINING_TRIAL_S = 0.5
-MESSAGE_BYTES = (64 << 10, 4 << 20)
-MESSAGES = 7
-"""The number of messages timed per size."""
-MIN_RUNS = 5
-"""The minimum number of runs per measurement. The median is used."""
-
-
 @dataclass(frozen=True)
 class TrainingRates:
     """One worker's training speed while all other workers also train.
@@ -129,13 +128,13 @@ class TrainingRates:
 
 
 def measure_training(
-    rank: int, group: dist.ProcessGroup | None, *, near: bool = True, try_s: float = TRAINING_TRIAL_S
+    rank: int, group: dist.ProcessGroup | None, *, fast_links: bool = True, try_s: float = TRAINING_TRIAL_S
 ) -> TrainingRates:
     """Train sample blocks for a few seconds. All ranks must call this.
 
     Args:
         group: None for a single process.
-        near: Whether the links are fast. On slow links, parallel blocks are skipped because they could take minutes.
+        fast_links: On slow links, parallel blocks are skipped because they could take minutes.
         try_s: Seconds per measurement. There are five, and six more with a group.
     """
     precision = "bf16" if has_fast_bf16() else "fp32"
@@ -164,7 +163,7 @@ def measure_training(
         flops=tuple(rates),
         update_s=seconds(torch.optim.AdamW(block.parameters(), lr=0.0).step) / millions,
         messages={**_message_costs(group), **_parallelism_overheads(group, try_s)}
-        if group is not None and near
+        if group is not None and fast_links
         else {},
     )
 
@@ -173,9 +172,9 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
     """Measure the extra time of a sharded and of a tensor-parallel block, as a function of bytes."""
     mesh = DeviceMesh.from_group(group, "cpu")
 
-    def longer(width: int, tokens: int, spread: Callable[[Block], object], *, part: float = 1.0) -> float:
+    def extra_s(width: int, tokens: int, parallelize: Callable[[Block], object], *, part: float = 1.0) -> float:
         walls = []
-        for change in (lambda _block: None, spread):
+        for change in (lambda _block: None, parallelize):
             block = Block(width)
             change(block)
             work = _training_pass(block, width, tokens, "fp32")
@@ -193,12 +192,12 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
 
     few, many = TOKENS
     wide = WIDTHS[-1]
-    found = {"shard": _fit_line(*((49 * width**2, longer(width, few, shard)) for width in WIDTHS))}
+    overheads = {"shard": _fit_line(*((49 * width**2, extra_s(width, few, shard)) for width in WIDTHS))}
     ranks = dist.get_world_size(group)
     if (wide // HEAD) % ranks == 0:
-        points = ((4 * tokens * wide, longer(wide, tokens, split, part=1 / ranks)) for tokens in (few, many))
-        found["split"] = _fit_line(*points)
-    return found
+        points = ((4 * tokens * wide, extra_s(wide, tokens, split, part=1 / ranks)) for tokens in (few, many))
+        overheads["split"] = _fit_line(*points)
+    return overheads
 
 
 def _fit_line(one: tuple[float, float], other: tuple[float, float]) -> tuple[float, float]:
@@ -220,14 +219,14 @@ def _message_costs(group: dist.ProcessGroup) -> dict[str, tuple[float, float]]:
         if work is not None:
             work.wait()
 
-    found = {}
+    costs = {}
     for kind, move in (("reduce", reduce), ("send", send)):
         points = []
         for n_bytes in MESSAGE_BYTES:
             work = partial(move, torch.ones(n_bytes // 4))
             points.append((n_bytes, max_over_ranks(group, _median_of(work, MESSAGES, time.perf_counter))[0]))
-        found[kind] = _fit_line(*points)
-    return found
+        costs[kind] = _fit_line(*points)
+    return costs
 
 
 def pass_flops(width: int) -> float:
@@ -238,19 +237,19 @@ def pass_flops(width: int) -> float:
 def median_seconds(work: Callable[[], object], try_s: float, clock: Callable[[], float]) -> float:
     """Return the median time of the runs that fit in `try_s` (at least `MIN_RUNS`), after one warm-up run."""
     work()
-    end, found = time.perf_counter() + try_s, list[float]()
-    while len(found) < MIN_RUNS or time.perf_counter() < end:
-        found.append(_median_of(work, 1, clock))
-    return statistics.median(found)
+    end, times = time.perf_counter() + try_s, list[float]()
+    while len(times) < MIN_RUNS or time.perf_counter() < end:
+        times.append(_median_of(work, 1, clock))
+    return statistics.median(times)
 
 
 def _median_of(work: Callable[[], object], runs: int, clock: Callable[[], float]) -> float:
-    found = []
+    times = []
     for _ in range(runs):
         begin = clock()
         work()
-        found.append(clock() - begin)
-    return statistics.median(found)
+        times.append(clock() - begin)
+    return statistics.median(times)
 
 
 class Block(nn.Module):

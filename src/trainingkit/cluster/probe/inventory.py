@@ -22,14 +22,12 @@ from pydantic import TypeAdapter
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.probe.collectives import AllReduceTiming, PairLink, measure_collectives, measure_links
-from trainingkit.cluster.probe.compute import TRAINING_TRIAL_S as TRAINING_S
-from trainingkit.cluster.probe.compute import HostRates, TrainingRates, measure_host, measure_training
+from trainingkit.cluster.probe.compute import TRAINING_TRIAL_S, HostRates, TrainingRates, measure_host, measure_training
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.cluster.rendezvous import join, leave
-from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
-from trainingkit.launch.pool import die_with_parent
 
 K = TypeVar("K")
 OUTLIER_RATIO = 1.5
@@ -40,101 +38,8 @@ MIN_COMPARED = 3
 _NETWORK_ADVICE = "Check its cable, switch port, duplex and what else uses the link; or leave it out."
 _HOST_ADVICE = "Check what else runs there, its clock and its cooling; or give it less work."
 
-
-def describe_outliers(hosts: Sequence[HostRates], links: Sequence[PairLink]) -> list[str]:
-    """Describe each unusually slow host or link, with advice.
-
-    Ranks on the same host are not compared, because they communicate through memory and share the same cores.
-    """
-    names = {host.rank: host.name for host in hosts}
-    between = [link for link in links if names[link.source] != names[link.target]]
-    shown = {host.rank: f"rank {host.rank} ({host.name})" for host in hosts}
-    return _slow_links(shown, between) + _far_hosts(shown, between) + _slow_hosts(hosts)
-
-
-def outliers(values: Mapping[K, float], *, lower_is_worse: bool, slack: float = 0.0) -> list[tuple[K, float]]:
-    """Return (key, median) for each value that is `OUTLIER_RATIO` times worse than the median.
-
-    >>> outliers({0: 100.0, 1: 98.0, 2: 20.0}, lower_is_worse=True)
-    [(2, 98.0)]
-    """
-    if len(values) < MIN_COMPARED:
-        return []
-    median = statistics.median(values.values())
-    if lower_is_worse:
-        return [(key, median) for key, value in values.items() if value * OUTLIER_RATIO < median]
-    return [(key, median) for key, value in values.items() if value > median * OUTLIER_RATIO and value > median + slack]
-
-
-def host_rates_bps(links: Iterable[PairLink]) -> dict[int, float]:
-    """Return each rank's median bandwidth to its peers, using the slower direction of each pair."""
-    slower: dict[tuple[int, int], float] = {}
-    for link in links:
-        pair = (min(link.source, link.target), max(link.source, link.target))
-        slower[pair] = min(slower.get(pair, link.bandwidth_bps), link.bandwidth_bps)
-    return _median_by_rank(slower)
-
-
-def host_latencies_s(links: Iterable[PairLink]) -> dict[int, float]:
-    """Return each rank's median latency to its peers."""
-    return _median_by_rank({(link.source, link.target): link.latency_s for link in links})
-
-
-def _slow_links(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
-    rates = host_rates_bps(links)
-    slow = outliers(rates, lower_is_worse=True)
-    sentences = [
-        f"{names[rank]} has a slow link: {rates[rank] / 1e6:.3g} Mbit/s, where the median is {median / 1e6:.3g}. "
-        + _NETWORK_ADVICE
-        for rank, median in slow
-    ]
-    named = {rank for rank, _ in slow}
-    ways = {number: link.bandwidth_bps for number, link in enumerate(links)}
-    for number, median in outliers(ways, lower_is_worse=True):
-        link = links[number]
-        if not named & {link.source, link.target}:
-            where = f"{names[link.source]} to {names[link.target]}"
-            found = f"{link.bandwidth_bps / 1e6:.3g} Mbit/s, where the median is {median / 1e6:.3g}"
-            sentences.append(f"The link from {where} is slow: {found}. Check the route between the two.")
-    return sentences
-
-
-def _far_hosts(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
-    latencies = host_latencies_s(links)
-    return [
-        f"{names[rank]} is far away: {format_seconds(latencies[rank])} one way, where the median is "
-        f"{format_seconds(median)}. Put it into a group of its own, or leave it out."
-        for rank, median in outliers(latencies, lower_is_worse=False, slack=LATENCY_SLACK_S)
-    ]
-
-
-def _slow_hosts(hosts: Sequence[HostRates]) -> list[str]:
-    rates: tuple[tuple[str, Callable[[HostRates], float], str], ...] = (
-        ("fp32 products", lambda host: host.gemm_fp32_gflops, "GFLOP/s"),
-        ("bf16 products", lambda host: host.gemm_bf16_gflops, "GFLOP/s"),
-        ("copies", lambda host: host.copy_gb_per_s, "GB/s"),
-    )
-    sentences = []
-    for what, rate, unit in rates:
-        best: dict[str, float] = {}
-        for host in hosts:
-            best[host.name] = max(best.get(host.name, 0.0), rate(host))
-        for name, median in outliers(best, lower_is_worse=True):
-            found = f"{best[name]:.3g} {unit} for {what}, where the median is {median:.3g}"
-            sentences.append(f"Host {name} computes slowly: {found}. {_HOST_ADVICE}")
-    return sentences
-
-
-def _median_by_rank(values: dict[tuple[int, int], float]) -> dict[int, float]:
-    by_rank: dict[int, list[float]] = {}
-    for pair, value in values.items():
-        for rank in pair:
-            by_rank.setdefault(rank, []).append(value)
-    return {rank: statistics.median(found) for rank, found in sorted(by_rank.items())}
-
-
 FORMAT = 1
-NEAR_BPS = 2e8
+FAST_BPS = 2e8
 """An all-reduce throughput that only links within a host or a data center reach."""
 T = TypeVar("T")
 
@@ -187,7 +92,7 @@ def probe(place: Place, *, budget_s: float, join_s: float, timeout_s: float) -> 
 
 
 def probe_cluster(
-    rank: int, group: dist.ProcessGroup | None, *, budget_s: float, try_s: float = TRAINING_S
+    rank: int, group: dist.ProcessGroup | None, *, budget_s: float, try_s: float = TRAINING_TRIAL_S
 ) -> ProbeResult:
     """Measure hosts and links with torch's current thread count. All ranks of the group must call this.
 
@@ -200,19 +105,115 @@ def probe_cluster(
     if group is None:
         return ProbeResult((host,), training=(measure_training(0, None, try_s=try_s),))
     dist.barrier(group=group)
-    links, left = measure_links(group, budget_s=budget_s)
+    links, skipped = measure_links(group, budget_s=budget_s)
     collectives = measure_collectives(group)
     hosts = _gather_rates(group, host)
-    near = collectives[-1].rate_bps > NEAR_BPS
-    own = measure_training(rank, group, near=near, try_s=try_s)
+    fast_links = collectives[-1].rate_bps > FAST_BPS
+    own = measure_training(rank, group, fast_links=fast_links, try_s=try_s)
     odd = tuple(describe_outliers(hosts, links))
-    return ProbeResult(hosts, tuple(links), tuple(collectives), tuple(left), odd, _gather_rates(group, own))
+    return ProbeResult(hosts, tuple(links), tuple(collectives), tuple(skipped), odd, _gather_rates(group, own))
 
 
 def _gather_rates(group: dist.ProcessGroup, own: T) -> tuple[T, ...]:
     """Return the measurements of all ranks."""
     adapter = TypeAdapter(type(own))
     return tuple(adapter.validate_python(each) for each in all_gather_json(adapter.dump_python(own), group))
+
+
+def describe_outliers(hosts: Sequence[HostRates], links: Sequence[PairLink]) -> list[str]:
+    """Describe each host or link that is `OUTLIER_RATIO` times worse than the median, with advice.
+
+    Ranks on the same host are not compared, because they communicate through memory and share the same cores. With
+    fewer than three hosts there is no majority to compare with.
+    """
+    names = {host.rank: host.name for host in hosts}
+    between = [link for link in links if names[link.source] != names[link.target]]
+    shown = {host.rank: f"rank {host.rank} ({host.name})" for host in hosts}
+    return _slow_links(shown, between) + _far_hosts(shown, between) + _slow_hosts(hosts)
+
+
+def outliers(values: Mapping[K, float], *, lower_is_worse: bool, slack: float = 0.0) -> list[tuple[K, float]]:
+    """Return (key, median) for each value that is `OUTLIER_RATIO` times worse than the median.
+
+    >>> outliers({0: 100.0, 1: 98.0, 2: 20.0}, lower_is_worse=True)
+    [(2, 98.0)]
+    """
+    if len(values) < MIN_COMPARED:
+        return []
+    median = statistics.median(values.values())
+    if lower_is_worse:
+        return [(key, median) for key, value in values.items() if value * OUTLIER_RATIO < median]
+    return [(key, median) for key, value in values.items() if value > median * OUTLIER_RATIO and value > median + slack]
+
+
+def host_rates_bps(links: Iterable[PairLink]) -> dict[int, float]:
+    """Return each rank's median bandwidth to its peers, using the slower direction of each pair.
+
+    The median keeps one slow host from making its peers look slow.
+    """
+    slower: dict[tuple[int, int], float] = {}
+    for link in links:
+        pair = (min(link.source, link.target), max(link.source, link.target))
+        slower[pair] = min(slower.get(pair, link.bandwidth_bps), link.bandwidth_bps)
+    return _median_by_rank(slower)
+
+
+def host_latencies_s(links: Iterable[PairLink]) -> dict[int, float]:
+    """Return each rank's median latency to its peers."""
+    return _median_by_rank({(link.source, link.target): link.latency_s for link in links})
+
+
+def _slow_links(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
+    rates = host_rates_bps(links)
+    slow = outliers(rates, lower_is_worse=True)
+    sentences = [
+        f"{names[rank]} has a slow link: {rates[rank] / 1e6:.3g} Mbit/s, where the median is {median / 1e6:.3g}. "
+        + _NETWORK_ADVICE
+        for rank, median in slow
+    ]
+    named = {rank for rank, _ in slow}
+    ways = {number: link.bandwidth_bps for number, link in enumerate(links)}
+    for number, median in outliers(ways, lower_is_worse=True):
+        link = links[number]
+        if not named & {link.source, link.target}:
+            where = f"{names[link.source]} to {names[link.target]}"
+            comparison = f"{link.bandwidth_bps / 1e6:.3g} Mbit/s, where the median is {median / 1e6:.3g}"
+            sentences.append(f"The link from {where} is slow: {comparison}. Check the route between the two.")
+    return sentences
+
+
+def _far_hosts(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
+    latencies = host_latencies_s(links)
+    return [
+        f"{names[rank]} is far away: {format_seconds(latencies[rank])} one way, where the median is "
+        f"{format_seconds(median)}. Put it into a group of its own, or leave it out."
+        for rank, median in outliers(latencies, lower_is_worse=False, slack=LATENCY_SLACK_S)
+    ]
+
+
+def _slow_hosts(hosts: Sequence[HostRates]) -> list[str]:
+    rates: tuple[tuple[str, Callable[[HostRates], float], str], ...] = (
+        ("fp32 products", lambda host: host.gemm_fp32_gflops, "GFLOP/s"),
+        ("bf16 products", lambda host: host.gemm_bf16_gflops, "GFLOP/s"),
+        ("copies", lambda host: host.copy_gb_per_s, "GB/s"),
+    )
+    sentences = []
+    for what, rate, unit in rates:
+        best: dict[str, float] = {}
+        for host in hosts:
+            best[host.name] = max(best.get(host.name, 0.0), rate(host))
+        for name, median in outliers(best, lower_is_worse=True):
+            comparison = f"{best[name]:.3g} {unit} for {what}, where the median is {median:.3g}"
+            sentences.append(f"Host {name} computes slowly: {comparison}. {_HOST_ADVICE}")
+    return sentences
+
+
+def _median_by_rank(values: dict[tuple[int, int], float]) -> dict[int, float]:
+    by_rank: dict[int, list[float]] = {}
+    for pair, value in values.items():
+        for rank in pair:
+            by_rank.setdefault(rank, []).append(value)
+    return {rank: statistics.median(samples) for rank, samples in sorted(by_rank.items())}
 
 
 def main(file: str, budget_s: str) -> None:

@@ -15,7 +15,7 @@ import time
 import uuid
 from collections.abc import Iterator
 
-from trainingkit.cluster.network import Address
+from trainingkit.cluster.network import Address, connect
 
 TIMEOUT_S = 20.0
 PING, STREAM = b"p", b"s"
@@ -92,7 +92,7 @@ def _answer(connection: socket.socket, greeting: str) -> None:
 
 @contextlib.contextmanager
 def _connect(address: Address, token: str) -> Iterator[tuple[socket.socket, str]]:
-    with socket.create_connection(address, timeout=TIMEOUT_S) as connection:
+    with connect(address, timeout_s=TIMEOUT_S) as connection:
         with connection.makefile("rb") as file:
             found, _, seen_as = file.readline(GREETING_BYTES).decode(errors="replace").strip().partition(" ")
         if found != token:

@@ -14,7 +14,6 @@ run produces messages faster than the link can deliver them, a copy would be out
 from __future__ import annotations
 
 import contextlib
-import datetime
 import math
 import queue
 import socket
@@ -31,9 +30,10 @@ from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.membership.membership import Membership, own_store
 from trainingkit.cluster.membership.roster import Member, Status
+from trainingkit.cluster.network import Address, connect_detached_group, connect_store
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.codec import Codec
-from trainingkit.compat.distributed import PrefixStore, Store, TCPStore, detached_gloo_group
+from trainingkit.compat.distributed import PrefixStore, Store
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.files import write_atomic
@@ -104,7 +104,7 @@ class Donor:
         member = joiner.member
         self._backlog.downloads[member.id] = 2 * self.hello["state_bytes"]
         try:
-            store = TCPStore(member.ip, member.store_port, timeout=datetime.timedelta(seconds=CONNECT_S))
+            store = connect_store(Address(member.ip, member.store_port), timeout_s=CONNECT_S)
             group = _connect(store, member, joiner.request, DONOR, self._timeout_s)
             while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
                 send_value(self._answer(request), group, source=DONOR, label=f"Sending the state to {member.host}")
@@ -186,7 +186,7 @@ class Download:
 
 def _connect(store: Store, joiner: Member, request: int, rank: int, timeout_s: float) -> dist.ProcessGroup:
     keys = PrefixStore(f"download/{joiner.id}/{request}", store)
-    return detached_gloo_group(keys, rank, 2, connect_s=2 * CONNECT_S, timeout_s=timeout_s)
+    return connect_detached_group(keys, rank, 2, connect_s=2 * CONNECT_S, timeout_s=timeout_s)
 
 
 def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, str]) -> dict[str, Any]:

@@ -27,7 +27,8 @@ from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.membership.membership import Membership, describe, host_names
 from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.compat.distributed import PrefixStore, TCPStore
+from trainingkit.cluster.network import Address, connect_store
+from trainingkit.compat.distributed import PrefixStore
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.logging import LOG, restore_stdout
@@ -56,7 +57,7 @@ def reopen_session(old: Session, membership: Membership, *, timeout_s: float) ->
     roster, own = membership.roster, membership.member
     first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
     with GROUP_SOCKETS.recording():
-        client = TCPStore(first.ip, first.store_port, timeout=datetime.timedelta(seconds=CONNECT_S))
+        client = connect_store(Address(first.ip, first.store_port), timeout_s=CONNECT_S)
     client.set_timeout(datetime.timedelta(seconds=timeout_s))
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
     group = groups.open_default(store, rank, ranks, timeout_s, backend=backend_for(old.device))
