@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from trainingkit.tuning import Choice, Tuner
 
+
 VALUES = 1 << 16
 """Size of the timed tensor. Beyond this size, all kernels scale alike."""
 REFERENCE = "torch"

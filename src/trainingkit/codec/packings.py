@@ -10,6 +10,9 @@ from trainingkit.core.section import Section
 __all__ = ["PACKINGS", "Packing", "smallest"]
 
 
+PACKINGS: Registry[type[Packing]] = Registry("index packing", "trainingkit.codec.packings")
+
+
 class Packing(Section, ABC):
     """Settings and size calculations of a packing. Its implementation has the same name in `trainingkit.kernels`."""
 
@@ -20,9 +23,6 @@ class Packing(Section, ABC):
     @abstractmethod
     def index_bytes(self, count: int, index_range: int) -> int:
         """Return the bytes needed for the `count` indices of one row."""
-
-
-PACKINGS: Registry[type[Packing]] = Registry("index packing", "trainingkit.codec.packings")
 
 
 def smallest(count: int, index_range: int) -> str:

@@ -17,6 +17,9 @@ from trainingkit.core.section import Section
 __all__ = ["QUANTIZERS", "Quantizer"]
 
 
+QUANTIZERS: Registry[type[Quantizer]] = Registry("quantiser", "trainingkit.codec.quantizers")
+
+
 class Quantizer(Section, ABC):
     """Settings and size calculations of a quantiser.
 
@@ -41,9 +44,6 @@ class Quantizer(Section, ABC):
     @abstractmethod
     def value_bytes(self, n: int) -> int:
         """Return the bytes needed for `n` values of one row, including scales."""
-
-
-QUANTIZERS: Registry[type[Quantizer]] = Registry("quantiser", "trainingkit.codec.quantizers")
 
 
 @QUANTIZERS.register("fp32")

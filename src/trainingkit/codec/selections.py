@@ -17,6 +17,12 @@ from trainingkit.core.section import Section
 __all__ = ["Rows", "SELECTIONS", "Selection"]
 
 
+SELECTIONS: Registry[type[Selection]] = Registry("selection", "trainingkit.codec.selections")
+
+FACTOR_QUANTIZERS = ("int4", "int3")
+"""The formats in which the product of two factors is exact."""
+
+
 @dataclass(frozen=True)
 class Rows:
     """`count` rows of `width` values each, `keep` of which are sent."""
@@ -52,9 +58,6 @@ class Selection(Section, ABC):
     @abstractmethod
     def index_range(self) -> int:
         """The exclusive upper bound of indices, or 1 if none are sent."""
-
-
-SELECTIONS: Registry[type[Selection]] = Registry("selection", "trainingkit.codec.selections")
 
 
 @SELECTIONS.register("all")
@@ -107,10 +110,6 @@ class TopK(Selection):
     def index_range(self) -> int:
         """The chunk size, even for a shorter last chunk."""
         return self.chunk
-
-
-FACTOR_QUANTIZERS = ("int4", "int3")
-"""The formats in which the product of two factors is exact."""
 
 
 @SELECTIONS.register("lowrank")

@@ -28,6 +28,11 @@ from trainingkit.core.section import check
 _NORMALIZED_SUFFIX = re.compile(r"(.*?)[\s,+]+normalised\s*")
 _PART = re.compile(r"\s*([A-Za-z][A-Za-z0-9_]*)\s*(?:\(([^()]*)\))?\s*")
 
+EXPECTED = "'selection|quantiser' or 'selection|quantiser|packing', for example 'all|int4(block=64)'"
+
+FLAGS = ("embeddings", "normalise")
+_WORD = re.compile(r"[A-Za-z_]+")
+
 
 def split_part(text: str, *, field: str) -> tuple[str, list[str]]:
     """Split one part of a spec into its name and raw arguments.
@@ -114,9 +119,6 @@ def _positional_error(argument: str, names: list[str], field: str) -> ConfigErro
     )
 
 
-EXPECTED = "'selection|quantiser' or 'selection|quantiser|packing', for example 'all|int4(block=64)'"
-
-
 @dataclass(frozen=True)
 class Spec:
     """A parsed codec. Parsing its string form gives an equal spec.
@@ -193,10 +195,6 @@ def _refuse_packing(text: str, selection: str, rest: list[str], field: str) -> N
             expected="two parts, for example 'all|int4(block=64)'",
             next_step=f"Remove '|{rest[0]}'.",
         )
-
-
-FLAGS = ("embeddings", "normalise")
-_WORD = re.compile(r"[A-Za-z_]+")
 
 
 def split_flags(text: str, *, field: str = "codec") -> tuple[str, frozenset[str]]:

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+_HOST_VALUES = "_trainingkit_host_values"
+
 
 def is_gpu(device: torch.device) -> bool:
     """Return whether the device runs its operations asynchronously, in streams."""
@@ -93,9 +95,6 @@ def _use_stream(stream: torch.Stream, after: tuple[Event, ...]) -> Iterator[None
             yield
         finally:
             torch.accelerator.set_stream(previous)
-
-
-_HOST_VALUES = "_trainingkit_host_values"
 
 
 def host_buffer(shape: int | Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:

@@ -14,8 +14,11 @@ from trainingkit.kernels.self_check import REFERENCE, SelfCheck, device_name, wa
 if TYPE_CHECKING:
     from torch import Tensor
 
+
 PROBED_VALUES = 4096
 """Row width at which dense codecs are checked. It fills whole tiles, as a gradient bucket does."""
+
+KERNELS: Registry[type[Kernel]] = Registry("kernel", "trainingkit.kernels")
 
 
 class Kernel(Protocol):
@@ -83,9 +86,6 @@ class Kernel(Protocol):
     ) -> None:
         """Decode on the current stream without synchronizing, and set the [1] int32 `flag` on a corrupt message."""
         ...
-
-
-KERNELS: Registry[type[Kernel]] = Registry("kernel", "trainingkit.kernels")
 
 
 def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:

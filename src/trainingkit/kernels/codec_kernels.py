@@ -22,6 +22,7 @@ from trainingkit.kernels.interface import AsyncKernel, RowPlan
 if TYPE_CHECKING:
     from torch import Tensor
 
+
 CHUNK = 1 << 20
 """Values processed at a time. Packing bits takes up to about 200 temporary bytes per value."""
 

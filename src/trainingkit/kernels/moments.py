@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 __all__ = ["MOMENT_KERNELS", "MomentKernel", "fastest", "warm"]
 
 
+MOMENT_KERNELS: Registry[type[MomentKernel]] = Registry("moment kernel", "trainingkit.kernels.moments")
+
+
 class MomentKernel(Protocol):
     """Updates one parameter's second moment. All tensors are flat, contiguous fp32 on one device.
 
@@ -65,9 +68,6 @@ class MomentKernel(Protocol):
         `floor` must be positive, and is rounded to fp32. `square` is not modified.
         """
         ...
-
-
-MOMENT_KERNELS: Registry[type[MomentKernel]] = Registry("moment kernel", "trainingkit.kernels.moments")
 
 
 @functools.cache

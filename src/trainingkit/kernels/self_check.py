@@ -21,9 +21,13 @@ from trainingkit.core.logging import LOG
 if TYPE_CHECKING:
     from torch import Tensor
 
+
 _lock = threading.Lock()
 _seen: set[str] = set()
 _pending: list[str] = []
+
+K = TypeVar("K")
+REFERENCE = "torch"
 
 
 def warn_once(text: str) -> None:
@@ -44,10 +48,6 @@ def take_notices() -> list[str]:
         taken = _pending.copy()
         _pending.clear()
     return taken
-
-
-K = TypeVar("K")
-REFERENCE = "torch"
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,8 @@ from trainingkit.netlab.network import Network, build_network, connect_link, ent
 from trainingkit.netlab.relay import load_counters
 from trainingkit.netlab.spec import DEVICE, LabSpec, host_name, spec_from_json
 
+NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
+
 
 class Server:
     """The request loop of the lab's PID 1.
@@ -230,9 +232,6 @@ def _signal_all(pids: set[int], number: int) -> None:
 
 def _do_nothing(_number: int, _frame: Any) -> None:
     """Handle SIGCHLD. Without a handler, the signal would not be written to the wakeup descriptor."""
-
-
-NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
 
 
 def main() -> int:

@@ -53,6 +53,9 @@ NETEM_FRAMES = 100_000
 NETEM_PARENT = "parent 1:1"
 """The parent of the token bucket when netem is the root."""
 
+RELAY_NICE = -15
+"""Relays get a high priority if permitted, because scheduling latency adds to their delay."""
+
 
 def burst_bytes(rate_bps: int) -> int:
     """Return the bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
@@ -84,10 +87,6 @@ def impair_commands(device: str, *, delay_s: float, loss: float) -> list[str]:
     """Return the commands that add delay and loss with netem as the device's root queueing discipline."""
     chance = f" loss {loss * 100:.6g}%" if loss else ""
     return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{chance}"]
-
-
-RELAY_NICE = -15
-"""Relays get a high priority if permitted, because scheduling latency adds to their delay."""
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,9 @@ from trainingkit.netlab.spec import host_name
 
 Signaller = Callable[[int, int, bool], None]
 
+Stream = int | IO[Any] | None
+_INHERITED = {"stdout": 1, "stderr": 2}
+
 
 class HostProcess:
     """One program on one host.
@@ -90,10 +93,6 @@ class HostProcess:
     def __del__(self) -> None:
         if self._status is not None:
             os.close(self._status)
-
-
-Stream = int | IO[Any] | None
-_INHERITED = {"stdout": 1, "stderr": 2}
 
 
 @dataclass

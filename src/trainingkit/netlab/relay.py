@@ -33,6 +33,16 @@ RELAY_LOSSY_BPS = 500_000_000
 _LAYOUT = struct.Struct("4Q1d")
 MEMORY_BYTES = _LAYOUT.size
 
+TUN_DEVICE = "/dev/net/tun"
+_TUNSETIFF = 0x400454CA
+_TUNSETOFFLOAD = 0x400454D0
+_IFF_TAP = 0x0002
+_IFF_NO_PI = 0x1000
+_IFF_VNET_HDR = 0x4000
+_TUN_F_CSUM = 0x01
+_TUN_F_TSO4 = 0x02
+_TUN_F_TSO6 = 0x04
+
 
 @dataclass
 class RelayCounters:
@@ -136,17 +146,6 @@ def run_relay(relay: Relay, memory: mmap.mmap) -> None:
     while True:
         relay.run_once()
         relay.counters.store(memory)
-
-
-TUN_DEVICE = "/dev/net/tun"
-_TUNSETIFF = 0x400454CA
-_TUNSETOFFLOAD = 0x400454D0
-_IFF_TAP = 0x0002
-_IFF_NO_PI = 0x1000
-_IFF_VNET_HDR = 0x4000
-_TUN_F_CSUM = 0x01
-_TUN_F_TSO4 = 0x02
-_TUN_F_TSO6 = 0x04
 
 
 def open_tap(name: str, *, segments: bool) -> int:

@@ -23,6 +23,13 @@ UNSHAPED = "unshaped"
 LOWEST_BPS = 10_000
 """Below this a single frame takes longer than a second, and TCP does not start."""
 
+MAX_HOSTS = 64
+MAX_DELAY_S = 10.0
+
+DEVICE = "eth0"
+CORE = "core"
+PREFIX_LENGTH = 24
+
 
 def parse_rate(text: str, *, field: str) -> int | None:
     """Return the rate in bits per second, or None for "unshaped".
@@ -52,10 +59,6 @@ def format_rate(rate_bps: float | None) -> str:
         if rate_bps >= size:
             return f"{rate_bps / size:.4g} {unit}"
     return f"{rate_bps:.0f} bit/s"
-
-
-MAX_HOSTS = 64
-MAX_DELAY_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -224,11 +227,6 @@ def _check_range(field: str, value: float, low: float, high: float) -> None:
             expected=f"{low} to {high}",
             next_step=f"Choose a value in this range for {field}.",
         )
-
-
-DEVICE = "eth0"
-CORE = "core"
-PREFIX_LENGTH = 24
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,11 @@ CPU_SETTINGS = {"amsgrad": False, "maximize": False, "differentiable": False}
 TASK_ELEMENTS = 1 << 17
 """Elements per task, a multiple of the block size. One task takes a fraction of a millisecond."""
 
+UNSUPPORTED_ON_GPU = ("amsgrad", "maximize", "differentiable", "capturable")
+GPU_DTYPES = (torch.float32, torch.bfloat16)
+_host_counters = WeakIdKeyDictionary()
+"""The tensor version and value of each step counter, which `AdamW(fused=True)` keeps on the GPU."""
+
 
 def supports_cpu_step(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, state: Mapping[str, Any]
@@ -119,12 +124,6 @@ def _compiled() -> Callable[..., Any]:
     from trainingkit.kernels.numba.options import driver
 
     return driver(adamw, "bytes")
-
-
-UNSUPPORTED_ON_GPU = ("amsgrad", "maximize", "differentiable", "capturable")
-GPU_DTYPES = (torch.float32, torch.bfloat16)
-_host_counters = WeakIdKeyDictionary()
-"""The tensor version and value of each step counter, which `AdamW(fused=True)` keeps on the GPU."""
 
 
 def try_gpu_step(

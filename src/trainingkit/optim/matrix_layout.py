@@ -20,6 +20,11 @@ from trainingkit.models.parameters import embeddings, head, parameter_ids
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 """Layers with weights of shape [out, in, ...]. Transposed convolutions start with `in`, so AdamW updates them."""
 
+FUSED = ("c_attn", "qkv", "qkv_proj", "Wqkv")
+"""Names of layers that compute queries, keys and values at once, in this order."""
+MIXED = "mp_num"
+"""An attribute of attention modules that interleave queries, keys and values, as CodeGen does."""
+
 
 def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     """Return the trainable 2D parameters and convolution weights of the hidden layers.
@@ -45,12 +50,6 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
 
 def _inputs(model: nn.Module) -> Sequence[nn.Module]:
     return embeddings(model) or [module for module in model.modules() if isinstance(module, CONVOLUTIONS)][:1]
-
-
-FUSED = ("c_attn", "qkv", "qkv_proj", "Wqkv")
-"""Names of layers that compute queries, keys and values at once, in this order."""
-MIXED = "mp_num"
-"""An attribute of attention modules that interleave queries, keys and values, as CodeGen does."""
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
 from trainingkit.optim.matrix_layout import Layout
 
+Group = dict[str, Any]
+
 
 def has_native_bf16(device: torch.device) -> bool:
     """Return whether the device multiplies bf16 matrices in hardware."""
@@ -40,9 +42,6 @@ def form_without_communication(device: torch.device) -> str:
     distributed = dist.is_initialized() and dist.get_world_size() > 1
     native = device.type != "cpu" if distributed else has_native_bf16(device)
     return "iterated" if native else "gram"
-
-
-Group = dict[str, Any]
 
 
 class MuonAdamW(Optimizer):

@@ -39,6 +39,20 @@ Coefficients = tuple[float, float, float]
 ITERATIONS_PER_GRAM = 5
 """Iterations per Gram matrix. With twice as many, fp32 rounding errors would dominate the result."""
 
+Group = Mapping[str, Any]
+MOMENTUM = "momentum_buffer"
+"""The state key of the momentum buffer, as in torch's Muon."""
+LR_FACTORS: dict[str | None, Callable[[int, int], float]] = {
+    None: lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
+    "original": lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
+    "match_rms_adamw": lambda rows, columns: 0.2 * math.sqrt(max(rows, columns)),
+}
+"""Learning rate factors by the shape of the orthogonalized matrix, as in torch's `adjust_lr_fn`."""
+TURNED = "turned_weights"
+"""The group setting that transposes [in, out] weights for the update. Version 0.1.0 did not transpose them."""
+BATCH_ELEMENTS = 1 << 24
+"""Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
+
 
 def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
     """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
@@ -95,21 +109,6 @@ def _product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
             gram = torch.bmm(torch.bmm(factor, gram), factor)
     assert total is not None
     return total
-
-
-Group = Mapping[str, Any]
-MOMENTUM = "momentum_buffer"
-"""The state key of the momentum buffer, as in torch's Muon."""
-LR_FACTORS: dict[str | None, Callable[[int, int], float]] = {
-    None: lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
-    "original": lambda rows, columns: math.sqrt(max(1.0, rows / columns)),
-    "match_rms_adamw": lambda rows, columns: 0.2 * math.sqrt(max(rows, columns)),
-}
-"""Learning rate factors by the shape of the orthogonalized matrix, as in torch's `adjust_lr_fn`."""
-TURNED = "turned_weights"
-"""The group setting that transposes [in, out] weights for the update. Version 0.1.0 did not transpose them."""
-BATCH_ELEMENTS = 1 << 24
-"""Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
 
 
 def step(

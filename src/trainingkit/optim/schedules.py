@@ -10,6 +10,13 @@ from pydantic import Field
 
 from trainingkit.optim.registry import SCHEDULES, ScheduleSection
 
+Shape = Literal["sqrt", "linear"]
+DECAY_CURVES: dict[Shape, Callable[[float], float]] = {
+    "sqrt": lambda done: 1 - math.sqrt(done),
+    "linear": lambda done: 1 - done,
+}
+"""Decay curves, which map the progress of the decay to the remaining distance from `final`."""
+
 
 @SCHEDULES.register("constant")
 class ConstantSection(ScheduleSection):
@@ -36,14 +43,6 @@ class CosineSection(ScheduleSection):
         left = max(1, total - warmup)
         done = min(1.0, (update - warmup) / left)
         return self.final + (1 - self.final) * 0.5 * (1 + math.cos(math.pi * done))
-
-
-Shape = Literal["sqrt", "linear"]
-DECAY_CURVES: dict[Shape, Callable[[float], float]] = {
-    "sqrt": lambda done: 1 - math.sqrt(done),
-    "linear": lambda done: 1 - done,
-}
-"""Decay curves, which map the progress of the decay to the remaining distance from `final`."""
 
 
 @SCHEDULES.register("wsd")

@@ -54,8 +54,19 @@ __all__ = [
     "phases",
 ]
 
+
 SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
 """torch's names for second-moment states."""
+
+SMALLEST = 4096
+"""Minimum parameter size for 8-bit states. Smaller parameters are sensitive to rounding and use little memory."""
+PORTION, PORTION_GPU = 1 << 18, 1 << 22
+"""Elements dequantized at a time, a multiple of the block size that fits the CPU cache. Each needs about 50 temporary
+bytes.
+"""
+ROUNDINGS = "roundings"
+"""State key that counts how often the states were quantized, which seeds stochastic rounding."""
+ELEMENTWISE = ("AdamW", "Adam", "SGD", "NAdam", "RAdam", "RMSprop")
 
 
 def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:
@@ -98,17 +109,6 @@ def _kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
         value_bytes=encoded_bytes(count),
     )
     return plan, pick("auto", plan, device)
-
-
-SMALLEST = 4096
-"""Minimum parameter size for 8-bit states. Smaller parameters are sensitive to rounding and use little memory."""
-PORTION, PORTION_GPU = 1 << 18, 1 << 22
-"""Elements dequantized at a time, a multiple of the block size that fits the CPU cache. Each needs about 50 temporary
-bytes.
-"""
-ROUNDINGS = "roundings"
-"""State key that counts how often the states were quantized, which seeds stochastic rounding."""
-ELEMENTWISE = ("AdamW", "Adam", "SGD", "NAdam", "RAdam", "RMSprop")
 
 
 class SmallStates(Optimizer):

@@ -34,6 +34,13 @@ from trainingkit.planner.layout import Job, Layout
 __all__ = ["ObservedHost", "ObservedRun", "ObservedStep", "calibrate"]
 
 
+MIN_WAIT = 0.2
+"""A shorter wait, as a fraction of the step, may be jitter and does not replace a stated link rate."""
+MAX_STRETCH = 1.25
+"""A compressed exchange does not quite saturate a link. Within this factor, the stated rate is kept."""
+MIN_GBIT, MAX_GBIT = 1e-6, 1e4
+
+
 @dataclass(frozen=True)
 class ObservedStep:
     """One step of one rank.
@@ -171,13 +178,6 @@ def _device(host: ObservedHost) -> Gpu:
             next_step="Add --cluster with the most similar GPU, such as rtx4090:2x1. Calibration corrects its speed.",
         )
     return gpu.model_copy(update={"memory_gib": memory_gib or gpu.memory_gib})
-
-
-MIN_WAIT = 0.2
-"""A shorter wait, as a fraction of the step, may be jitter and does not replace a stated link rate."""
-MAX_STRETCH = 1.25
-"""A compressed exchange does not quite saturate a link. Within this factor, the stated rate is kept."""
-MIN_GBIT, MAX_GBIT = 1e-6, 1e4
 
 
 def calibrate(run: ObservedRun, stated: Cluster | None = None) -> Cluster:

@@ -28,6 +28,17 @@ HALF_WEIGHT_RUNS = 5
 TUNED_WEIGHT = 0.5
 """The full weight of a source that was used to set the cost model's constants, since its errors are optimistic."""
 
+Quantity = Literal["time", "memory"]
+Verdict = Literal["fits", "tight", "does not fit"]
+
+KINDS = {
+    "dense": "dense decoders without FSDP",
+    "fsdp": "dense decoders with FSDP alone",
+    "fsdp_tp": "dense decoders with FSDP and model parallelism",
+    "moe": "mixtures of experts",
+    "encoder_vision": "encoders and vision models",
+}
+
 
 class Residuals(NamedTuple):
     """The ratios of measured to predicted for one source's runs of one kind."""
@@ -72,18 +83,6 @@ def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:
     cumulative = list(accumulate(weight for _, weight in runs))
     low, high = (runs[bisect_left(cumulative, level * cumulative[-1])][0] for level in QUANTILES)
     return min(low, 1.0), max(high, 1.0)
-
-
-Quantity = Literal["time", "memory"]
-Verdict = Literal["fits", "tight", "does not fit"]
-
-KINDS = {
-    "dense": "dense decoders without FSDP",
-    "fsdp": "dense decoders with FSDP alone",
-    "fsdp_tp": "dense decoders with FSDP and model parallelism",
-    "moe": "mixtures of experts",
-    "encoder_vision": "encoders and vision models",
-}
 
 
 class Bar(NamedTuple):

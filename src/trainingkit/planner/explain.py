@@ -30,6 +30,18 @@ PARTS = {
     "straggle_s": "the slowest device",
 }
 
+CODEC = "all|int4(block=64)"
+EVERY, TAU = 4, 2
+"""Together with `CODEC`, these local-step settings match a default level of `sync.codec = "auto"`."""
+LORA_RANK = 8
+FAST_GBIT = 50.0
+"""A host link of at least this rate never counts as slow."""
+MIN_SPEEDUP = 1.05
+"""A setting that changes the training is offered only if it gains this much over the alternatives before it."""
+MANY_DEVICES = 64
+"""Larger alternatives keep the best plan's tensor-parallel degree, which shortens their search."""
+FASTEST_ALONE, WITHOUT_SLOWEST = "fastest host alone", "without the slowest host"
+
 
 @dataclass(frozen=True)
 class Neighbor:
@@ -166,19 +178,6 @@ def one_device(plan: Plan) -> str:
     if plan.layout.tp == plan.layout.pp == plan.layout.cp == 1:
         return "This model fits one device: use data parallel only."
     return "This model fits one device; data parallel alone would work, and this is faster."
-
-
-CODEC = "all|int4(block=64)"
-EVERY, TAU = 4, 2
-"""Together with `CODEC`, these local-step settings match a default level of `sync.codec = "auto"`."""
-LORA_RANK = 8
-FAST_GBIT = 50.0
-"""A host link of at least this rate never counts as slow."""
-MIN_SPEEDUP = 1.05
-"""A setting that changes the training is offered only if it gains this much over the alternatives before it."""
-MANY_DEVICES = 64
-"""Larger alternatives keep the best plan's tensor-parallel degree, which shortens their search."""
-FASTEST_ALONE, WITHOUT_SLOWEST = "fastest host alone", "without the slowest host"
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,10 @@ from trainingkit.planner.models import ConvNet, Model, Transformer
 Recompute = Literal["none", "selective", "full"]
 Fp8Scaling = Literal["delayed", "tensorwise", "rowwise", "blockwise"]
 
+MIN_COMPRESSED = 4096
+"""Smaller tensors are sent in bf16, as in `sync.parameters`."""
+MAX_LORA_RANK = 4096
+
 
 @dataclass(frozen=True)
 class Software:
@@ -230,11 +234,6 @@ class Layout:
     def shard_over(self) -> int:
         """The number of ranks in a sharding group."""
         return (self.shard_group or self.dp * self.cp) if self.shard else 1
-
-
-MIN_COMPRESSED = 4096
-"""Smaller tensors are sent in bf16, as in `sync.parameters`."""
-MAX_LORA_RANK = 4096
 
 
 def trainable_of(job: Job) -> Trainable:

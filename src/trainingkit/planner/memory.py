@@ -23,6 +23,7 @@ from trainingkit.planner.schedule.registry import Shape
 
 __all__ = ["Memory", "peak_memory", "stage_memory"]
 
+
 SELECTIVE_SHARE = 0.5
 """The fraction of activations saved if every second matmul is recomputed, as in torchtitan."""
 
@@ -31,6 +32,20 @@ WIDE_NORM_BYTES = 16
 
 GATHERED = 4.0
 """The number of full-size tensors that sequence parallelism holds at once around a layer's matmuls."""
+
+GIB = 2.0**30
+CONTEXT_BYTES = 1.0 * GIB
+"""The memory of the CUDA context, kernel code and library workspaces."""
+GROUP_BYTES = 0.65 * GIB
+"""The buffer memory of one process group."""
+PROCESS_BYTES = 0.45 * GIB
+"""The memory of a CPU worker without its model: Python, PyTorch and transformers."""
+FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14, 0.12)}
+"""Allocator overhead as a fraction of temporary tensors and of persistent tensors."""
+BUCKET_BYTES = 2.0 * GIB
+"""The size of a sharded optimizer's communication buffers."""
+CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
+"""Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
 
 
 @dataclass(frozen=True)
@@ -87,21 +102,6 @@ def conv_bytes(job: Job, layout: Layout) -> float:
     model = job.model
     assert isinstance(model, ConvNet)
     return float(layout.micro_batch * model.activation_values * job.width)
-
-
-GIB = 2.0**30
-CONTEXT_BYTES = 1.0 * GIB
-"""The memory of the CUDA context, kernel code and library workspaces."""
-GROUP_BYTES = 0.65 * GIB
-"""The buffer memory of one process group."""
-PROCESS_BYTES = 0.45 * GIB
-"""The memory of a CPU worker without its model: Python, PyTorch and transformers."""
-FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14, 0.12)}
-"""Allocator overhead as a fraction of temporary tensors and of persistent tensors."""
-BUCKET_BYTES = 2.0 * GIB
-"""The size of a sharded optimizer's communication buffers."""
-CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
-"""Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
 
 
 @dataclass(frozen=True)

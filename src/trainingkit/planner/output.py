@@ -26,6 +26,8 @@ from trainingkit.planner.stack import stack_table
 
 FORMAT = 1
 
+HEADLINE_HOURS = 36.0
+
 
 def plan_table(plan: Plan) -> dict[str, Any]:
     """Return a plan as nested tables of plain values."""
@@ -145,9 +147,6 @@ def ceiling(job: Job, cluster: Cluster) -> PeakThroughput:
         (4 + 2 * job.trained_share) * params if isinstance(job.model, Transformer) else 3.0 * job.model.forward_flops(1)
     )
     return PeakThroughput(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)
-
-
-HEADLINE_HOURS = 36.0
 
 
 def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:

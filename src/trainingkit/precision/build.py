@@ -25,6 +25,9 @@ from trainingkit.precision.section import PrecisionSection
 
 POLICY_FILE_VERSION = 1
 
+WITHOUT_BF16 = ["fp16", "fp32"]
+"""The formats of GPUs such as the T4 and V100."""
+
 
 def write_formats(path: Path, formats: Mapping[str, str]) -> None:
     """Write the formats by layer name."""
@@ -63,10 +66,6 @@ def _policy_file_error(found: str, expected: str) -> ConfigError:
         expected=expected,
         next_step="Name a valid policy file, or remove the setting to measure the formats from scratch.",
     )
-
-
-WITHOUT_BF16 = ["fp16", "fp32"]
-"""The formats of GPUs such as the T4 and V100."""
 
 
 def build_compute(

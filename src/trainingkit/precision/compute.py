@@ -24,6 +24,8 @@ from trainingkit.precision.section import PrecisionSection
 GROUPED_MM_ALIGNMENT = 8
 """The kernels need rows of a multiple of 16 bytes, which is this many 16-bit values."""
 
+DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
+
 
 @functools.cache
 def register_grouped_mm_autocast() -> torch.library.Library:
@@ -42,9 +44,6 @@ def _autocast_grouped_mm(inputs: torch.Tensor, weights: torch.Tensor, *args: Any
         inputs, weights = inputs.to(dtype), weights.to(dtype)
     with torch.autocast(device, enabled=False):
         return torch.ops.aten._grouped_mm.default(inputs, weights, *args, **kwargs)
-
-
-DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
 def choose_compute(section: PrecisionSection, device: torch.device, *, cpu_has_bf16: bool) -> tuple[str, str]:

@@ -26,6 +26,10 @@ from torch.nn.functional import linear
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, gpu_supports
 
+MAX_GRAPHS = 128
+LinearFn = Callable[[nn.Module, torch.Tensor], torch.Tensor]
+"""Called as `product(layer, x)`; returns the layer's output."""
+
 
 @dataclass(frozen=True)
 class Format:
@@ -81,11 +85,6 @@ def fake_quantize(values: torch.Tensor, scale: float | torch.Tensor, dtype: torc
     offset = scaled.view(torch.int32).bitwise_and(0x7F800000).clamp_(min=least << 23)
     offset = offset.add_((23 - fraction << 23) + (1 << 22)).view(torch.float32)
     return scaled.add_(offset).sub_(offset)
-
-
-MAX_GRAPHS = 128
-LinearFn = Callable[[nn.Module, torch.Tensor], torch.Tensor]
-"""Called as `product(layer, x)`; returns the layer's output."""
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,18 @@ MAX_UNDERFLOW = 0.5
 MAX_OVERFLOW = 0.0
 MIN_GAIN = math.sqrt(3.0)
 
+MaxReduce = Callable[[Sequence[float]], list[float]]
+"""An elementwise max all-reduce. All ranks must call it together, and get bitwise equal results."""
+
+EVERY = 128
+NO_SPEEDUP = RoundingStats(*[math.inf] * len(RoundingStats._fields))
+ROUTERS = ("router", "gate", "wg")
+"""Attribute names of mixture-of-experts routers."""
+
+WINDOW = 20
+"""Number of steps over which the change in loss is measured."""
+SMOOTHING = 0.9
+
 
 @dataclass(frozen=True)
 class FormatChange:
@@ -104,10 +116,6 @@ def rejection_reason(figures: RoundingStats, least_db: float) -> str | None:
     return None
 
 
-MaxReduce = Callable[[Sequence[float]], list[float]]
-"""An elementwise max all-reduce. All ranks must call it together, and get bitwise equal results."""
-
-
 class Policy(Protocol):
     """Chooses formats during a run. Choices depend only on all-reduced values, so all ranks agree.
 
@@ -141,12 +149,6 @@ class Policy(Protocol):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the saved state."""
         ...
-
-
-EVERY = 128
-NO_SPEEDUP = RoundingStats(*[math.inf] * len(RoundingStats._fields))
-ROUTERS = ("router", "gate", "wg")
-"""Attribute names of mixture-of-experts routers."""
 
 
 def hidden_linear_layers(model: nn.Module) -> dict[str, nn.Linear]:
@@ -305,11 +307,6 @@ def nearest_format(name: str, known: Sequence[str]) -> str:
     """Return `name` if it is available, or else the next more precise format."""
     order = list(FORMATS)
     return next((each for each in known if order.index(each) >= order.index(name)), known[-1])
-
-
-WINDOW = 20
-"""Number of steps over which the change in loss is measured."""
-SMOOTHING = 0.9
 
 
 class LossRatePolicy:

@@ -21,6 +21,8 @@ from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
 from trainingkit.report.steptable import StepTable
 
+RECENT_CHANGES = 3
+
 
 @dataclass(frozen=True)
 class Strip:
@@ -98,9 +100,6 @@ def _run_card(run: RunData, table: StepTable) -> Card:
     early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
     end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)
     return Card("What was run?", figure, (what, end, *sentences.member_sentences(run.member_changes)))
-
-
-RECENT_CHANGES = 3
 
 
 def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) -> Card:

@@ -26,6 +26,8 @@ from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.steptable import StepTable
 
+ONE_STEP = "One step"
+
 
 def asset(name: str) -> str:
     """Return the text of a file in `templates/`."""
@@ -47,9 +49,6 @@ def plotly() -> Markup:
     from plotly.offline import get_plotlyjs
 
     return Markup(get_plotlyjs())
-
-
-ONE_STEP = "One step"
 
 
 def render(run: RunData, *, price_per_hour: float | None = None, live: bool = False) -> str:

@@ -21,6 +21,8 @@ MIN_STEPS = 5
 MIN_SPEED_RATIO = 1.1
 """The minimum speed ratio that counts as a real difference."""
 
+STAGE_PHASES = ("forward", "backward")
+
 
 @dataclass(frozen=True)
 class SlowMachine:
@@ -109,9 +111,6 @@ def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
 def _fixed_s(step: StepRecord) -> float:
     """Return the part of a rank's step time that does not depend on the batch size."""
     return max(0.0, step.step_s - sum(step.phases.get(phase, 0.0) for phase in (*SCALING_PHASES, "stall", "wire")))
-
-
-STAGE_PHASES = ("forward", "backward")
 
 
 def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> SlowMachine | None:

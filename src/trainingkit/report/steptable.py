@@ -17,6 +17,8 @@ from trainingkit.report.rundata import RankData
 
 Floats = NDArray[np.float64]
 
+MAX_POINTS = 2000
+
 
 @dataclass(frozen=True)
 class StepTable:
@@ -131,9 +133,6 @@ def _means(
     tables: Sequence[dict[str, float]], total: Callable[[list[float]], Floats], count: Floats
 ) -> dict[str, Floats]:
     return {name: total([table.get(name, 0.0) for table in tables]) / count for name in phase_names(tables)}
-
-
-MAX_POINTS = 2000
 
 
 def edges(length: int, most: int) -> NDArray[np.int64]:

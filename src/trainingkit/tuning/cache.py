@@ -32,6 +32,10 @@ MAX_ENTRIES = 500
 WAIT_S = 60.0
 """How long to wait for another process's measurement before measuring in this one too."""
 
+DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
+"""The files in which Linux reports the GPU driver's version."""
+PACKAGES = ("torch", "numpy", "numba", "triton")
+
 
 class ChoiceCache:
     """Stores tuning results in a JSON file, which need not exist yet."""
@@ -90,11 +94,6 @@ def users_cache() -> ChoiceCache | None:
 
 def _key(about: Mapping[str, str]) -> str:
     return hashlib.sha256(json.dumps(dict(about), sort_keys=True).encode()).hexdigest()[:24]
-
-
-DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
-"""The files in which Linux reports the GPU driver's version."""
-PACKAGES = ("torch", "numpy", "numba", "triton")
 
 
 def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[str, str]:

@@ -33,6 +33,11 @@ SCREENING_TRIALS = 3
 MIN_GAIN = 0.03
 """Minimum relative speedup for replacing the default candidate."""
 
+Candidate = Callable[[], Any]
+"""Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
+
+NORM_FLOOR_FRACTION = 0.01
+
 
 def time_interleaved(
     candidates: Mapping[str, Callable[[], Any]], *, wait: Callable[[], object], budget_s: float = BUDGET_S
@@ -90,10 +95,6 @@ def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: 
 def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:
     """Return the median speedup of `taken` over `other` across their common rounds."""
     return median(before / now for now, before in zip(seconds[taken], seconds[other], strict=False))
-
-
-Candidate = Callable[[], Any]
-"""Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
 
 
 @dataclass(frozen=True)
@@ -165,9 +166,6 @@ class Winner:
             measured_s=float(table["measured_s"]),
             refused=refused,
         )
-
-
-NORM_FLOOR_FRACTION = 0.01
 
 
 def max_relative_error(found: Any, reference: Any) -> float:

@@ -17,6 +17,12 @@ LINE = 16
 RUN = 64
 """Loops of this fixed length become a few vector instructions."""
 
+ROUND = np.float32(12582912.0)
+
+HUGE = np.int32(0x7F000000)
+SMALLEST_NORMAL = np.uint32(0x00800000)
+BF16_BYTES = 2
+
 
 @inlined
 def largest(bits):
@@ -63,18 +69,10 @@ def prefetch_range(x, residual, y, start, stop):
         prefetch(y, i)
 
 
-ROUND = np.float32(12582912.0)
-
-
 @inlined
 def nearest(value):
     """Round to nearest even by adding and subtracting 1.5 * 2**23. Requires |value| < 2**22."""
     return (value + ROUND) - ROUND
-
-
-HUGE = np.int32(0x7F000000)
-SMALLEST_NORMAL = np.uint32(0x00800000)
-BF16_BYTES = 2
 
 
 @inlined

@@ -18,6 +18,12 @@ from trainingkit.kernels.numba.options import inlined, piece
 __all__ = ["PACKINGS", "Packing"]
 
 
+PACKINGS: Registry[Packing] = Registry("compiled packing", "trainingkit.kernels.numba.packings")
+
+BYTE, WORD, ONE = np.uint64(8), np.uint64(32), np.uint64(1)
+AT_ONCE = 64
+
+
 @dataclass(frozen=True)
 class Packing:
     """The compiled functions that pack and unpack one row's indices.
@@ -31,12 +37,6 @@ class Packing:
 
     pack: Callable[..., Any]
     unpack: Callable[..., Any]
-
-
-PACKINGS: Registry[Packing] = Registry("compiled packing", "trainingkit.kernels.numba.packings")
-
-BYTE, WORD, ONE = np.uint64(8), np.uint64(32), np.uint64(1)
-AT_ONCE = 64
 
 
 @piece

@@ -26,8 +26,24 @@ from trainingkit.kernels.numba.packings import pack_bits, unpack_bits
 
 __all__ = ["Drivers", "SELECTIONS"]
 
+
 NOTHING = np.empty(0, np.float32)
 """An empty array that represents a missing residual."""
+
+SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
+
+TILE = 4096
+FORMAT_ENCODE, FORMAT_DECODE = encode_fp32, decode_fp32
+
+ABOVE_ALL = np.int64(0x7F800001)
+"""A magnitude above Inf, which no value reaches once NaNs have been replaced with Inf."""
+LANES = 64
+AT_ONCE = 6
+NO_SLACK, FINE_STEP = np.int64(0), np.int64(1 << 16)
+ONE = np.uint64(1)
+
+PACK, UNPACK = pack_bits, unpack_bits
+FIRST_GUESS, FIRST_STEP, MARGIN = np.int64(0x3F800000), np.int64(1 << 19), np.int64(1 << 18)
 
 
 @dataclass(frozen=True)
@@ -47,12 +63,6 @@ class Drivers:
     capacity: Callable[[RowPlan], int]
     scratch: Callable[[RowPlan], tuple[Any, ...]]
     numbers: Callable[[RowPlan], tuple[Any, ...]]
-
-
-SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
-
-TILE = 4096
-FORMAT_ENCODE, FORMAT_DECODE = encode_fp32, decode_fp32
 
 
 def encode_all(x, residual, message, new_residual, memory, own, block, tile, tile_bytes):
@@ -98,13 +108,6 @@ def _numbers_all(plan: RowPlan) -> tuple[int, ...]:
 
 
 SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile, _scratch_all, _numbers_all))
-
-ABOVE_ALL = np.int64(0x7F800001)
-"""A magnitude above Inf, which no value reaches once NaNs have been replaced with Inf."""
-LANES = 64
-AT_ONCE = 6
-NO_SLACK, FINE_STEP = np.int64(0), np.int64(1 << 16)
-ONE = np.uint64(1)
 
 
 @piece
@@ -248,10 +251,6 @@ def _keep_first_equals(low, spare, found, indices, kept_bits):
         indices[kept], kept_bits[kept] = indices[j], value
         kept += np.uint64(np.int64((value & ABSOLUTE) > low) | (equal & np.int64(room > 0)))
         room -= equal
-
-
-PACK, UNPACK = pack_bits, unpack_bits
-FIRST_GUESS, FIRST_STEP, MARGIN = np.int64(0x3F800000), np.int64(1 << 19), np.int64(1 << 18)
 
 
 @piece

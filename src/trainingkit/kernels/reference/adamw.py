@@ -23,6 +23,9 @@ APART = 0xC13FA9A9
 PER_BLOCK, PER_STEP, OF_SQUARES = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D
 """Constants that make the random keys differ by block, step and kind of state."""
 
+CHUNK = 1 << 22
+"""Elements updated at a time, a multiple of the block size. Each needs about 60 temporary bytes."""
+
 
 def encoded_bytes(count: int) -> int:
     """Return the encoded size in bytes of this many values."""
@@ -82,10 +85,6 @@ def _rounding_draws(blocks: int, width: int, key: int, device: torch.device) -> 
 def _to_fraction(numbers: Tensor) -> Tensor:
     """Map the low 32 bits of integers to fractions of 2**32."""
     return (numbers >> 8 & 0xFFFFFF).float() * 2.0**-24
-
-
-CHUNK = 1 << 22
-"""Elements updated at a time, a multiple of the block size. Each needs about 60 temporary bytes."""
 
 
 def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Sequence[float], step: int) -> None:

@@ -14,6 +14,9 @@ from trainingkit.kernels.reference.bits import from_bitmap, from_bits, to_bitmap
 __all__ = ["PACKINGS", "Packing"]
 
 
+PACKINGS: Registry[type[Packing]] = Registry("reference packing", "trainingkit.kernels.reference.packings")
+
+
 class Packing(Protocol):
     """Converts sorted indices to bytes and back."""
 
@@ -26,9 +29,6 @@ class Packing(Protocol):
     def unpack(code: Tensor, count: int, plan: RowPlan) -> Tensor:
         """Unpack [rows, count] int64 indices. A corrupt row gives unsorted or out-of-range indices."""
         ...
-
-
-PACKINGS: Registry[type[Packing]] = Registry("reference packing", "trainingkit.kernels.reference.packings")
 
 
 @PACKINGS.register("bits")

@@ -17,6 +17,7 @@ from trainingkit.kernels.reference.packings import PACKINGS
 
 __all__ = ["SELECTIONS"]
 
+
 SELECTIONS: Registry[Callable[[Tensor, int], Tensor]] = Registry(
     "reference selection", "trainingkit.kernels.reference.selections"
 )

@@ -19,6 +19,9 @@ from trainingkit.kernels.triton.options import piece
 __all__ = ["PACKINGS", "Packing"]
 
 
+PACKINGS: Registry[Packing] = Registry("Triton packing", "trainingkit.kernels.triton.packings")
+
+
 @dataclass(frozen=True)
 class Packing:
     """The device functions that pack and unpack one row's indices, and the size of their scratch bitmap.
@@ -35,9 +38,6 @@ class Packing:
     flags: Callable[[RowPlan], int]
     pack: Any
     unpack: Any
-
-
-PACKINGS: Registry[Packing] = Registry("Triton packing", "trainingkit.kernels.triton.packings")
 
 
 @piece

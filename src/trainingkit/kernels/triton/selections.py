@@ -30,6 +30,15 @@ if TYPE_CHECKING:
 __all__ = ["SELECTIONS", "Selection"]
 
 
+SELECTIONS: Registry[Selection] = Registry("Triton selection", "trainingkit.kernels.triton.selections")
+
+STRETCH = 1024
+"""Values per tile row for formats that have no blocks."""
+LEAST_LANES = 8
+
+TILE = 2048
+
+
 @dataclass(frozen=True)
 class Selection:
     """The host functions that launch a selection's kernels.
@@ -43,13 +52,6 @@ class Selection:
     fits: Callable[[RowPlan], bool]
     encode: Callable[[RowPlan, Tensor, Tensor | None, Tensor, Tensor | None, Tensor], None]
     decode: Callable[[RowPlan, Tensor, Tensor, float, bool, Tensor], None]
-
-
-SELECTIONS: Registry[Selection] = Registry("Triton selection", "trainingkit.kernels.triton.selections")
-
-STRETCH = 1024
-"""Values per tile row for formats that have no blocks."""
-LEAST_LANES = 8
 
 
 class Tiling(NamedTuple):
@@ -83,9 +85,6 @@ def tiling(plan: RowPlan, count: int, wanted: int) -> Tiling:
 def fits_blocks(plan: RowPlan) -> bool:
     """Return whether one block fits in a program's tile."""
     return tiling(plan, plan.keep, 1).size <= LARGEST_TILE
-
-
-TILE = 2048
 
 
 @piece

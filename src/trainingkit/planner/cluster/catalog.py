@@ -43,6 +43,10 @@ _COUNT = re.compile(r"(\d+)x|x(\d+)")
 _FORM = re.compile(r"(sxm|hgx|dgx|pcie|nvl)s?\d?")
 _SILENT = re.compile(r"hbm\d?e?|g?ddr\d+x?|nvl\d\d|nvlink\d?")
 
+NAMED_BY = ("family", "arch", "form", "sizes", "clouds", "also")
+SIZE_SLACK = 0.07
+"""The fraction of a GPU's nominal memory that drivers and ECC may reserve."""
+
 
 @dataclass(frozen=True)
 class ParsedName:
@@ -88,11 +92,6 @@ def _words(name: str) -> list[str]:
     for pattern, written in _SPELLINGS:
         text = re.sub(pattern, written, text)
     return [word for word in re.split(r"[^a-z0-9.]+", text) if word]
-
-
-NAMED_BY = ("family", "arch", "form", "sizes", "clouds", "also")
-SIZE_SLACK = 0.07
-"""The fraction of a GPU's nominal memory that drivers and ECC may reserve."""
 
 
 @dataclass(frozen=True)

@@ -47,6 +47,24 @@ _CURRENCY = re.compile(r"[$\u20ac\u00a3]|\b(?:usd|eur|gbp)\b|/\s*h(?:our|r)?\b|p
 
 Reader = Callable[[str, str], float]
 
+EXAMPLE = 'gpu = "h100"\nnodes = 16\nper_node = 8\nnode_gbit = 3200'
+MAX_LISTED_HOSTS = 256
+
+SHORTHAND_FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
+DEFAULT_PER_HOST = 8
+"""The assumed number of GPUs per host if only the total is given."""
+_SPELLED = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
+_SHORTHANDS = tuple(
+    re.compile(form, re.IGNORECASE)
+    for form in (
+        r"(?P<gpu>.*\S)\s*:\s*(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
+        r"(?P<gpu>.*\S)[\s,]+(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
+        r"(?P<nodes>\d+)\s*x\s*(?P<each>\d+)\s*(?:x\s*)?(?P<gpu>\D.*)",
+        r"(?P<total>\d+)\s*(?:x\s*|\s)(?P<gpu>\S.*)",
+        r"(?P<gpu>.*\S)\s*(?::\s*|\sx\s*|\bx)(?P<total>\d+)",
+    )
+)
+
 
 def _rate(scale: float) -> Reader:
     return lambda text, field: parse_rate(text, field=field) / scale
@@ -127,10 +145,6 @@ def _teraflops(rate: Any, field: str) -> Any:
     if not isinstance(rate, str):
         return rate
     return parse_count(re.sub(r"(?i)\s*t(?:era)?flops?(?:/s)?$", "", rate), field=field)
-
-
-EXAMPLE = 'gpu = "h100"\nnodes = 16\nper_node = 8\nnode_gbit = 3200'
-MAX_LISTED_HOSTS = 256
 
 
 class ClusterFile(Section):
@@ -339,22 +353,6 @@ def _median_link(links: list[Mapping[str, Any]]) -> tuple[float, float]:
         return 1.0, 100.0
     rate = median(link["bandwidth_bps"] for link in links) / 8e9
     return rate, max(1.0, 1e6 * median(link["latency_s"] for link in links))
-
-
-SHORTHAND_FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
-DEFAULT_PER_HOST = 8
-"""The assumed number of GPUs per host if only the total is given."""
-_SPELLED = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
-_SHORTHANDS = tuple(
-    re.compile(form, re.IGNORECASE)
-    for form in (
-        r"(?P<gpu>.*\S)\s*:\s*(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
-        r"(?P<gpu>.*\S)[\s,]+(?P<nodes>\d+)\s*x\s*(?P<each>\d+)",
-        r"(?P<nodes>\d+)\s*x\s*(?P<each>\d+)\s*(?:x\s*)?(?P<gpu>\D.*)",
-        r"(?P<total>\d+)\s*(?:x\s*|\s)(?P<gpu>\S.*)",
-        r"(?P<gpu>.*\S)\s*(?::\s*|\sx\s*|\bx)(?P<total>\d+)",
-    )
-)
 
 
 def from_shorthand(text: str) -> Cluster | None:

@@ -21,6 +21,18 @@ Rate = Annotated[float, Field(gt=0)]
 BOARD_GPUS = 8
 """GPUs on one server board. A catalogue entry with a larger island is a rack, such as the GB200 NVL72."""
 
+WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
+
+ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
+"""The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
+LOCAL_MESSAGES = {"reduce": (2e-3, 1e-9), "send": (2e-3, 2e-9), "shard": (0.008, 8e-9), "split": (0.07, 5e-8)}
+"""Typical CPU seconds per call and per byte for two ranks. They replace measurements that include a network."""
+
+FAR_SHARE = 0.8
+"""The fraction of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
+TCP_SHARE = 0.95
+"""The equivalent of `FAR_SHARE` for a link whose rate was measured over TCP."""
+
 
 class Gpu(Section):
     """A GPU model. Rates are dense TFLOP/s. Bandwidths are in GB/s (10^9 bytes), and capacity in GiB."""
@@ -72,19 +84,10 @@ class Gpu(Section):
         return precision in self.achievable
 
 
-WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
-
-
 def _rate_or_wider(rates: dict[str, float], precision: str) -> float:
     while precision not in rates and precision in WIDER:
         precision = WIDER[precision]
     return rates[precision]
-
-
-ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
-"""The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
-LOCAL_MESSAGES = {"reduce": (2e-3, 1e-9), "send": (2e-3, 2e-9), "shard": (0.008, 8e-9), "split": (0.07, 5e-8)}
-"""Typical CPU seconds per call and per byte for two ranks. They replace measurements that include a network."""
 
 
 class Workers(Section):
@@ -171,12 +174,6 @@ def workers_of(
         messages=messages,
         alone=alone,
     )
-
-
-FAR_SHARE = 0.8
-"""The fraction of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
-TCP_SHARE = 0.95
-"""The equivalent of `FAR_SHARE` for a link whose rate was measured over TCP."""
 
 
 class Host(Section):

@@ -28,12 +28,14 @@ KERNEL_START_S = 3e-6
 MEMORY_SHARE = 0.82
 """Share of the data-sheet memory bandwidth that streaming kernels reach."""
 
-
 ALIGNED = {32: 1.0, 16: 0.95, 8: 0.85}
 """Relative throughput by the largest of these numbers that divides both n and k."""
 
 RAGGED = 0.4
 """Relative throughput if k is a multiple of 8 but n is not."""
+
+SCALAR_SHARE = 0.45
+"""The fraction of fp32 throughput reached by matmuls whose rows are not aligned to 16 bytes."""
 
 
 @dataclass(frozen=True)
@@ -92,9 +94,6 @@ FP8_COSTS: dict[Fp8Scaling, Fp8Cost] = {
     "rowwise": Fp8Cost(2.0, 0.85),  # maxima along both axes, and the matmul applies a scale per row and column
     "blockwise": Fp8Cost(1.5, 0.85),  # one cast per orientation, and the matmul rescales each block
 }
-
-SCALAR_SHARE = 0.45
-"""The fraction of fp32 throughput reached by matmuls whose rows are not aligned to 16 bytes."""
 
 
 def chip_of(job: Job, gpu: Gpu, *, attention: bool = False) -> Chip:

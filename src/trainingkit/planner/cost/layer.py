@@ -34,6 +34,19 @@ BACKWARD_KERNELS = {True: 30, False: 46}
 BACKWARD_HOST = 0.7
 """The host time per kernel in backward, which bypasses Python, relative to forward."""
 
+Matmul = tuple[int, int, int, int, float]
+
+CONV_SHARE = 0.62
+"""The throughput of a convolution larger than 1x1, relative to a matmul."""
+FORWARD_PASSES = 4.0
+"""Memory passes per output value in forward: write, statistics, normalization and activation."""
+BACKWARD_PASSES = 7.0
+LAYOUT_PASSES = 3.0
+"""Memory passes that convert to channels-last and back, which tensor cores need in TF32 code."""
+WINOGRAD = 2.0
+"""The speedup of 3x3 convolutions without tensor cores from Winograd's algorithm (Lavin and Gray 2015)."""
+KERNELS_PER_CONV = 5
+
 
 @dataclass(frozen=True)
 class LayerTime:
@@ -115,9 +128,6 @@ def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerT
         exchange_backward_s=exchange_b,
         exchange_again_s=exchange_again,
     )
-
-
-Matmul = tuple[int, int, int, int, float]
 
 
 def _matmuls(job: Job, model: Transformer, shape: Shape, tokens: int, dense: bool) -> list[Matmul]:
@@ -223,18 +233,6 @@ def _recompute_seconds(
     if shape.recompute == "selective":
         return (0.5 * linear + stream, 0.5 * exchange_f) if job.software.flash else (attention, 0.0)
     return 0.0, 0.0
-
-
-CONV_SHARE = 0.62
-"""The throughput of a convolution larger than 1x1, relative to a matmul."""
-FORWARD_PASSES = 4.0
-"""Memory passes per output value in forward: write, statistics, normalization and activation."""
-BACKWARD_PASSES = 7.0
-LAYOUT_PASSES = 3.0
-"""Memory passes that convert to channels-last and back, which tensor cores need in TF32 code."""
-WINOGRAD = 2.0
-"""The speedup of 3x3 convolutions without tensor cores from Winograd's algorithm (Lavin and Gray 2015)."""
-KERNELS_PER_CONV = 5
 
 
 def conv_time(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:

@@ -25,6 +25,15 @@ TYPICAL_HIDDEN = 1024
 ROUND_FACTOR = 2.0
 """A sync round of local steps also computes and applies the weight difference."""
 
+UPDATE_PASSES = 1.6
+"""The factor by which unscaling, the norm and clipping increase an update's memory traffic."""
+OVERLAP_SHARE = 0.85
+"""The fraction of backward that can overlap with the exchange, which excludes the first and last bucket."""
+SHARED_SLOWDOWN = 0.06
+"""The fraction of an overlapped collective's time that is lost because it occupies multiprocessors."""
+MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
+"""The trainer's smallest gradient bucket and its usual bucket count; see `sync.bucket_size`."""
+
 
 def bytes_per_parameter(job: Job, layout: Layout) -> float:
     """Return the mean message size per trained parameter."""
@@ -63,16 +72,6 @@ def codec_seconds(cluster: Cluster, layout: Layout, parameters: float) -> float:
 def _codec_bytes(codec: str) -> float:
     sample = 1 << 20
     return message_bytes(codec, sample) / sample
-
-
-UPDATE_PASSES = 1.6
-"""The factor by which unscaling, the norm and clipping increase an update's memory traffic."""
-OVERLAP_SHARE = 0.85
-"""The fraction of backward that can overlap with the exchange, which excludes the first and last bucket."""
-SHARED_SLOWDOWN = 0.06
-"""The fraction of an overlapped collective's time that is lost because it occupies multiprocessors."""
-MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
-"""The trainer's smallest gradient bucket and its usual bucket count; see `sync.bucket_size`."""
 
 
 @dataclass(frozen=True)

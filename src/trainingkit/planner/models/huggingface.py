@@ -63,6 +63,15 @@ COUNTS = (
 LISTS = ("depths", "mlp_only_layers", "moe_layers", "hidden_sizes")
 MAX_SIZE = 10**9
 
+Config = Mapping[str, Any]
+Reader = Callable[[str, Config], Transformer | ConvNet]
+MODEL_TYPES: Registry[Reader] = Registry("model type", "trainingkit.planner.models.model_types")
+MAX_DEFAULT_SEQ = 8192
+"""The cap on the default sequence length."""
+
+_HEAD = re.compile(r"For([A-Z]\w*)$|(LMHead|DoubleHeads|)Model$")
+LM_HEADS = ("CausalLM", "MaskedLM", "LMHead")
+
 
 def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert sizes written as floats, such as 4096.0, to integers."""
@@ -103,13 +112,6 @@ def _refuse(name: str, found: str, expected: str) -> None:
         expected=expected,
         next_step="Change it in config.json.",
     )
-
-
-Config = Mapping[str, Any]
-Reader = Callable[[str, Config], Transformer | ConvNet]
-MODEL_TYPES: Registry[Reader] = Registry("model type", "trainingkit.planner.models.model_types")
-MAX_DEFAULT_SEQ = 8192
-"""The cap on the default sequence length."""
 
 
 def gated(
@@ -172,10 +174,6 @@ def head_norms(c: Config, head_dim: int | None = None) -> int:
 def labels_of(c: Config) -> int:
     """Return the number of classes of a classification head."""
     return int(c.get("num_labels") or len(c.get("id2label") or {}) or 2)
-
-
-_HEAD = re.compile(r"For([A-Z]\w*)$|(LMHead|DoubleHeads|)Model$")
-LM_HEADS = ("CausalLM", "MaskedLM", "LMHead")
 
 
 def head_of(c: Config) -> str:

@@ -22,6 +22,9 @@ SAME_SHAPE = {"meta", "instruct", "chat", "it", "hf", "pt"}
 """Words in a model name that indicate its publisher or training and do not affect its shape."""
 _WORD = re.compile(r"\d+(?:\.\d+)?(?:x\d+(?:\.\d+)?)?[bmkt](?![a-z0-9])|\d+(?:\.\d+)?|[a-z]+")
 
+_HUB = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface\.co|hf\.co)/([^/\s]+/[^/\s?#]+).*")
+_HUB_NAME = re.compile(r"(?:[\w.-]+/)?[\w.-]+")
+
 
 @lru_cache(maxsize=1)
 def _table() -> dict[str, dict[str, Any]]:
@@ -63,10 +66,6 @@ def _words(name: str) -> tuple[str, ...]:
     """Return the words that identify a shape. "base" counts in "bert-base", but not after a size ("Qwen3-8B-Base")."""
     words = tuple(word for word in _WORD.findall(name.lower()) if word not in SAME_SHAPE)
     return words[:-1] if words[-1:] == ("base",) and any(word[0].isdigit() for word in words) else words
-
-
-_HUB = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface\.co|hf\.co)/([^/\s]+/[^/\s?#]+).*")
-_HUB_NAME = re.compile(r"(?:[\w.-]+/)?[\w.-]+")
 
 
 def find_model(source: Any) -> Transformer | ConvNet:

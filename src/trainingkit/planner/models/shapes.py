@@ -12,6 +12,10 @@ from typing import Literal
 
 Family = Literal["decoder", "encoder", "vit"]
 
+STAGE_WIDTHS = (64, 128, 256, 512)
+DEPTHS = {50: (3, 4, 6, 3), 101: (3, 4, 23, 3), 152: (3, 8, 36, 3)}
+EXPANSION = 4
+
 
 @dataclass(frozen=True)
 class Transformer:
@@ -170,11 +174,6 @@ class Transformer:
         used = self.experts_per_token if self.experts else 1
         ffn = self.dense_ffn if dense else used * self.ffn + self.shared_ffn
         return attention + (3 if self.gated else 2) * h * ffn
-
-
-STAGE_WIDTHS = (64, 128, 256, 512)
-DEPTHS = {50: (3, 4, 6, 3), 101: (3, 4, 23, 3), 152: (3, 8, 36, 3)}
-EXPANSION = 4
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,8 @@ from typing import NamedTuple, Protocol
 
 from trainingkit.core.registry import Registry
 
+SCHEDULES: Registry[Schedule] = Registry("pipeline schedule", "trainingkit.planner.schedule.kinds")
+
 
 class Work(NamedTuple):
     """One pass. `kind` is "F" (forward), "B" (backward, or only input gradients) or "W" (weight gradients)."""
@@ -71,9 +73,6 @@ class Schedule(Protocol):
     def legal(self, shape: Shape) -> bool:
         """Return whether the schedule supports this shape."""
         ...
-
-
-SCHEDULES: Registry[Schedule] = Registry("pipeline schedule", "trainingkit.planner.schedule.kinds")
 
 
 def trained_schedules() -> dict[str, Schedule]:

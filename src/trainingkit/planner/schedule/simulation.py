@@ -24,6 +24,17 @@ from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Work, folded
 Coded = tuple[int, int, int, int, int]
 KINDS = "FBW"
 
+Seconds = tuple[tuple[float, ...], ...]
+
+STEADY_STATE_GROUPS = {1: 3, 2: 4}
+"""Groups of p micro-batches needed to reach the steady state, with one chunk per stage and with more.
+
+If stage times differ by as much as 1 to 30, interleaving settles later and the result is off by up to 3%.
+"""
+
+SIMULATED_GROUPS = 4
+"""The number of groups of one micro-batch per stage to simulate before extrapolating."""
+
 
 @lru_cache(maxsize=256)
 def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
@@ -42,9 +53,6 @@ def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
         return (*own, -1, 0, 0)
     where, other = need
     return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
-
-
-Seconds = tuple[tuple[float, ...], ...]
 
 
 def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float) -> list[list[float]]:
@@ -147,13 +155,6 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     ]
 
 
-STEADY_STATE_GROUPS = {1: 3, 2: 4}
-"""Groups of p micro-batches needed to reach the steady state, with one chunk per stage and with more.
-
-If stage times differ by as much as 1 to 30, interleaving settles later and the result is off by up to 3%.
-"""
-
-
 @lru_cache(maxsize=20_000)
 def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Return the seconds that `micros` micro-batches take under `schedule`."""
@@ -186,10 +187,6 @@ def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     orders = coded_orders(schedule, shape)
     lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(found))
     return max(start + seconds[work[0]][stage][work[1] % costs.chunks] for start, stage, work in lasts)
-
-
-SIMULATED_GROUPS = 4
-"""The number of groups of one micro-batch per stage to simulate before extrapolating."""
 
 
 def shared_makespan(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:

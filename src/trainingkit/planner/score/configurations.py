@@ -37,6 +37,13 @@ POSITIVE = (
 """Columns that are empty or hold a number above zero."""
 RECOMPUTES = ("", "none", "selective", "full")
 
+CONV_NAMES = {"resnet-50": "resnet-50", "resnet-101": "resnet-101", "resnet-152": "resnet-152"}
+OTHER_CONVS = {"resnext101-32x4d": "resnext-101"}
+
+PLAUSIBLE_SHARE = 0.9
+"""A configuration is ruled out if this fraction of its memory does not fit. The error bars cannot serve here, because
+they are fitted to the result."""
+
 
 def exclusion_reason(row: Row) -> str:
     """Return the reason for excluding a row, or "" if it is usable."""
@@ -101,10 +108,6 @@ def _exceeds_peak_flops(row: Row) -> bool:
         return rate is not None and rate * 1e12 > gpu_named(row.text("gpu")).peak_rate(precision_of(row))
     except ConfigError:
         return False
-
-
-CONV_NAMES = {"resnet-50": "resnet-50", "resnet-101": "resnet-101", "resnet-152": "resnet-152"}
-OTHER_CONVS = {"resnext101-32x4d": "resnext-101"}
 
 
 def model_of(row: Row) -> Model | str:
@@ -172,11 +175,6 @@ def _experts(row: Row) -> Transformer:
     used = max(1, round((active - rest) / expert))
     even = min((8, 16, 32, 64, 128, 256, 512), key=lambda n: abs(n - count))
     return replace(core, experts=even, experts_per_token=min(used, even))
-
-
-PLAUSIBLE_SHARE = 0.9
-"""A configuration is ruled out if this fraction of its memory does not fit. The error bars cannot serve here, because
-they are fitted to the result."""
 
 
 @dataclass(frozen=True)

@@ -47,6 +47,63 @@ _UNIT_PARSERS: dict[str, Callable[[str, str], float]] = {
 _NOTE = re.compile(r"\s*\([^()]*\)$")
 _STAGE = re.compile(r"(?:zero|stage|deepspeed)[\s_-]*(?:stage[\s_-]*)?([0-3])\b")
 
+MEANINGS = {
+    "source": ("reference", "paper", "origin"),
+    "model": ("model_name", "architecture"),
+    "params_b": ("params", "parameters", "model_size", "n_params", "num_params"),
+    "layers": ("n_layers", "num_layers", "num_hidden_layers", "depth"),
+    "hidden": ("hidden_size", "d_model", "hidden_dim", "width", "embedding_size"),
+    "ffn_hidden": ("ffn", "ffn_size", "intermediate_size", "d_ff", "feed_forward"),
+    "heads": ("n_heads", "num_heads", "attention_heads", "num_attention_heads"),
+    "kv_heads": ("n_kv_heads", "num_kv_heads", "num_key_value_heads"),
+    "vocab": ("vocab_size", "vocabulary", "vocabulary_size"),
+    "seq_len": ("seq", "seqlen", "seq_length", "sequence_length", "context", "context_length", "tokens_per_sample"),
+    "gpu": ("gpu_type", "gpu_model", "gpu_name", "accelerator", "device", "hardware"),
+    "n_gpus": ("gpus", "num_gpus", "number_of_gpus", "gpu_count", "no_of_gpus", "world_size", "devices"),
+    "gpus_per_node": ("gpus_per_host", "gpus_node", "gpus_per_server"),
+    "inter_node_gbps": ("network", "inter_node", "inter_node_bandwidth", "network_bandwidth", "interconnect"),
+    "tp": ("tensor_parallel", "tensor_parallel_size", "tensor_parallelism"),
+    "pp": ("pipeline_parallel", "pipeline_parallel_size", "pipeline_parallelism"),
+    "dp": ("data_parallel", "data_parallel_size", "data_parallelism"),
+    "cp": ("context_parallel", "context_parallel_size", "context_parallelism"),
+    "ep": ("expert_parallel", "expert_parallel_size", "expert_parallelism"),
+    "zero_or_fsdp": ("zero", "fsdp", "sharding", "zero_stage", "zero_fsdp"),
+    "micro_batch": ("mbs", "micro_batch_size", "microbatch", "microbatch_size", "per_device_batch_size"),
+    "global_batch": ("gbs", "global_batch_size", "batch", "batch_size", "total_batch_size"),
+    "precision": ("dtype", "data_type", "number_format"),
+    "recompute": ("recomputation", "activation_checkpointing", "gradient_checkpointing", "activation_recomputation"),
+    "step_time_s": ("step_time", "time_per_step", "iteration_time", "iter_time", "time_per_iteration"),
+    "tokens_per_s_per_gpu": ("tokens_s_gpu", "tokens_per_second_per_gpu", "tokens_per_sec_per_gpu", "tgs"),
+    "samples_per_s_per_gpu": ("samples_s_gpu", "samples_per_second_per_gpu", "samples_per_sec_per_gpu"),
+    "peak_mem_gib": ("peak_memory", "peak_mem", "memory", "max_memory", "memory_per_gpu", "peak_memory_per_gpu"),
+    "compile": ("compiled", "torch_compile"),
+    "flash": ("flash_attention", "flash_attn"),
+    "sequence_parallel": ("sequence_parallelism",),
+    "tp_overlap": ("async_tp", "tp_comm_overlap", "tensor_parallel_overlap"),
+    "fp8_scaling": ("fp8_recipe",),
+    "fused_loss": ("fused_cross_entropy",),
+    "outcome": ("result", "status"),
+}
+"""The aliases of each column, normalized by `plain_header`."""
+_COLUMN_OF = {other: column for column, others in MEANINGS.items() for other in others}
+_UNIT = re.compile(r"(.*?)\s*[(\[]\s*(?:in\s+)?([^)\]]+?)\s*[)\]]\s*")
+_UNIT_AT_END = re.compile(
+    r"(.+?)[\s_]+(?:in[\s_]+)?(us|ms|s|sec|secs|seconds|min|minutes|[mg]i?b|[mg]bps|[mg]bit)", re.I
+)
+_COLUMNS_WITH_UNIT = ("params_b", "inter_node_gbps", "step_time_s", "peak_mem_gib")
+
+SEPARATORS = ",;\t|"
+TITLES = 10
+"""The maximum number of title lines above the header."""
+
+NEEDED = ("source", "model", "gpu", "n_gpus", "seq_len", "global_batch", "step_time_s")
+LAYOUT_COLUMNS = (
+    *("source", "model", "layers", "hidden", "heads", "seq_len", "gpu", "n_gpus", "tp", "pp", "dp", "cp", "ep"),
+    *("zero_or_fsdp", "virtual_pp", "micro_batch", "global_batch", "precision", "recompute", "schedule"),
+    *("flash", "compile", "sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"),
+)
+"""The columns that must be equal for two rows to be repeats of the same run."""
+
 
 def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
     """Return a row's cells in canonical form. `decimal` is the decimal separator assumed for ambiguous numbers."""
@@ -126,51 +183,6 @@ _WORDS: dict[str, Callable[[str], str]] = {
     "outcome": _outcome,
 }
 
-MEANINGS = {
-    "source": ("reference", "paper", "origin"),
-    "model": ("model_name", "architecture"),
-    "params_b": ("params", "parameters", "model_size", "n_params", "num_params"),
-    "layers": ("n_layers", "num_layers", "num_hidden_layers", "depth"),
-    "hidden": ("hidden_size", "d_model", "hidden_dim", "width", "embedding_size"),
-    "ffn_hidden": ("ffn", "ffn_size", "intermediate_size", "d_ff", "feed_forward"),
-    "heads": ("n_heads", "num_heads", "attention_heads", "num_attention_heads"),
-    "kv_heads": ("n_kv_heads", "num_kv_heads", "num_key_value_heads"),
-    "vocab": ("vocab_size", "vocabulary", "vocabulary_size"),
-    "seq_len": ("seq", "seqlen", "seq_length", "sequence_length", "context", "context_length", "tokens_per_sample"),
-    "gpu": ("gpu_type", "gpu_model", "gpu_name", "accelerator", "device", "hardware"),
-    "n_gpus": ("gpus", "num_gpus", "number_of_gpus", "gpu_count", "no_of_gpus", "world_size", "devices"),
-    "gpus_per_node": ("gpus_per_host", "gpus_node", "gpus_per_server"),
-    "inter_node_gbps": ("network", "inter_node", "inter_node_bandwidth", "network_bandwidth", "interconnect"),
-    "tp": ("tensor_parallel", "tensor_parallel_size", "tensor_parallelism"),
-    "pp": ("pipeline_parallel", "pipeline_parallel_size", "pipeline_parallelism"),
-    "dp": ("data_parallel", "data_parallel_size", "data_parallelism"),
-    "cp": ("context_parallel", "context_parallel_size", "context_parallelism"),
-    "ep": ("expert_parallel", "expert_parallel_size", "expert_parallelism"),
-    "zero_or_fsdp": ("zero", "fsdp", "sharding", "zero_stage", "zero_fsdp"),
-    "micro_batch": ("mbs", "micro_batch_size", "microbatch", "microbatch_size", "per_device_batch_size"),
-    "global_batch": ("gbs", "global_batch_size", "batch", "batch_size", "total_batch_size"),
-    "precision": ("dtype", "data_type", "number_format"),
-    "recompute": ("recomputation", "activation_checkpointing", "gradient_checkpointing", "activation_recomputation"),
-    "step_time_s": ("step_time", "time_per_step", "iteration_time", "iter_time", "time_per_iteration"),
-    "tokens_per_s_per_gpu": ("tokens_s_gpu", "tokens_per_second_per_gpu", "tokens_per_sec_per_gpu", "tgs"),
-    "samples_per_s_per_gpu": ("samples_s_gpu", "samples_per_second_per_gpu", "samples_per_sec_per_gpu"),
-    "peak_mem_gib": ("peak_memory", "peak_mem", "memory", "max_memory", "memory_per_gpu", "peak_memory_per_gpu"),
-    "compile": ("compiled", "torch_compile"),
-    "flash": ("flash_attention", "flash_attn"),
-    "sequence_parallel": ("sequence_parallelism",),
-    "tp_overlap": ("async_tp", "tp_comm_overlap", "tensor_parallel_overlap"),
-    "fp8_scaling": ("fp8_recipe",),
-    "fused_loss": ("fused_cross_entropy",),
-    "outcome": ("result", "status"),
-}
-"""The aliases of each column, normalized by `plain_header`."""
-_COLUMN_OF = {other: column for column, others in MEANINGS.items() for other in others}
-_UNIT = re.compile(r"(.*?)\s*[(\[]\s*(?:in\s+)?([^)\]]+?)\s*[)\]]\s*")
-_UNIT_AT_END = re.compile(
-    r"(.+?)[\s_]+(?:in[\s_]+)?(us|ms|s|sec|secs|seconds|min|minutes|[mg]i?b|[mg]bps|[mg]bit)", re.I
-)
-_COLUMNS_WITH_UNIT = ("params_b", "inter_node_gbps", "step_time_s", "peak_mem_gib")
-
 
 def plain_header(header: str) -> str:
     """Normalize a header: 'Step time (s)' becomes 'step_time_s'."""
@@ -209,11 +221,6 @@ def _meaning(header: str) -> tuple[str, str]:
     return column, split[2] if split and column in _COLUMNS_WITH_UNIT else ""
 
 
-SEPARATORS = ",;\t|"
-TITLES = 10
-"""The maximum number of title lines above the header."""
-
-
 def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[str, str]], str]:
     """Return the columns, the rows and the decimal separator.
 
@@ -243,15 +250,6 @@ def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[
 def _with_unit(cell: str, unit: str) -> str:
     """Append the header's unit to a bare number: '6600' under "Step time (ms)" becomes '6600 ms'."""
     return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
-
-
-NEEDED = ("source", "model", "gpu", "n_gpus", "seq_len", "global_batch", "step_time_s")
-LAYOUT_COLUMNS = (
-    *("source", "model", "layers", "hidden", "heads", "seq_len", "gpu", "n_gpus", "tp", "pp", "dp", "cp", "ep"),
-    *("zero_or_fsdp", "virtual_pp", "micro_batch", "global_batch", "precision", "recompute", "schedule"),
-    *("flash", "compile", "sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"),
-)
-"""The columns that must be equal for two rows to be repeats of the same run."""
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,26 @@ from trainingkit.planner.stack import Stack
 RIDGE = 10.0
 """The ridge penalty. A feature seen in this many sources has its coefficient shrunk by half."""
 
+SWEEP_COLUMNS = (
+    "source",
+    "params_b",
+    "layers",
+    "hidden",
+    "heads",
+    "gpu",
+    "n_gpus",
+    "seq_len",
+    "global_batch",
+    "precision",
+)
+MIN_LAYOUTS = 4
+"""The minimum number of layouts for a sweep to be scored."""
+SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
+
+BySource = dict[str, float]
+
+GIB = 2.0**30
+
 
 @dataclass(frozen=True)
 class Sample:
@@ -126,23 +146,6 @@ def six_nd(row: Row) -> float | None:
     return 6e9 * params * batch * seq / devices if params and batch and seq and devices else None
 
 
-SWEEP_COLUMNS = (
-    "source",
-    "params_b",
-    "layers",
-    "hidden",
-    "heads",
-    "gpu",
-    "n_gpus",
-    "seq_len",
-    "global_batch",
-    "precision",
-)
-MIN_LAYOUTS = 4
-"""The minimum number of layouts for a sweep to be scored."""
-SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
-
-
 def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
     """Group (row, measured, predicted) items into sweeps, and return each sweep's name, layouts and regrets."""
     groups: dict[tuple[str, ...], dict[tuple[str, ...], list[tuple[float, float]]]] = defaultdict(
@@ -173,9 +176,6 @@ def mean_regret(found: Sequence[dict[str, Any]], which: str) -> float:
     for sweep in found:
         by_source[sweep["source"]].append(sweep[which])
     return mean(mean(values) for values in by_source.values()) if by_source else 0.0
-
-
-BySource = dict[str, float]
 
 
 def summarize(
@@ -282,9 +282,6 @@ def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) ->
 def _mean(found: BySource) -> float:
     """Return the mean over sources, or NaN if there are none."""
     return mean(found.values()) if found else math.nan
-
-
-GIB = 2.0**30
 
 
 def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float], None] | None = None) -> Score:

@@ -34,6 +34,38 @@ _NEGATED_BEFORE = re.compile(
 )
 _NEGATED_AFTER = re.compile(r"\b(off|disabled|false|no|not|none|unused|failed|fails|broken)\b|n't|[=:]\s*0\b")
 
+EAGER_SHARDING = ("fsdp(FULL_SHARD)", "fsdp(SHARD_GRAD_OP)")
+"""The sharding modes of FSDP1, which imply that the run was not compiled."""
+COMPILED_LOSS_YEAR = 2025
+"""The year since which PyTorch's reference recipes compile the loss together with the output head."""
+EARLY_SHARE = 0.84
+"""The throughput of early Hopper libraries relative to the best current ones."""
+
+PRECISIONS = ("fp8", "bf16", "fp16", "tf32", "fp32")
+"""The recognized prefixes of the precision column."""
+
+CLASSIC = Software(
+    flash=False,
+    overlap=False,
+    tp_overlap=0.0,
+    blocking_p2p=True,
+    host_us=58.0,
+    fp32_grads=False,
+    flat_gathers=True,
+    double_grads=True,
+    accumulate_passes=3.0,
+    sequence_parallel=False,
+)
+"""Megatron-LM and DeepSpeed from 2019 to 2022: eager modules that save RNG state at each activation checkpoint."""
+
+DEEPSPEED = replace(CLASSIC, accumulate_passes=6.0, scatter_sends=False, layer_wait_s=7e-3)
+"""DeepSpeed's pipeline engine of 2021 and 2022. The delay comes from BLOOM's sweep, in which each layer takes an
+unexplained extra 7 to 12 ms at any micro-batch size.
+"""
+
+FSDP2 = {"fsdp2": True, "sequence_parallel": True, "tp_overlap": 0.0, "fp8_scaling": "tensorwise"}
+"""The defaults of PyTorch's own stack, in which async TP must be switched on."""
+
 
 def uses_feature(row: Row, word: str) -> bool | None:
     """Return whether the run used the feature `word`, such as "compile", or None if the row does not say."""
@@ -85,39 +117,6 @@ def _fp8_scaling(row: Row) -> Fp8Scaling | None:
         if scaling in stated.replace("current scaling", "tensorwise"):
             return scaling
     return next((scaling for scaling in FP8_SCALINGS if uses_feature(row, scaling)), None)
-
-
-EAGER_SHARDING = ("fsdp(FULL_SHARD)", "fsdp(SHARD_GRAD_OP)")
-"""The sharding modes of FSDP1, which imply that the run was not compiled."""
-COMPILED_LOSS_YEAR = 2025
-"""The year since which PyTorch's reference recipes compile the loss together with the output head."""
-EARLY_SHARE = 0.84
-"""The throughput of early Hopper libraries relative to the best current ones."""
-
-PRECISIONS = ("fp8", "bf16", "fp16", "tf32", "fp32")
-"""The recognized prefixes of the precision column."""
-
-CLASSIC = Software(
-    flash=False,
-    overlap=False,
-    tp_overlap=0.0,
-    blocking_p2p=True,
-    host_us=58.0,
-    fp32_grads=False,
-    flat_gathers=True,
-    double_grads=True,
-    accumulate_passes=3.0,
-    sequence_parallel=False,
-)
-"""Megatron-LM and DeepSpeed from 2019 to 2022: eager modules that save RNG state at each activation checkpoint."""
-
-DEEPSPEED = replace(CLASSIC, accumulate_passes=6.0, scatter_sends=False, layer_wait_s=7e-3)
-"""DeepSpeed's pipeline engine of 2021 and 2022. The delay comes from BLOOM's sweep, in which each layer takes an
-unexplained extra 7 to 12 ms at any micro-batch size.
-"""
-
-FSDP2 = {"fsdp2": True, "sequence_parallel": True, "tp_overlap": 0.0, "fp8_scaling": "tensorwise"}
-"""The defaults of PyTorch's own stack, in which async TP must be switched on."""
 
 
 def precision_of(row: Row) -> str:

@@ -38,6 +38,12 @@ from trainingkit.planner.search.space import FixedChoices, Space, explain_fixed,
 MIN_GAIN = 0.05
 """The trainer keeps equal shares unless others save this fraction of the compute time."""
 
+HOST_MULTIPLES = (2, 4, 8, 16, 32, 64, 128, 256)
+"""Multiples of the host count to try. Small hosts need the high ones, because they limit tensor parallelism."""
+
+SHOW_EVERY = 2000
+TIGHT_SPEEDUP = 1.05
+
 
 def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
     """Return each rank's samples per micro-batch, and the compute time relative to that of equal shares.
@@ -99,10 +105,6 @@ def shared_bound_s(alone: float, layout: Layout, costs: PipeCosts, micros: int) 
     return max(work, pipe_bound_s(layout.schedule, costs, micros) / alone)
 
 
-HOST_MULTIPLES = (2, 4, 8, 16, 32, 64, 128, 256)
-"""Multiples of the host count to try. Small hosts need the high ones, because they limit tensor parallelism."""
-
-
 def too_little_memory(
     job: Job, cluster: Cluster, space: Space, every: list[Layout], *, advise: bool = True
 ) -> ConfigError:
@@ -141,10 +143,6 @@ def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
 
 def _is_lean(layout: Layout, job: Job) -> bool:
     return layout.micro_batch == 1 and (job.is_conv or layout.recompute == "full")
-
-
-SHOW_EVERY = 2000
-TIGHT_SPEEDUP = 1.05
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,12 @@ RULES = {
 }
 """Descriptions of the rules that exclude branches of the search space."""
 
+SHARDS = {"none": "0", "ddp": "0", "no": "0", "fsdp": "3", "fullshard": "3", "shardgradop": "2"}
+SHARDS |= {f"{word}{stage}": str(stage) for stage in range(4) for word in ("zero", "stage", "zerostage")}
+"""Names for the stages of sharding."""
+FixedChoices = tuple[tuple[str, str], ...]
+FIXABLE_SETTINGS = tuple(f.name for f in fields(Layout) if f.name not in ("shard_group", "codec", "every", "tau"))
+
 
 @dataclass(frozen=True)
 class Space:
@@ -191,13 +197,6 @@ def _schedules(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) 
         else:
             most = min(space.most_virtual, _layers(job) // pp)
             yield from (("interleaved", virtual) for virtual in range(2, most + 1))
-
-
-SHARDS = {"none": "0", "ddp": "0", "no": "0", "fsdp": "3", "fullshard": "3", "shardgradop": "2"}
-SHARDS |= {f"{word}{stage}": str(stage) for stage in range(4) for word in ("zero", "stage", "zerostage")}
-"""Names for the stages of sharding."""
-FixedChoices = tuple[tuple[str, str], ...]
-FIXABLE_SETTINGS = tuple(f.name for f in fields(Layout) if f.name not in ("shard_group", "codec", "every", "tau"))
 
 
 def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:

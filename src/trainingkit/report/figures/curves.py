@@ -43,6 +43,8 @@ _STYLES = {
     "loss not finite": ("#d55e00", "cross"),
 }
 
+_MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
+
 
 @dataclass(frozen=True)
 class Mark:
@@ -99,9 +101,6 @@ def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, A
         "marker": {"color": colour, "symbol": symbol, "size": 8},
         "cliponaxis": False,
     }
-
-
-_MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
 
 
 def loss_against_step(run: RunData, table: StepTable) -> Figure:

@@ -25,6 +25,16 @@ from trainingkit.report.summary import Comparison, RankMeans
 
 MAX_BARS = 120
 
+ROW_PX = 30
+FRAME_PX = 130
+
+MAX_RANKS = 32
+MAX_SPANS = 4000
+TIMELINE_ROW_PX = 26
+TIMELINE_FRAME_PX = 120
+MERGE_GAP_S = 0.0005
+"""Spans of the same kind that are less than this many seconds apart are merged."""
+
 
 def phases_over_steps(table: StepTable) -> Figure:
     """Plot up to `MAX_BARS` bars, each the mean of its steps, and a line for the overlapped work."""
@@ -76,10 +86,6 @@ def _overlap_trace(table: StepTable, borders: np.ndarray, means: np.ndarray, nam
     }
 
 
-ROW_PX = 30
-FRAME_PX = 130
-
-
 def phases_per_rank(comparison: Comparison) -> Figure:
     """Plot each rank's mean seconds per step by phase, with rank 0 at the top."""
     ranks = comparison.ranks
@@ -119,14 +125,6 @@ def _rank_bars(ranks: tuple[RankMeans, ...], labels: list[str], name: str) -> di
         "marker": phase_marker(name),
         "hovertemplate": f"{label(name, 24)} %{{x:.3s}}s<br>%{{y}}<extra></extra>",
     }
-
-
-MAX_RANKS = 32
-MAX_SPANS = 4000
-TIMELINE_ROW_PX = 26
-TIMELINE_FRAME_PX = 120
-MERGE_GAP_S = 0.0005
-"""Spans of the same kind that are less than this many seconds apart are merged."""
 
 
 def step_timeline(timelines: Sequence[Timeline]) -> Figure:
