@@ -1,6 +1,6 @@
-"""Wrappers for private PyTorch APIs, with fallbacks for versions that lack them.
+"""The private parts of torch.distributed: stores, process groups, meshes and torchrun's launcher.
 
-TrainingKit supports PyTorch 2.11 and later. The private methods of DistributedDataParallel are in `sync/reducer.py`.
+TrainingKit supports PyTorch 2.11 and later, so some wrappers have a fallback for the versions that lack a name.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import torch
 from torch._C._distributed_c10d import GradBucket, PrefixStore, ProcessGroupGloo, Store, TCPStore
 from torch._C._distributed_c10d import _broadcast_coalesced as broadcast_coalesced
 from torch._C._distributed_c10d import _register_comm_hook as register_comm_hook
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -27,73 +26,13 @@ if TYPE_CHECKING:
 __all__ = [
     "GradBucket",
     "PrefixStore",
+    "ProcessGroupGloo",
     "Store",
     "TCPStore",
     "broadcast_coalesced",
-    "copy_all",
-    "cuda_lost_in_fork",
-    "current_backward",
-    "default_device_is_set",
-    "default_store",
-    "ProcessGroupGloo",
-    "forget_meshes",
-    "launch_config",
-    "master_address",
-    "nccl_backends",
-    "nccl_group_call",
-    "norms",
     "register_comm_hook",
-    "replace_worker_popen",
-    "reset_group_names",
-    "root_mesh",
-    "set_group_timeout",
-    "tree_flatten",
-    "tree_leaves",
-    "tree_unflatten",
 ]
 """The classes have public names in `torch.distributed`, which type checkers do not find."""
-
-
-def current_backward() -> int:
-    """Return the unique ID of the backward pass running on this thread, or -1 outside backward."""
-    return torch._C._current_graph_task_id()
-
-
-def norms(tensors: list[torch.Tensor]) -> list[float]:
-    """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
-    found = getattr(torch, "_foreach_norm", lambda each: [torch.linalg.vector_norm(tensor) for tensor in each])(tensors)
-    return torch.stack(tuple(found)).tolist()
-
-
-def multiply(tensors: list[torch.Tensor], factors: Sequence[float]) -> None:
-    """Multiply each tensor by its factor in place, using a foreach kernel if available."""
-    together = getattr(torch, "_foreach_mul_", None)
-    if together is not None and tensors:
-        together(tensors, list(factors))
-        return
-    for tensor, factor in zip(tensors, factors, strict=True):
-        tensor.mul_(factor)
-
-
-def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
-    """Copy each source into its target, using a foreach kernel if available."""
-    together = getattr(torch, "_foreach_copy_", None)
-    if together is not None and sources:
-        together(targets, sources)
-        return
-    for source, target in zip(sources, targets, strict=True):
-        target.copy_(source)
-
-
-def default_device_is_set() -> bool:
-    """Return whether a default device may be set. This is much faster than `torch.get_default_device`.
-
-    Returns True if this PyTorch version cannot tell.
-    """
-    return bool(_function_modes())
-
-
-_function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def default_store() -> Store:
@@ -208,8 +147,3 @@ def replace_worker_popen(popen: Callable[..., Any]) -> Iterator[None]:
 def cuda_lost_in_fork() -> bool:
     """Return whether this process is a fork of one that had initialized CUDA, and therefore cannot use it."""
     return bool(getattr(torch._C, "_cuda_isInBadFork", bool)())
-
-
-def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorate a function like `torch.compiler.disable`, but import Dynamo only when it is first called."""
-    return torch._disable_dynamo(function)  # pyright: ignore[reportPrivateImportUsage]

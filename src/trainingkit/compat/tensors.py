@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
-__all__ = ["TorchDispatchMode", "tree_flatten", "tree_leaves", "tree_map_only"]
+__all__ = ["TorchDispatchMode", "tree_flatten", "tree_leaves", "tree_map_only", "tree_unflatten"]
 """Names that PyTorch documents for extensions, but keeps in private modules."""
+
+
+_function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def version(tensor: Tensor) -> int:
@@ -29,3 +35,49 @@ def storage_key(storage: torch.UntypedStorage) -> int:
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of a sparse COO tensor. The public accessors require it to be coalesced."""
     return tensor._indices(), tensor._values()
+
+
+def current_backward() -> int:
+    """Return the unique ID of the backward pass running on this thread, or -1 outside backward."""
+    return torch._C._current_graph_task_id()
+
+
+def norms(tensors: list[torch.Tensor]) -> list[float]:
+    """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
+    values = getattr(torch, "_foreach_norm", lambda each: [torch.linalg.vector_norm(tensor) for tensor in each])(
+        tensors
+    )
+    return torch.stack(tuple(values)).tolist()
+
+
+def multiply(tensors: list[torch.Tensor], factors: Sequence[float]) -> None:
+    """Multiply each tensor by its factor in place, using a foreach kernel if available."""
+    foreach = getattr(torch, "_foreach_mul_", None)
+    if foreach is not None and tensors:
+        foreach(tensors, list(factors))
+        return
+    for tensor, factor in zip(tensors, factors, strict=True):
+        tensor.mul_(factor)
+
+
+def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
+    """Copy each source into its target, using a foreach kernel if available."""
+    foreach = getattr(torch, "_foreach_copy_", None)
+    if foreach is not None and sources:
+        foreach(targets, sources)
+        return
+    for source, target in zip(sources, targets, strict=True):
+        target.copy_(source)
+
+
+def default_device_is_set() -> bool:
+    """Return whether a default device may be set. This is much faster than `torch.get_default_device`.
+
+    Returns True if this PyTorch version cannot tell.
+    """
+    return bool(_function_modes())
+
+
+def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorate a function like `torch.compiler.disable`, but import Dynamo only when it is first called."""
+    return torch._disable_dynamo(function)  # pyright: ignore[reportPrivateImportUsage]
