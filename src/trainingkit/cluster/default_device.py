@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import torch
 
-from trainingkit.compat.distributed import default_device_is_set
+from trainingkit.compat.tensors import default_device_is_set
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _CPU = torch.device("cpu")

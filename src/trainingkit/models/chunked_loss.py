@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import cross_entropy, linear, nll_loss
 
-from trainingkit.compat.distributed import tree_flatten, tree_unflatten
+from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.forward_wrappers import Forward, Slot, wrap_forward
 

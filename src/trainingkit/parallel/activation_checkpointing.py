@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from trainingkit.compat.distributed import never_compiled
+from trainingkit.compat.tensors import never_compiled
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 
 _Contents = list[tuple[Any, Any]]

@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json
-from trainingkit.compat.distributed import tree_flatten, tree_unflatten
+from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk

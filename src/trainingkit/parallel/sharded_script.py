@@ -23,7 +23,8 @@ from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
-from trainingkit.compat.distributed import current_backward, root_mesh
+from trainingkit.compat.distributed import root_mesh
+from trainingkit.compat.tensors import current_backward
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync

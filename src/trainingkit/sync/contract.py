@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.compat.distributed import multiply, norms
+from trainingkit.compat.tensors import multiply, norms
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.parameters import parameter_names

@@ -21,7 +21,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.compat.distributed import current_backward, register_comm_hook
+from trainingkit.compat.distributed import register_comm_hook
+from trainingkit.compat.tensors import current_backward
 from trainingkit.core.logging import LOG
 from trainingkit.device import HostCopy
 from trainingkit.sync.alignment import align_tensors

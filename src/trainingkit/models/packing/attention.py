@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
-from trainingkit.compat.distributed import never_compiled
+from trainingkit.compat.tensors import never_compiled
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length

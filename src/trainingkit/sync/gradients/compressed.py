@@ -21,7 +21,8 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.compat.distributed import GradBucket, current_backward
+from trainingkit.compat.distributed import GradBucket
+from trainingkit.compat.tensors import current_backward
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import device_clock
 from trainingkit.exchange.communicator import Communicator

@@ -18,7 +18,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from trainingkit.compat.distributed import current_backward
+from trainingkit.compat.tensors import current_backward
 from trainingkit.sync.hooks import ModuleHook, register_step_hooks
 from trainingkit.sync.parameters import parameter_names
 

@@ -26,7 +26,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, keep_freed_memory, return_free_pages
-from trainingkit.compat.distributed import tree_leaves
+from trainingkit.compat.tensors import tree_leaves
 from trainingkit.models.deferred import DeferredTensor
 
 MIN_CHANNELS = 4

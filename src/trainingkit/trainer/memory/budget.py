@@ -28,7 +28,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, return_freed_memory
 from trainingkit.cluster.peak_memory import peak_bytes, reset_peak
-from trainingkit.compat.distributed import never_compiled, tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.tensors import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.errors import StepError
 from trainingkit.core.units import format_bytes, parse_bytes

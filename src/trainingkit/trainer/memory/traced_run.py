@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.distributed import tree_leaves
+from trainingkit.compat.tensors import tree_leaves
 from trainingkit.config.recipe import Recipe
 from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers

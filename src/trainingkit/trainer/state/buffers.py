@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.compat.distributed import copy_all
+from trainingkit.compat.tensors import copy_all
 from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.control import detect_lost_peers

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.compat.distributed import tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.tensors import tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.models.deferred import materialize
