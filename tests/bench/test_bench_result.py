@@ -9,8 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trainingkit.bench import codec
-from trainingkit.bench.codec_result import result_of
 from trainingkit.bench.result import (
     Check,
     Result,
@@ -22,6 +20,7 @@ from trainingkit.bench.result import (
     write,
 )
 from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite import codec
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 
@@ -95,10 +94,10 @@ def test_other_files_are_refused(tmp_path):
 
 
 def test_the_codec_bench_gives_the_shared_result(tmp_path):
-    measured = codec.run(size_bytes=64 << 10, rounds=6, kernel="torch")
-    result = result_of(measured, command="trainingkit bench codec --size 64KiB")
+    settings = codec.CodecSettings(size="64KiB", rounds=6)
+    result = codec.summarize(settings, codec.time_on_cpu(settings, kernel="torch"))
     assert len(result.checks) == 3 * len(codec.codecs()) + 1
     assert {found.goal for found in result.checks} == set(codec.GOALS.values())
     assert result.quiet
     write(result, tmp_path / "codec.json")
-    assert read(tmp_path / "codec.json").rows == measured["rows"]
+    assert read(tmp_path / "codec.json").rows == result.rows

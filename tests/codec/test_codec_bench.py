@@ -1,29 +1,34 @@
 """The codec bench says what it measured, in the form that the goals are read from."""
 
-import json
-
 import pytest
 
-from trainingkit.bench import codec as bench
-from trainingkit.bench.result import judge
+from trainingkit.bench.result import judge, read, write
+from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite import codec as bench
 from trainingkit.codec.packings import PACKINGS
 from trainingkit.codec.quantizers import QUANTIZERS
 
 SPECS = bench.codecs()
 
 
-def test_bench_gives_checks_rows_machine_and_versions():
-    result = bench.run(size_bytes=1 << 16, rounds=3, kernel="torch")
-    names = [(check["name"], check["codec"]) for check in result["checks"]]
+def run(size, rounds):
+    settings = bench.CodecSettings(size=size, rounds=rounds)
+    return bench.summarize(settings, bench.time_on_cpu(settings, kernel="torch"))
+
+
+def test_bench_gives_checks_rows_machine_and_versions(tmp_path):
+    result = run("64KiB", 3)
+    names = [tuple(check.name.split(" ", 1)) for check in result.checks]
     each = [name for name in bench.GOALS if name != "bits_per_value"]
     assert sorted(names) == sorted([(name, spec) for name in each for spec in SPECS] + [("bits_per_value", SPECS[-1])])
-    for check in result["checks"]:
-        assert 0 < check["low"] <= check["value"] <= check["high"]
-        assert check["holds"] == judge(check["goal"], check["low"], check["high"])
-        assert check["holds"] or check["name"].endswith("_vs_copy")
-    assert len(result["rows"]) == 1 + 2 * len(SPECS)
-    assert result["versions"]["torch"] and result["machine"]["size_bytes"] == 1 << 16
-    assert json.loads(json.dumps(result)) == result
+    for check in result.checks:
+        assert 0 < check.low <= check.value <= check.high
+        assert check.holds == judge(check.goal, check.low, check.high)
+        assert check.holds or "_vs_copy" in check.name
+    assert len(result.rows) == 1 + 2 * len(SPECS)
+    assert result.versions["torch"] and result.versions["numba"] and result.facts["size_bytes"] == 1 << 16
+    write(result, tmp_path / "codec.json")
+    assert read(tmp_path / "codec.json") == result
 
 
 def test_every_quantiser_and_packing_is_measured():
@@ -36,14 +41,13 @@ def test_every_quantiser_and_packing_is_measured():
 
 
 def test_bounds_hold_the_median_and_widen_with_the_spread():
-    low, high = bench._bounds([1.0] * 9, seed=0)
-    assert low == high == 1.0
-    low, high = bench._bounds([0.5, 0.9, 1.0, 1.1, 1.5], seed=0)
-    assert low < 1.0 < high
+    assert bench.bootstrap_median([1.0] * 9) == Interval.exact(1.0)
+    spread = bench.bootstrap_median([0.5, 0.9, 1.0, 1.1, 1.5])
+    assert spread.low < 1.0 < spread.high
 
 
 def test_bench_restores_the_thread_count():
     torch = pytest.importorskip("torch")
     before = torch.get_num_threads()
-    bench.run(size_bytes=1 << 14, rounds=1, kernel="torch")
+    run("16KiB", 1)
     assert torch.get_num_threads() == before

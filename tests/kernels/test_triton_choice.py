@@ -81,10 +81,10 @@ def test_the_interpreter_takes_cpu_tensors_and_a_gpu_its_own(monkeypatch):
 
 
 def test_the_bench_for_a_gpu_ends_in_words_without_one(monkeypatch):
-    from trainingkit.bench import triton_codec
+    from trainingkit.bench.suite.codec import BENCHMARK, CodecSettings
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(ConfigError) as caught:
-        triton_codec.run(1 << 20, 3, command="trainingkit bench codec --device cuda")
+        BENCHMARK.run(CodecSettings(size="1MiB", rounds=3, device="cuda"))
     for words in ("There is no GPU to measure", "field:     --device", "choose --device cpu"):
         assert words in str(caught.value)

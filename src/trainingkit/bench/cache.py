@@ -30,6 +30,16 @@ def read_kept(path: Path, kind: type[SectionT]) -> SectionT | None:
         return None
 
 
+def read_cached(path: Path, kind: type[SectionT]) -> SectionT | None:
+    """Return a cached measurement, or None if its file is missing or corrupt."""
+    return read_kept(path, kind)
+
+
+def write_cached(path: Path, measurement: Section) -> None:
+    """Cache a measurement atomically. Raise ConfigError if that fails."""
+    keep(path, measurement.model_dump_json())
+
+
 def keep(path: Path, text: str) -> None:
     """Write a cache file atomically. Raise ConfigError if that fails."""
     try:

@@ -56,6 +56,7 @@ class Result(Section):
     aa: dict[str, Any] = Field(description="A/A noise test (value, low, high, rounds, holds); empty if there was none")
     machine: dict[str, Any] = Field(description="the host")
     versions: dict[str, str] = Field(description="Python and packages")
+    settings: dict[str, Any] = Field(default={}, description="the value of each option; empty in older results")
     facts: dict[str, Any] = Field(default={}, description="what was run: model, batch, link, rho ...")
     notes: list[str] = Field(default=[], description="caveats for the reader, one sentence each")
 
@@ -97,7 +98,9 @@ def make_check(name: str, interval: Interval, goal: str, *, unit: str = "ratio",
     return check(Check, {**values, "holds": judge(goal, low, high)}, field=f"checks.{name}")
 
 
-def make_result(bench: str, *, command: str, checks: list[Check], rows: list[dict[str, Any]], **more: Any) -> Result:
+def make_result(
+    bench: str, *, checks: list[Check], rows: list[dict[str, Any]], command: str = "", **more: Any
+) -> Result:
     """Build a result with this host's details and the current time. `more` sets other fields of `Result`.
 
     Raises:

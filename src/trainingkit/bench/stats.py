@@ -12,8 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
-
 CONFIDENCE = 0.90
 """The confidence level of the intervals."""
 RESAMPLES = 2000
@@ -33,6 +31,11 @@ class Interval:
     low: float
     high: float
 
+    @classmethod
+    def exact(cls, value: float) -> Interval:
+        """Return the interval of a value that has no sampling error."""
+        return cls(value, value, value)
+
     def within(self, low: float, high: float) -> bool:
         """Return whether both bounds are known and lie in [low, high]."""
         return self.low >= low and self.high <= high
@@ -51,7 +54,7 @@ def figure_interval(
     figure: Callable[..., Any],
     *,
     seed: int = 0,
-    statistic: Callable[..., Any] = np.median,
+    statistic: Callable[..., Any] | None = None,
 ) -> Interval:
     """Return a function of several medians with its bootstrap interval, like `median_interval`.
 
@@ -60,6 +63,9 @@ def figure_interval(
         figure: Takes one median per column. It must accept both scalars and arrays.
         statistic: Replaces the median, as `np.mean` does for a ratio of totals.
     """
+    import numpy as np
+
+    statistic = statistic or np.median
     values = np.asarray(columns, dtype=np.float64)
     count = values.shape[1]
     if count == 0:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 DATA_HELP = """Prepare data for training.
 
 Example: trainingkit data build books/ tokens/ --train-bpe 8192"""
+BENCH_HELP = """Benchmarks: compare ways to train, compress and recover on this machine, with 90 % intervals.
+
+Example: trainingkit bench network --hosts 4 --link 100mbit --page network.html"""
 
 if TYPE_CHECKING:
     from cyclopts import App
@@ -21,7 +24,6 @@ def make_app() -> App:
 
     from trainingkit import __version__
     from trainingkit.cli.advise import advise
-    from trainingkit.cli.bench.network import BENCH_HELP
     from trainingkit.cli.chat import chat
     from trainingkit.cli.data import data_build
     from trainingkit.cli.doctor import doctor
@@ -77,44 +79,9 @@ def make_app() -> App:
     app.command(memory, name="memory", sort_key=len(named) + 1, help_epilogue="")
     app.command(probe, name="probe", sort_key=len(named) + 1, help_epilogue="")
     app.command(netlab, name="netlab", sort_key=len(named) + 2, help_epilogue="")
-    bench = cyclopts.App(
-        name="bench", help=BENCH_HELP, help_format="plaintext", help_epilogue="", sort_key=len(named) + 3
-    )
-    for place, (name, command) in enumerate(_benches().items()):
-        bench.command(command, name=name, sort_key=place)
-    app.command(bench)
+    app.command("trainingkit.cli.bench:bench", name="bench", help=BENCH_HELP, sort_key=len(named) + 3)
     app.register_install_completion_command()
     return app
-
-
-def _benches() -> dict[str, Callable[..., int]]:
-    """Return the `bench` subcommands in the order in which --help lists them."""
-    from trainingkit.cli.bench.advise import bench_advise
-    from trainingkit.cli.bench.balance import bench_balance
-    from trainingkit.cli.bench.changes import bench_changes
-    from trainingkit.cli.bench.chaos import bench_chaos
-    from trainingkit.cli.bench.exchange import bench_exchange
-    from trainingkit.cli.bench.finetune import bench_finetune
-    from trainingkit.cli.bench.frontier import bench_frontier
-    from trainingkit.cli.bench.gpu import bench_gpu
-    from trainingkit.cli.bench.headline import bench_headline
-    from trainingkit.cli.bench.memory import bench_memory
-    from trainingkit.cli.bench.network import bench_codec, bench_network, bench_page
-    from trainingkit.cli.bench.parallel import bench_parallel
-    from trainingkit.cli.bench.planner import bench_planner
-    from trainingkit.cli.bench.precision import bench_precision
-    from trainingkit.cli.bench.quality import bench_quality
-    from trainingkit.cli.bench.recovery import bench_recovery
-    from trainingkit.cli.bench.time_to_loss import bench_time_to_loss
-    from trainingkit.cli.bench.update import bench_update
-
-    benches = {"network": bench_network, "codec": bench_codec, "quality": bench_quality, "exchange": bench_exchange}
-    benches |= {"frontier": bench_frontier, "changes": bench_changes, "advise": bench_advise, "page": bench_page}
-    benches |= {"planner": bench_planner, "time-to-loss": bench_time_to_loss, "recovery": bench_recovery}
-    benches |= {"parallel": bench_parallel, "balance": bench_balance, "update": bench_update}
-    benches |= {"finetune": bench_finetune, "headline": bench_headline, "chaos": bench_chaos}
-    benches |= {"precision": bench_precision, "memory": bench_memory, "gpu": bench_gpu}
-    return benches
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

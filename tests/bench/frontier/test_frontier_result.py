@@ -17,7 +17,7 @@ from trainingkit.bench.render.page import plots_of, render_bench
 from trainingkit.bench.render.pictures import pictures
 from trainingkit.bench.render.rows import row_tables
 from trainingkit.bench.result import Result, read, write
-from trainingkit.cli.bench.network import bench_page
+from trainingkit.cli.bench import bench_page
 from trainingkit.core.errors import ConfigError
 
 NASTY = "</text><script>alert(1)</script> & co"

@@ -7,9 +7,9 @@ from dataclasses import asdict
 import torch
 import torch.version
 
-from trainingkit.bench import triton_codec
 from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import Workload
+from trainingkit.bench.suite import codec
 from trainingkit.cluster.devices import try_device
 from trainingkit.codec.kernel_checks import check_kernels
 from trainingkit.device import compute_capability, find_cuda, gpu_name, total_bytes
@@ -47,8 +47,8 @@ def check_bits(workload: Workload) -> CheckResult:
 
 def measure_bandwidth(workload: Workload) -> CheckResult:
     """Time encoding and decoding against a copy. A low speed is reported, but is not a failure."""
-    codecs = workload.codecs or triton_codec.CODECS
-    result = triton_codec.run(workload.tensor_bytes, workload.rounds, command="", codecs=codecs)
+    settings = codec.CodecSettings(size=str(workload.tensor_bytes), rounds=workload.rounds, device="cuda")
+    result = codec.summarize(settings, codec.time_on_gpu(settings, workload.codecs or codec.GPU_CODECS))
     ratios = [check.value for check in result.checks]
-    summary = f"codecs reach {min(ratios):.2g} to {max(ratios):.2g} of copy bandwidth (goal {triton_codec.GOAL})"
+    summary = f"codecs reach {min(ratios):.2g} to {max(ratios):.2g} of copy bandwidth (goal {codec.GPU_GOAL})"
     return make_check_result(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.render.frontier import rows_by_task
 from trainingkit.bench.render.page import title_of
 from trainingkit.bench.render.pictures import picture_name
@@ -34,7 +35,10 @@ def _section(result: Result, number: int) -> str:
     parts = [f"## {title_of(result).capitalize()}", _about(result)]
     parts += [f"**{TOO_NOISY}**"] if not result.quiet else []
     parts += [aa_sentence(result), markdown_table(checks_table(result))]
-    parts += _tasks(result, number) if has_frontier(result) else _tables(row_tables(result))
+    if (sections := find_renderer(result, "markdown")) is not None:
+        parts += sections(result, number)
+    else:
+        parts += _tasks(result, number) if has_frontier(result) else _tables(row_tables(result))
     notes = "\n".join(f"- {_cell(note)}" for note in result.notes)
     return "\n\n".join([*parts, notes] if notes else parts)
 

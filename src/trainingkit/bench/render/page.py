@@ -6,6 +6,7 @@ from pathlib import Path
 
 from markupsafe import Markup
 
+from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.network.spec import JUDGED, REFERENCE
 from trainingkit.bench.render import contender_figures
 from trainingkit.bench.render.frontier import gap_against_bits, rows_by_task, task_title
@@ -91,6 +92,8 @@ def cards_of(result: Result) -> list[Card]:
         for check in result.checks
     ]
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
+    if (more_cards := find_renderer(result, "cards")) is not None:
+        return cards + more_cards(result)
     rows = {row.get("contender"): row for row in result.rows}
     ours, plain = (rows.get(name, {}).get("wire_bytes") for name in (JUDGED, "plain"))
     if ours and plain:
@@ -110,6 +113,8 @@ def _bounds_sentence(check: Check) -> str:
 
 def plots_of(result: Result) -> list[Figure]:
     """Build the plots for this kind of result. Some benchmarks have none."""
+    if (plots := find_renderer(result, "plots")) is not None:
+        return plots(result)
     if has_frontier(result):
         return [gap_against_bits(task, task_title(result, task), rows) for task, rows in rows_by_task(result).items()]
     if has_minutes(result):

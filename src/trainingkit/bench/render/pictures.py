@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.render.frontier import frontier_svg, rows_by_task, task_title
 from trainingkit.bench.render.rows import has_frontier
 from trainingkit.bench.result import Result
@@ -16,7 +17,11 @@ def picture_name(task: str, number: int) -> str:
 
 def pictures(results: Sequence[Result]) -> dict[str, str]:
     """Return the SVG plots of all results by file name."""
-    return {
+    files: dict[str, str] = {}
+    for number, result in enumerate(results):
+        if (draw := find_renderer(result, "pictures")) is not None:
+            files |= draw(result, number)
+    return files or {
         picture_name(task, number): frontier_svg(task_title(result, task), rows)
         for number, result in enumerate(results)
         if has_frontier(result)

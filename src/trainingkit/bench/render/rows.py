@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.render.frontier import frontier_tables
 from trainingkit.bench.render.headline_tables import headline_tables
 from trainingkit.bench.render.minutes_tables import minutes_tables
@@ -22,6 +23,8 @@ def has_minutes(result: Result) -> bool:
 
 def row_tables(result: Result) -> list[Table]:
     """Build the tables for a result's rows."""
+    if (tables := find_renderer(result, "tables")) is not None:
+        return tables(result)
     if result.bench == "headline":
         return headline_tables(result)
     if has_minutes(result):

@@ -1,1 +1,193 @@
-"""The `bench` subcommands, with one file per benchmark."""
+"""`trainingkit bench`: one subcommand per benchmark, derived from its settings class, and `bench page`.
+
+cyclopts resolves the commands by their import paths when it needs them. Other commands therefore never import this
+module, and a subcommand imports only its own benchmark.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shlex
+import sys
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Annotated, Any, get_args, get_origin
+
+import cyclopts
+
+from trainingkit.bench.benchmark import (
+    NO_NEGATIVE,
+    Benchmark,
+    Context,
+    Settings,
+    benchmark_names,
+    load_benchmark,
+    option_name,
+    read_help,
+)
+from trainingkit.bench.result import TOO_NOISY, Result, read, write
+from trainingkit.bench.time_limit import STOPPED
+from trainingkit.cli.progress import progress
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.exitcodes import FAILED, INTERRUPTED
+from trainingkit.core.files import write_atomic
+
+EXIT_CODES = "Exits with 0 if all checks pass, and with 1 otherwise."
+"""Ends the help of each benchmark that does not describe its own exit codes."""
+
+
+def __getattr__(name: str) -> cyclopts.App | Callable[..., int]:
+    """Build what an import path names: the group `bench`, or the command of one benchmark."""
+    if name == "bench":
+        return _make_group()
+    if name.startswith("run-"):
+        return _make_command(name.removeprefix("run-"))
+    raise AttributeError(name)
+
+
+def _make_group() -> cyclopts.App:
+    group = cyclopts.App(name="bench", help_format="plaintext", help_epilogue="")
+    unported = {path.stem for path in Path(__file__).parent.glob("*.py")}
+    unported -= {"__init__", "finish", "time_to_loss_options"}
+    for name in unported:
+        group.command(f"{__name__}.{name}:bench_{name}", name=name.replace("_", "-"))
+    for name in benchmark_names():
+        if name.replace("-", "_") in unported:
+            continue
+        description, examples = _split_help(read_help(name))
+        group.command(f"{__name__}:run-{name}", name=name, help=description, help_epilogue=examples)
+    group.command(bench_page, name="page")
+    return group
+
+
+def _split_help(text: str) -> tuple[str, str]:
+    """Split a benchmark's help before its examples, which cyclopts would drop from a description."""
+    text = re.sub(r"(?<=\S)\n(?=\S)", " ", text)  # The terminal wraps the paragraphs anew.
+    description, heading, examples = text.partition("Examples:")
+    return description, heading + examples + ("" if "Exits with" in text else f"\n\n{EXIT_CODES}")
+
+
+def _make_command(name: str) -> Callable[..., int]:
+    """Return a function that runs a benchmark, with one keyword argument per setting."""
+    benchmark = load_benchmark(name)
+
+    def command(**options: Any) -> int:
+        return _run(benchmark, benchmark.settings.from_options(options))
+
+    fields = sorted(benchmark.settings.model_fields, key=lambda field: field in Settings.model_fields)
+    parameters = [_make_option(benchmark.settings, field) for field in fields]
+    command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    command.__dict__["__signature__"] = inspect.Signature(parameters)
+    return command
+
+
+def _make_option(settings: type[Settings], name: str) -> inspect.Parameter:
+    """Describe one field to cyclopts, which only converts the text. The settings class validates the value."""
+    field = settings.model_fields[name]
+    kind, default = field.annotation, inspect.Parameter.empty if field.is_required() else field.default
+    is_repeatable = any(get_origin(each) is list for each in (kind, *get_args(kind)))
+    if settings.is_comma_separated(name):
+        kind = str | None if default is None else str
+        if isinstance(default, tuple):
+            default = ",".join(f"{item:g}" if isinstance(item, float) else str(item) for item in default)
+    option = cyclopts.Parameter(
+        name=option_name(name),
+        help=" ".join((field.description or "").split()),
+        negative="" if is_repeatable or NO_NEGATIVE in field.metadata else None,
+    )
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
+
+
+def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
+    """Run a benchmark, write the requested files, print the tables and return the exit code."""
+    typed = without_options(sys.argv[1:], [option_name(name) for name in settings.UNRECORDED])
+    with progress() as show:
+        result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *typed])))
+    if settings.json_ is not None and not benchmark.writes_report:
+        write(result, settings.json_)
+    if settings.page is not None:
+        from trainingkit.bench.render.page import write_bench_page
+
+        write_bench_page(result, settings.page)
+    _print_result(result, with_checks=not benchmark.writes_report)
+    for label, path in (("Report" if benchmark.writes_report else "Result", settings.json_), ("Page", settings.page)):
+        if path is not None:
+            sys.stdout.write(f"{label}: {path}\n")
+    if result.facts.get(STOPPED):
+        return INTERRUPTED
+    return 0 if benchmark.passed(result) else FAILED
+
+
+def without_options(words: list[str], names: Collection[str]) -> list[str]:
+    """Remove the options `names` and their values, in both forms: `--name value` and `--name=value`."""
+    remaining: list[str] = []
+    skip = False
+    for word in words:
+        name, equals, _ = word.partition("=")
+        if not skip and name not in names:
+            remaining.append(word)
+        skip = not skip and name in names and not equals
+    return remaining
+
+
+def _print_result(result: Result, *, with_checks: bool) -> None:
+    from trainingkit.bench.render.rows import row_tables
+    from trainingkit.bench.render.tables import aa_sentence, checks_table
+    from trainingkit.cli.output import print_table
+
+    for table in row_tables(result):
+        print_table(table)
+    if with_checks:
+        print_table(checks_table(result))
+        for line in (aa_sentence(result), *([] if result.quiet else [TOO_NOISY]), *result.notes):
+            sys.stdout.write(line + "\n")
+
+
+def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -> None:
+    """Render a report from benchmark results: HTML from one, or Markdown from several.
+
+    The plots of a frontier become SVG files beside the Markdown page.
+
+    Examples:
+      trainingkit bench page network.json --output network.html
+      trainingkit bench page benchmarks/results/network-*.json --title Network --output network.md
+
+    Parameters
+    ----------
+    results
+        Files that `--json` wrote.
+    output
+        A file that ends with .html or .md.
+    title
+        Heading of the Markdown page.
+    """
+    from trainingkit.bench.render.markdown import render_markdown
+    from trainingkit.bench.render.page import write_bench_page
+    from trainingkit.bench.render.pictures import pictures
+
+    loaded = [read(path) for path in results]
+    if output.suffix == ".md":
+        try:
+            for name, picture in pictures(loaded).items():
+                write_atomic(output.with_name(name), picture)
+            write_atomic(output, render_markdown(title, loaded))
+        except OSError as error:
+            raise ConfigError(
+                f"The report cannot be written: {error.strerror}.",
+                field="--output",
+                found=str(output),
+                expected="a path in a writable folder",
+                next_step="Create the folder, or choose another.",
+            ) from error
+    elif output.suffix == ".html" and len(loaded) == 1:
+        write_bench_page(loaded[0], output)
+    else:
+        raise ConfigError(
+            "These results cannot be rendered in this output format.",
+            field="--output",
+            found=f"{output.name} from {len(loaded)} results",
+            expected="FILE.md from any number of results, or FILE.html from one",
+            next_step="End --output with .md, or give one result for .html.",
+        )
+    sys.stdout.write(f"Report: {output}\n")

@@ -1,16 +1,10 @@
-"""The commands `trainingkit bench network`, `bench codec` and `bench page`."""
+"""`trainingkit bench network`."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
-from typing import Literal
 
 from trainingkit.cli.bench.finish import command_typed, conclude
-
-BENCH_HELP = """Benchmarks: compare ways to train, compress and recover on this machine, with 90 % intervals.
-
-Example: trainingkit bench network --hosts 4 --link 100mbit --page network.html"""
 
 
 def bench_network(
@@ -94,96 +88,3 @@ def bench_network(
     with progress() as show:
         result = run(spec, command=command_typed(), show=show)
     return conclude(result, json, page)
-
-
-def bench_codec(
-    *,
-    size: str = "64MiB",
-    rounds: int = 15,
-    device: Literal["cpu", "cuda"] = "cpu",
-    json: Path | None = None,
-    page: Path | None = None,
-) -> int:
-    """Measure how fast gradients are compressed and decompressed, compared with copying them.
-
-    Examples:
-      trainingkit bench codec --json codec.json
-      trainingkit bench codec --size 8MiB --rounds 5
-      trainingkit bench codec --device cuda --size 1GiB
-
-    Exits with 0 if all checks pass, and with 1 otherwise.
-
-    Parameters
-    ----------
-    size
-        Size of the fp32 tensor.
-    rounds
-        Trials per contender.
-    device
-        "cpu" reports CPU time relative to a copy; "cuda" reports the fraction of the GPU's copy bandwidth.
-    json
-        Write the result to this JSON file.
-    page
-        Write an HTML report to this file.
-    """
-    from trainingkit.bench import codec, triton_codec
-    from trainingkit.bench.codec_result import result_of
-    from trainingkit.core.units import parse_bytes
-
-    size_bytes = parse_bytes(size, field="--size")
-    if device == "cuda":
-        return conclude(triton_codec.run(size_bytes, rounds, command=command_typed()), json, page)
-    measured = codec.run(size_bytes=size_bytes, rounds=rounds)
-    return conclude(result_of(measured, command=command_typed()), json, page)
-
-
-def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -> None:
-    """Render a report from benchmark results: HTML from one, or Markdown from several.
-
-    The plots of a frontier become SVG files beside the Markdown page.
-
-    Examples:
-      trainingkit bench page network.json --output network.html
-      trainingkit bench page benchmarks/results/network-*.json --title Network --output network.md
-
-    Parameters
-    ----------
-    results
-        Files that `--json` wrote.
-    output
-        A file that ends with .html or .md.
-    title
-        Heading of the Markdown page.
-    """
-    from trainingkit.bench.render.markdown import render_markdown
-    from trainingkit.bench.render.page import write_bench_page
-    from trainingkit.bench.render.pictures import pictures
-    from trainingkit.bench.result import read
-    from trainingkit.core.errors import ConfigError
-    from trainingkit.core.files import write_atomic
-
-    loaded = [read(path) for path in results]
-    if output.suffix == ".md":
-        try:
-            for name, picture in pictures(loaded).items():
-                write_atomic(output.with_name(name), picture)
-            write_atomic(output, render_markdown(title, loaded))
-        except OSError as error:
-            raise ConfigError(
-                f"The report cannot be written: {error.strerror}.",
-                field="--output",
-                found=str(output),
-                expected="a path in a writable folder",
-                next_step="Create the folder, or choose another.",
-            ) from error
-    elif output.suffix == ".html" and len(loaded) == 1:
-        write_bench_page(loaded[0], output)
-    else:
-        raise ConfigError(
-            "These results cannot be rendered in this output format.",
-            field="--output",
-            found=f"{output.name} from {len(loaded)} results",
-            expected="FILE.md from any number of results, or FILE.html from one",
-            next_step="End --output with .md, or give one result for .html.",
-        )
-    sys.stdout.write(f"Report: {output}\n")

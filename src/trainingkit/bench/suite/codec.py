@@ -1,0 +1,238 @@
+"""Measure how fast gradients are compressed and decompressed, compared with copying them.
+
+On the CPU, it times encoding (with error feedback) and decoding on one thread, in CPU time, to reduce the effect of
+other processes. Per value, a copy moves 8 bytes, encoding about 16 (including the new residual) and decoding 4 to 8. It
+also checks that every byte of a message is written and that the sparsest codec meets its size goal.
+
+On a GPU, it compares memory throughput. Times include the kernel launch, which dominates for small tensors, so the
+tensor should be several times the device's cache. This part has not yet been run on a GPU.
+
+Examples:
+  trainingkit bench codec --json codec.json
+  trainingkit bench codec --size 8MiB --rounds 5
+  trainingkit bench codec --device cuda --size 1GiB
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from trainingkit.bench.benchmark import Benchmark, Context, Settings
+from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_interval
+from trainingkit.cluster.machine import VERSIONED, describe_versions
+from trainingkit.codec import Codec, message_bytes, parse
+from trainingkit.codec.packings import PACKINGS
+from trainingkit.codec.quantizers import QUANTIZERS
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import parse_bytes
+
+GOALS = {"encode_vs_copy": ">= 0.4", "decode_vs_copy": ">= 0.7", "bytes_written": ">= 1.0", "bits_per_value": "<= 0.16"}
+SPARSEST = "topk(density=0.015625, chunk=4096)|int2(block=64)|elias_fano"
+"""Sends 64 of 4096 values in 2 bits each. The smallest published format of this kind needs 0.219 bits per value."""
+CHECKED_VALUES = 3 * 4096 + 1000
+GPU_CODECS = ("all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4(block=64)|bits")
+GPU_GOAL = 0.7
+CPU_WARM_ROUNDS, GPU_WARM_ROUNDS = 2, 3
+SEED = 0
+COPY = ("copy", "")
+
+Key = tuple[str, str]
+"""An operation ("copy", "encode" or "decode") and its codec."""
+Operation = Callable[[], object]
+
+
+class CodecSettings(Settings):
+    """The options of `bench codec`."""
+
+    size: str = "64MiB"
+    """Size of the fp32 tensor."""
+    rounds: int = 15
+    """Trials per contender."""
+    device: Literal["cpu", "cuda"] = "cpu"
+    """"cpu" reports CPU time relative to a copy; "cuda" reports the fraction of the GPU's copy bandwidth."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the tensor in bytes."""
+        return parse_bytes(self.size, field="--size")
+
+
+@dataclass(frozen=True)
+class Timings:
+    """The measurements of one device.
+
+    Attributes:
+        seconds: Each operation's duration in each round.
+        written: On the CPU, the fraction of each codec's message that encoding overwrites.
+        gpu: The name of the GPU, or None on the CPU.
+    """
+
+    seconds: dict[Key, list[float]]
+    written: dict[str, float] = field(default_factory=dict)
+    gpu: str | None = None
+
+
+def codecs() -> list[str]:
+    """Return the CPU's codecs: each dense quantizer, each top-k packing in 4 and 2 bits, and `SPARSEST`."""
+    dense = [f"all|{name}" for name in QUANTIZERS.names()] + ["all|fp8(format=e5m2)"]
+    sparse = [f"topk(0.05)|{quantizer}|{name}" for quantizer in ("int4", "int2") for name in PACKINGS.names()]
+    return [str(parse(spec)) for spec in [*dense, *sparse, SPARSEST]]
+
+
+def measure(settings: CodecSettings, context: Context) -> Timings:
+    """Time all codecs on the chosen device."""
+    return time_on_gpu(settings) if settings.device == "cuda" else time_on_cpu(settings)
+
+
+def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
+    """Time all codecs in interleaved rounds on one thread. `kernel` selects their implementation, as for `Codec`."""
+    n = settings.size_bytes // 4
+    import torch
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        generator = torch.Generator().manual_seed(SEED)
+        x, residual = torch.randn(n, generator=generator), torch.randn(n, generator=generator) * 0.3
+        new_residual, out = torch.zeros(n), torch.zeros(n)
+        operations: dict[Key, Operation] = {COPY: lambda: out.copy_(x)}
+        for spec in codecs():
+            codec = Codec(spec, kernel=kernel)
+            message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
+            operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
+            operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
+        seconds = _interleave(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
+    finally:
+        torch.set_num_threads(threads)
+    return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
+
+
+def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> Timings:
+    """Time codecs in interleaved rounds on the current CUDA device. Raise `ConfigError` if there is none."""
+    n = settings.size_bytes // 4
+    import torch
+
+    from trainingkit.device import find_cuda, gpu_name
+    from trainingkit.kernels import new_flag
+
+    if not find_cuda().count:
+        raise ConfigError(
+            "There is no GPU to measure.",
+            field="--device",
+            found="no CUDA device that PyTorch can use",
+            expected="a CUDA device",
+            next_step="Run this on a machine with a GPU and PyTorch for CUDA, or choose --device cpu.",
+        )
+    generator = torch.Generator().manual_seed(SEED)
+    x, residual = (torch.randn(n, generator=generator).to("cuda") for _ in range(2))
+    new_residual, out, flag = torch.zeros_like(x), torch.zeros_like(x), new_flag(x.device)
+    operations: dict[Key, Operation] = {COPY: lambda: out.copy_(x)}
+    for spec in specs:
+        codec = Codec(spec)
+        message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
+        operations["encode", spec] = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)
+        operations["decode", spec] = lambda c=codec, m=message: c.decode_async(m, out)
+    seconds = _interleave(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
+    return Timings(seconds, gpu=gpu_name(torch.device("cuda")))
+
+
+def _interleave(
+    operations: Mapping[Key, Operation], seconds_of: Callable[[Operation], float], warm_rounds: int, rounds: int
+) -> dict[Key, list[float]]:
+    trials = [
+        {key: seconds_of(operation) for key, operation in operations.items()} for _ in range(warm_rounds + rounds)
+    ]
+    return {key: [trial[key] for trial in trials[warm_rounds:]] for key in operations}
+
+
+def _thread_seconds(operation: Operation) -> float:
+    began_s = time.thread_time()
+    operation()
+    return time.thread_time() - began_s
+
+
+def _gpu_seconds(operation: Operation) -> float:
+    import torch
+
+    start, end = (torch.Event("cuda", enable_timing=True) for _ in range(2))
+    start.record()
+    operation()
+    end.record()
+    end.synchronize()
+    return start.elapsed_time(end) / 1e3
+
+
+def _written_fraction(spec: str, kernel: str) -> float:
+    """Encode into a buffer of zeros and one of ones, and return the fraction of their bytes that end up equal."""
+    import torch
+
+    x = torch.randn(CHECKED_VALUES, generator=torch.Generator().manual_seed(SEED))
+    codec = Codec(spec, kernel=kernel)
+    messages = torch.zeros(2, codec.message_bytes(x.numel()), dtype=torch.uint8)
+    messages[1] = 0xFF
+    for message in messages:
+        codec.encode(x, None, message, None)
+    return (messages[0] == messages[1]).double().mean().item()
+
+
+def summarize(settings: CodecSettings, timings: Timings) -> Result:
+    """Build one check and one row per codec and operation."""
+    facts = {"size_bytes": settings.size_bytes, "rounds": settings.rounds}
+    if timings.gpu is not None:
+        checks, rows = _summarize_gpu(timings.seconds, settings.size_bytes // 4)
+        return make_result("codec", checks=checks, rows=rows, facts={"device": timings.gpu, **facts})
+    checks, rows = _summarize_cpu(timings, settings.size_bytes)
+    versions = describe_versions((*VERSIONED, "numba"))
+    return make_result("codec", checks=checks, rows=rows, facts={"threads": 1, **facts}, versions=versions)
+
+
+def _summarize_cpu(timings: Timings, size_bytes: int) -> tuple[list[Check], list[dict[str, Any]]]:
+    def check(name: str, spec: str, interval: Interval, unit: str = "ratio") -> Check:
+        return make_check(f"{name} {spec}", interval, GOALS[name], unit=unit)
+
+    def bits_per_value(spec: str) -> float:
+        return 8 * message_bytes(spec, size_bytes // 4) / (size_bytes // 4) if spec else 32.0
+
+    checks, rows = [], []
+    for (verb, spec), seconds in timings.seconds.items():
+        if spec:
+            checks.append(check(f"{verb}_vs_copy", spec, bootstrap_median(_ratios(timings.seconds[COPY], seconds))))
+        median_s = statistics.median(seconds)
+        row = {"verb": verb, "codec": spec, "median_s": median_s, "fp32_gb_per_s": size_bytes / median_s / 1e9}
+        rows.append(row | {"bits_per_value": bits_per_value(spec)})
+    checks += [check("bytes_written", spec, Interval.exact(fraction)) for spec, fraction in timings.written.items()]
+    return [*checks, check("bits_per_value", SPARSEST, Interval.exact(bits_per_value(SPARSEST)), "bits")], rows
+
+
+def _summarize_gpu(seconds: Mapping[Key, list[float]], n: int) -> tuple[list[Check], list[dict[str, Any]]]:
+    rates = {}
+    for (verb, spec), trials in seconds.items():
+        moved_bytes = {"copy": 8, "encode": 12, "decode": 4}[verb] * n + (message_bytes(spec, n) if spec else 0)
+        rates[f"{verb} {spec}".strip()] = [moved_bytes / trial for trial in trials]
+    checks = [
+        make_check(f"{name}_of_copy", median_interval(_ratios(rate, rates["copy"])), f">= {GPU_GOAL}")
+        for name, rate in rates.items()
+        if name != "copy"
+    ]
+    return checks, [{"turn": name, "gb_per_s": statistics.median(rate) / 1e9} for name, rate in rates.items()]
+
+
+def _ratios(numerators: list[float], denominators: list[float]) -> list[float]:
+    return [one / other for one, other in zip(numerators, denominators, strict=True)]
+
+
+def bootstrap_median(samples: list[float]) -> Interval:
+    """Return the median with its bootstrap interval. Unlike `median_interval`, it has bounds for any sample size."""
+    rng = random.Random(SEED)
+    medians = sorted(statistics.median(rng.choices(samples, k=len(samples))) for _ in range(RESAMPLES))
+    edge = round(RESAMPLES * (1 - CONFIDENCE) / 2)
+    return Interval(statistics.median(samples), medians[edge], medians[-1 - edge])
+
+
+BENCHMARK = Benchmark(CodecSettings, measure, summarize, smallest="--size 64KiB --rounds 1")

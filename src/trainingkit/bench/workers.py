@@ -1,0 +1,206 @@
+"""Run a function of a benchmark in worker processes, on this host or on the hosts of a netlab.
+
+A worker function is defined at module level, with annotated types:
+
+    def time_steps(job: SomeSettings, worker: Worker) -> SomeMeasurements: ...
+
+Every rank runs it as `python -m trainingkit.bench.workers MODULE:FUNCTION FOLDER`, and the caller gets the value that
+rank 0 returns. The job and the value pass through the folder (see `cluster.jobfolder`) as JSON, and are rebuilt from
+the annotations. They can be pydantic models, dataclasses, or containers of these.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import json
+import pkgutil
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
+
+from pydantic import TypeAdapter
+from pydantic_core import to_jsonable_python
+
+from trainingkit.cluster.rank import find_place
+from trainingkit.cluster.worker_exit import run_and_exit
+from trainingkit.core.errors import ClusterError
+from trainingkit.launch.jobfolder import REQUEST, JobFolder, OnReport, job_folder
+
+if TYPE_CHECKING:
+    from trainingkit.cluster.rendezvous import JoinedRanks
+    from trainingkit.netlab import Lab
+
+GRACE_S = 5.0
+JobT = TypeVar("JobT")
+ValueT = TypeVar("ValueT")
+
+
+class Worker:
+    """One rank's connection to the command that started it.
+
+    Attributes:
+        folder: A temporary folder that all ranks share.
+        files: The same folder, through which any rank can report.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.files = folder, JobFolder(folder)
+        self._place = find_place()
+        self.rank, self.world_size = self._place.rank, self._place.world_size
+
+    def report(self, part: str, done: float | None = None, **figures: Any) -> None:
+        """Send rank 0's progress to the caller's `on_report`. `done` is the completed fraction of `part`."""
+        if self.rank == 0:
+            self.files.report(part=part, done=done, **figures)
+
+    def save(self, value: Any) -> None:
+        """Save rank 0's measurements so far, so that they survive an interruption. They have the return type."""
+        if self.rank == 0:
+            self.files.keep(_to_json(value))
+
+    def request_rate(self, rate: str, *, timeout_s: float = 60.0) -> None:
+        """Have the lab change the rate of all links, and wait for that. Call this on one rank only."""
+        self.files.request_rate(rate, timeout_s=timeout_s)
+
+    @contextlib.contextmanager
+    def joined(self, *, join_s: float, timeout_s: float) -> Iterator[JoinedRanks]:
+        """Create the process group of all ranks, and leave it afterwards. `timeout_s` applies to one collective."""
+        from trainingkit.cluster.rendezvous import join, leave
+
+        joined = join(self._place, join_s=join_s, timeout_s=timeout_s)
+        if joined is None:
+            raise ClusterError(
+                "The benchmark worker needs a launcher.", field="RANK", next_step="Start it with `trainingkit bench`."
+            )
+        yield joined
+        leave()
+
+
+class Interrupted(KeyboardInterrupt):
+    """Ctrl-C or a time limit stopped the workers. `partial` is the value that they saved last, or None."""
+
+    def __init__(self, partial: Any) -> None:
+        super().__init__()
+        self.partial = partial
+
+
+def _ignore(**_: object) -> None:
+    """Discard a progress report."""
+
+
+def run_here(
+    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int = 1, on_report: OnReport = _ignore
+) -> ValueT:
+    """Run `function` in `workers` single-threaded processes on this host, and return rank 0's value.
+
+    Raises:
+        ClusterError: If a worker failed.
+        Interrupted: If a signal stopped the workers.
+    """
+    from trainingkit.launch.pool import launch
+
+    with prepare_call(function, job) as call:
+        with call.files.followed(on_report):
+            ended = launch(call.arguments, workers=workers, threads=1, grace_s=GRACE_S)
+        if ended.signal is not None:
+            raise KeyboardInterrupt
+        if ended.crashed:
+            rank, how = next(iter(ended.crashed.items()))
+            raise ClusterError(
+                "A benchmark worker failed.",
+                field=f"rank {rank}",
+                found=how,
+                expected="all workers to finish",
+                next_step="See the worker's error above. A smaller --scale or --size needs less memory.",
+            )
+        return call.value()
+
+
+def run_in_lab(
+    lab: Lab,
+    function: Callable[[JobT, Worker], ValueT],
+    job: JobT,
+    *,
+    deadline_s: float,
+    on_report: OnReport = _ignore,
+    env: Mapping[str, str] | None = None,
+) -> ValueT:
+    """Run `function` once on each host of a lab, set the link rates that it requests, and return rank 0's value.
+
+    Raises:
+        ClusterError: If a worker failed or the deadline passed.
+        Interrupted: On Ctrl-C. The lab is then closed.
+    """
+    with prepare_call(function, job) as call, ThreadPoolExecutor(1) as pool:
+
+        def handle_report(**line: str) -> None:
+            if REQUEST not in line:
+                on_report(**line)
+                return
+            for host in lab.hosts:
+                lab.set_rate(host, line["rate"])
+            call.files.fulfil(line[REQUEST])
+
+        ranks = pool.submit(lab.launch, [sys.executable, *call.arguments], deadline_s=deadline_s, env=env)
+        try:
+            call.files.follow(handle_report, ranks.done)
+        except BaseException:
+            lab.close()  # Otherwise the executor's shutdown would wait for the ranks.
+            raise
+        ranks.result()
+        return call.value()
+
+
+@dataclass(frozen=True)
+class Call(Generic[ValueT]):
+    """A call of a worker function whose job is in its folder, for callers that start the processes themselves."""
+
+    function: Callable[[Any, Worker], ValueT]
+    files: JobFolder
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """The interpreter's arguments that run one rank."""
+        return ("-m", __name__, f"{self.function.__module__}:{self.function.__name__}", str(self.files.path))
+
+    def value(self) -> ValueT:
+        """Return what rank 0 returned or saved last."""
+        return _from_json(self.files.measured, get_type_hints(self.function)["return"])
+
+    def partial(self) -> ValueT | None:
+        """Return the same, or None if rank 0 has not saved anything yet."""
+        return self.value() if self.files.measured.exists() else None
+
+
+@contextlib.contextmanager
+def prepare_call(function: Callable[[JobT, Worker], ValueT], job: JobT) -> Iterator[Call[ValueT]]:
+    """Write `job` to a temporary folder. In this context, Ctrl-C raises `Interrupted` with the partial value."""
+    with job_folder(_to_json(job)) as files:
+        call = Call(function, files)
+        try:
+            yield call
+        except KeyboardInterrupt:
+            raise Interrupted(call.partial()) from None
+
+
+def _to_json(value: Any) -> str:
+    return json.dumps(value, default=lambda item: to_jsonable_python(item, inf_nan_mode="constants"))
+
+
+def _from_json(path: Path, annotation: Any) -> Any:
+    return TypeAdapter(annotation).validate_python(json.loads(path.read_text(encoding="utf-8")))
+
+
+def _run_rank(target: str, folder: str) -> None:
+    faulthandler.enable()
+    function, worker = pkgutil.resolve_name(target), Worker(Path(folder))
+    job_type = next(iter(get_type_hints(function).values()))
+    worker.save(function(_from_json(worker.files.spec, job_type), worker))
+
+
+if __name__ == "__main__":
+    run_and_exit(lambda: _run_rank(*sys.argv[1:]))

@@ -1,0 +1,173 @@
+"""What every benchmark in `bench.suite` must do, and that one new file there is a complete command."""
+
+from __future__ import annotations
+
+import importlib
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import cyclopts
+import pytest
+
+from ranks.cli import run_cli
+from trainingkit import cli
+from trainingkit.bench import suite
+from trainingkit.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
+from trainingkit.bench.result import read
+
+UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.glob("bench/*.py")}
+NAMES = [name for name in benchmark_names() if name not in UNPORTED]
+NEEDS: dict[str, str] = {}
+"""The fixture that skips a benchmark's smallest run on a machine that lacks what it needs."""
+HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
+
+TOY = '''"""Add some numbers.
+
+Examples:
+  trainingkit bench toy-sum --terms 1,2
+"""
+
+from typing import Annotated
+
+from pydantic import Field
+
+from trainingkit.bench import Interval
+from trainingkit.bench.benchmark import Benchmark, Flag, Settings, one_of
+from trainingkit.bench.result import make_check, make_result
+from trainingkit.core.status import Status
+
+
+class ToySettings(Settings):
+    terms: tuple[float, ...] = (1.0, 2.5)
+    """The numbers to add."""
+    repeat_count: int = Field(default=1, ge=1)
+    """How often they are added."""
+    scale: Annotated[str, one_of(["full", "tiny"])] = "full"
+    """Ignored."""
+    set_: list[str] | None = None
+    """Ignored, too."""
+    quick: Flag = False
+    """Also ignored."""
+
+
+def measure(settings, context):
+    context.show(Status("adding"))
+    return settings.repeat_count * sum(settings.terms)
+
+
+def summarize(settings, total):
+    return make_result("toy-sum", checks=[make_check("sum", Interval.exact(total), "<= 5")], rows=[{"sum": total}])
+
+
+BENCHMARK = Benchmark(ToySettings, measure, summarize, smallest="--terms 1")
+'''
+Toy = Callable[..., tuple[object, str, str]]
+
+
+def parse(name: str, words: list[str]) -> dict[str, object]:
+    """Return the options that the command line passes to a benchmark."""
+    return cli.make_app().parse_args(["bench", name, *words], exit_on_error=False)[1].arguments
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_help_is_the_docstring_and_describes_each_option(name: str) -> None:
+    assert read_help(name) == (importlib.import_module(module_name(name)).__doc__ or "").strip()
+    assert [key for key, field in load_benchmark(name).settings.model_fields.items() if not field.description] == []
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_defaults_the_examples_and_the_smallest_run_are_valid(name: str) -> None:
+    benchmark = load_benchmark(name)
+    examples = [line for line in read_help(name).splitlines() if line.startswith(f"  trainingkit bench {name}")]
+    assert examples
+    for words in ([], shlex.split(benchmark.smallest), *(shlex.split(line)[3:] for line in examples)):
+        benchmark.settings.from_options(parse(name, words))
+
+
+def test_importing_the_benchmarks_loads_nothing_heavy() -> None:
+    code = f"import sys\nfor name in sys.argv[1:]:\n __import__(name)\n assert not {HEAVY} & set(sys.modules), name"
+    subprocess.run([sys.executable, "-c", code, *map(module_name, NAMES)], check=True)
+
+
+@pytest.mark.parametrize(("words", "unwanted"), [([], "trainingkit.bench"), (["bench"], "trainingkit.bench.suite.")])
+def test_help_does_not_import_what_it_only_lists(words: list[str], unwanted: str) -> None:
+    code = "import sys, trainingkit.cli\ntry:\n trainingkit.cli.main()\nfinally:\n print(*sys.modules, file=sys.stderr)"
+    ended = subprocess.run([sys.executable, "-c", code, *words, "--help"], check=True, capture_output=True, text=True)
+    assert [module for module in ended.stderr.split() if module.startswith(unwanted)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", NAMES)
+def test_the_smallest_run_writes_its_result_and_page(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    if name in NEEDS:
+        request.getfixturevalue(NEEDS[name])
+    benchmark = load_benchmark(name)
+    words = ["bench", name, *shlex.split(benchmark.smallest)]
+    ended = run_cli([*words, "--json", "result.json", "--page", "page.html"], cwd=tmp_path, deadline_s=840)
+    assert (tmp_path / "page.html").exists() and (tmp_path / "result.json").exists(), ended.stderr
+    if benchmark.writes_report:
+        assert ended.code == 0, ended.stdout
+        return
+    result = read(tmp_path / "result.json")
+    assert (result.bench, result.command) == (name, shlex.join(["trainingkit", *words]))
+    assert result.settings and (result.rows or result.checks)
+    assert ended.code == (0 if benchmark.passed(result) else 1), ended.stderr
+
+
+@pytest.fixture
+def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Toy]:
+    """Add one file to the suite, and return a function that runs `trainingkit bench` with some words."""
+    (tmp_path / "toy_sum.py").write_text(TOY)
+    monkeypatch.setattr(suite, "__path__", [*suite.__path__, str(tmp_path)])
+    monkeypatch.setenv("COLUMNS", "200")
+    monkeypatch.chdir(tmp_path)
+
+    def run(*words: str) -> tuple[object, str, str]:
+        monkeypatch.setattr(sys, "argv", ["trainingkit", "bench", *words])
+        with pytest.raises(SystemExit) as ended:
+            cli.main(sys.argv[1:])
+        return ended.value.code, *capfd.readouterr()
+
+    yield run
+    sys.modules.pop(module_name("toy-sum"), None)
+
+
+def test_a_new_file_is_listed_and_has_help(toy: Toy) -> None:
+    assert "Add some numbers." in toy("--help")[1]
+    shown = toy("toy-sum", "--help")[1]
+    for text in ("--terms 1,2", "Exits with 0", "The numbers to add. [default: 1,2.5]", "--repeat-count", "--page"):
+        assert text in shown
+    assert "--no-quick" not in shown and "--empty-set" not in shown
+
+
+def test_a_new_file_runs_and_records_its_settings(toy: Toy, tmp_path: Path) -> None:
+    words = ["toy-sum", "--terms", "1, 3", "--scale", "TINY", "--set", "a", "--set", "b,c", "--quick"]
+    code, stdout, stderr = toy(*words, "--json", "toy.json", "--page=toy.html")
+    assert code == 0 and "Result: toy.json\nPage: toy.html\n" in stdout and "adding" in stderr
+    result = read(tmp_path / "toy.json")
+    assert result.command == shlex.join(["trainingkit", "bench", *words]) and result.rows == [{"sum": 4.0}]
+    assert result.settings == {"terms": [1, 3], "repeat_count": 1, "scale": "tiny", "set": ["a", "b,c"], "quick": True}
+    assert "toy-sum bench" in (tmp_path / "toy.html").read_text()
+    assert toy("toy-sum", "--repeat-count", "2")[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "advice"),
+    [
+        ("--repeat-count", "0", "greater than or equal to 1"),
+        ("--terms", "1,x", "number"),
+        ("--scale", "tinny", "'tiny'?"),
+    ],
+)
+def test_an_invalid_value_names_its_option(toy: Toy, option: str, value: str, advice: str) -> None:
+    code, _, stderr = toy("toy-sum", option, value)
+    assert code == 2 and f"field:     {option}\n" in stderr and advice in stderr
+
+
+def test_an_unknown_option_is_refused() -> None:
+    with pytest.raises(cyclopts.UnknownOptionError):
+        parse("codec", ["--sise", "1MiB"])

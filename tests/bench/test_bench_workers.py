@@ -1,0 +1,69 @@
+"""Worker functions get typed jobs and return typed values, also partial ones."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from trainingkit.bench.benchmark import Settings
+from trainingkit.bench.paired import Turns
+from trainingkit.bench.workers import Interrupted, Worker, run_here
+from trainingkit.core.errors import ClusterError
+
+
+class Job(Settings):
+    rates: tuple[float, ...] = (1.0, 2.5)
+    ending: str = "return"
+    caller: int = 0
+
+
+@dataclass
+class Measured:
+    job: Job
+    world_size: int
+    turns: Turns = field(default_factory=Turns)
+    limits: tuple[float, float] = (math.nan, math.inf)
+
+
+def work(job: Job, worker: Worker) -> Measured:
+    measured = Measured(job, worker.world_size)
+    worker.report("timing", 0.5, rank=worker.rank)
+    worker.save(measured)
+    if job.ending == "crash":
+        raise SystemExit(3)
+    if job.ending == "interrupt":
+        os.kill(job.caller, signal.SIGINT)
+        time.sleep(60)
+    measured.turns.add("plain", 7, 0.25 + worker.rank)
+    return measured
+
+
+@pytest.fixture(autouse=True)
+def importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+
+
+def test_the_job_and_the_value_of_rank_zero_keep_their_types() -> None:
+    job, reports = Job(json_=Path("out.json")), []
+    measured = run_here(work, job, workers=2, on_report=lambda **line: reports.append(line))
+    assert (measured.job, measured.world_size, measured.turns.seconds) == (job, 2, {"plain": {7: 0.25}})
+    assert math.isnan(measured.limits[0]) and measured.limits[1:] == (math.inf,)
+    assert reports == [{"part": "timing", "done": 0.5, "rank": 0}]
+
+
+def test_a_crash_names_the_rank() -> None:
+    with pytest.raises(ClusterError, match=r"rank 0\n.*exit code 3"):
+        run_here(work, Job(ending="crash"))
+
+
+@pytest.mark.long
+def test_an_interruption_carries_the_saved_value() -> None:
+    with pytest.raises(Interrupted) as caught:
+        run_here(work, Job(ending="interrupt", caller=os.getpid()))
+    assert caught.value.partial.world_size == 1 and not caught.value.partial.turns.seconds
