@@ -6,7 +6,8 @@ import pytest
 
 from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
 from trainingkit.bench.network.summary import loss_at, summarise
-from trainingkit.bench.rank import SCALES, interface_bytes
+from trainingkit.bench.rank import interface_bytes
+from trainingkit.bench.scales import SCALES
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.section import choose

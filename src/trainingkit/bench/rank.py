@@ -25,13 +25,13 @@ from torch.optim import Optimizer
 from trainingkit.bench.contenders import AGAIN, Builder, Compute, Contender, Setting, builder_of, read_name
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.paired import ContenderFailed
+from trainingkit.bench.scales import SCALES, Scale
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, join, leave
-from trainingkit.core.choices import nearest
-from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES
 from trainingkit.data.batch import Batch, eval_batches, gather
@@ -51,46 +51,6 @@ WARMUP_STEPS = 10
 CLIP_NORM = 1.0
 LEAST_LEAD_S = 0.02
 CPU = torch.device("cpu")
-
-
-@dataclass(frozen=True)
-class Scale:
-    """The size of the byte-level Llama model and of each host's batch."""
-
-    model: dict[str, Any]
-    batch_size: int
-    seq_len: int
-    eval_samples: int
-
-
-SCALES = {
-    "full": Scale(
-        {"kind": "llama", "layers": 6, "hidden": 384, "feed_forward": 1024, "heads": 6, "kv_heads": 6},
-        batch_size=8,
-        seq_len=256,
-        eval_samples=64,
-    ),
-    "tiny": Scale(
-        {"kind": "llama", "layers": 2, "hidden": 64, "feed_forward": 176, "heads": 4, "kv_heads": 4},
-        batch_size=2,
-        seq_len=64,
-        eval_samples=16,
-    ),
-}
-
-
-def scale_of(name: str) -> Scale:
-    """Return the scale that `--scale` names, or raise `ConfigError`."""
-    if name not in SCALES:
-        close = nearest(name, SCALES)
-        raise ConfigError(
-            f"There is no scale called {name!r}.",
-            field="--scale",
-            found=repr(name),
-            expected="one of " + ", ".join(SCALES),
-            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-        )
-    return SCALES[name]
 
 
 @dataclass(frozen=True)
@@ -156,7 +116,7 @@ class Rank:
         self, settings: RankSettings, joined: JoinedRanks, compute: str, workload: tuple[Scale, Corpus] | None = None
     ) -> None:
         if workload is None:
-            scale = scale_of(settings.scale)
+            scale = SCALES[settings.scale]
             workload = scale, choose(SOURCES, {"kind": "stdlib", "seq_len": scale.seq_len}, field="data").open()
         self.settings = settings
         self.joined = joined

@@ -16,7 +16,7 @@ from trainingkit.bench.chaos.history import goodput, usual_step_s
 from trainingkit.bench.chaos.job import HANG_S, Job, Wrap, open_job
 from trainingkit.bench.chaos.kills import sleep_part_of_a_step
 from trainingkit.bench.chaos.spec import HOSTS, ChaosSpec, Findings
-from trainingkit.bench.rank import SCALES
+from trainingkit.bench.scales import SCALES
 from trainingkit.cluster.cpucap import capped
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.status import Show, Status

@@ -17,8 +17,8 @@ from trainingkit.bench.chaos.kills import measure_kills
 from trainingkit.bench.chaos.rivals import measure_torchft, measure_torchrun
 from trainingkit.bench.chaos.seeds import measure_seeds
 from trainingkit.bench.chaos.spec import BATCH_SIZE, CODEC, LOCAL_CODEC, PARTS, ChaosSpec, Findings, Outcome, Part
-from trainingkit.bench.rank import SCALES
 from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.core.errors import ConfigError

@@ -7,7 +7,7 @@ from typing import Any, Literal, get_args
 
 from pydantic import Field, field_validator
 
-from trainingkit.bench.rank import SCALES
+from trainingkit.bench.scales import SCALES
 from trainingkit.core.section import Section
 from trainingkit.netlab import parse_rate
 

@@ -10,7 +10,10 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.bench.paired import Turns
-from trainingkit.bench.rank import RankSettings, Scale, scale_of
+from trainingkit.bench.rank import RankSettings
+from trainingkit.bench.scales import SCALES, Scale
+from trainingkit.core.choices import nearest
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.sync.section import DEFAULT_CODEC
 
@@ -27,6 +30,20 @@ AUTO_GOALS = {"100mbit": ">= 0.97"}
 """For each link, the fraction of communication-free speed that automatic compression must reach."""
 AUTO_GOAL = ">= 0.90"
 VS_PLAIN_GOAL = ">= 0.98"
+
+
+def scale_of(name: str) -> Scale:
+    """Return the scale that `--scale` names, or raise `ConfigError`."""
+    if name not in SCALES:
+        close = nearest(name, SCALES)
+        raise ConfigError(
+            f"There is no scale called {name!r}.",
+            field="--scale",
+            found=repr(name),
+            expected="one of " + ", ".join(SCALES),
+            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
+        )
+    return SCALES[name]
 
 
 class NetworkSpec(Section):
