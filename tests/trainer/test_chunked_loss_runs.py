@@ -50,7 +50,7 @@ def test_logits_cannot_be_computed_from_an_updated_head(tmp_path: Path) -> None:
     settings = {"run": {"folder": str(tmp_path)}, "memory": {"chunked_loss": "on"}}
     with tk.attach(model, torch.optim.SGD(model.parameters()), settings) as kit:
         kit.step(loss_fn, torch.ones(1, 4, dtype=torch.int64))
-    with pytest.raises(StepError, match="never computed"):
+    with pytest.raises(StepError, match="cannot be read after their training step"):
         outputs[0].logits.argmax(-1)
 
 

@@ -46,15 +46,15 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     Raises:
         DataError: If there are no non-empty regular files, or a file is unreadable.
     """
-    root, found, hidden = _candidates(path, field)
-    readable = [each for each in found if _is_regular(each)]
-    if len(found) == 1 and not readable:
+    root, candidates, hidden = _candidates(path, field)
+    readable = [each for each in candidates if each.is_file()]  # not a pipe, a device or a broken link
+    if len(candidates) == 1 and not readable:
         raise _unreadable_error(
-            found[0], field, "not a regular file" if found[0].exists() else "a broken symbolic link"
+            candidates[0], field, "not a regular file" if candidates[0].exists() else "a broken symbolic link"
         )
     files = [_describe(each, root, field) for each in readable]
-    kept = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
-    if not kept:
+    nonempty = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
+    if not nonempty:
         raise DataError(
             "There is nothing to read at this path.",
             field=field,
@@ -62,10 +62,10 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
             expected="at least one file that is not empty",
             next_step="Check the path; names that begin with a dot are not read.",
         )
-    notes = [(len(files) - len(kept), "empty files were skipped."), (hidden, "hidden files were skipped.")]
-    irregular = [each.relative_to(root).as_posix() for each in sorted(set(found) - set(readable))]
+    notes = [(len(files) - len(nonempty), "empty files were skipped."), (hidden, "hidden files were skipped.")]
+    irregular = [each.relative_to(root).as_posix() for each in sorted(set(candidates) - set(readable))]
     named = f"broken links, pipes and devices were skipped: {', '.join(irregular[:5])}{', ...' * (len(irregular) > 5)}"
-    return kept, tuple(f"{count} {text}" for count, text in (*notes, (len(irregular), named)) if count)
+    return nonempty, tuple(f"{count} {text}" for count, text in (*notes, (len(irregular), named)) if count)
 
 
 def missing_path_error(path: str, field: str, expected: str) -> DataError:
@@ -83,9 +83,9 @@ def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     """Return the root folder, the matching files and the number of hidden files skipped."""
     root = Path(path).expanduser()
     if root.is_dir():
-        every = _walk(root, field)
-        shown = [each for each in every if not _is_hidden(each.relative_to(root))]
-        return root, shown, len(every) - len(shown)
+        all_files = _walk(root, field)
+        shown = [each for each in all_files if not _is_hidden(each.relative_to(root))]
+        return root, shown, len(all_files) - len(shown)
     if root.exists() or root.is_symlink():
         return root.parent, [root], 0
     matches = [Path(each) for each in _expand(root)] if glob.has_magic(path) else []
@@ -106,7 +106,7 @@ def _walk(root: Path, field: str) -> list[Path]:
         raise _unreadable_error(Path(error.filename), field, str(error.strerror)) from error
 
     seen: set[tuple[int, int]] = set()
-    found: list[Path] = []
+    paths: list[Path] = []
     for folder, subfolders, names in os.walk(root, followlinks=True, onerror=refuse):
         status = os.stat(folder)  # noqa: PTH116 - os.walk yields strings
         if (status.st_dev, status.st_ino) in seen:
@@ -114,17 +114,12 @@ def _walk(root: Path, field: str) -> list[Path]:
             continue
         seen.add((status.st_dev, status.st_ino))
         subfolders.sort()
-        found += [Path(folder) / name for name in names]
-    return found
+        paths += [Path(folder) / name for name in names]
+    return paths
 
 
 def _is_hidden(relative: Path) -> bool:
     return any(part.startswith(".") for part in relative.parts)
-
-
-def _is_regular(path: Path) -> bool:
-    """Return whether `path` is a regular file rather than a pipe, device or broken link."""
-    return path.is_file()
 
 
 def _describe(path: Path, root: Path, field: str) -> DataFile:

@@ -10,7 +10,7 @@ import hashlib
 import io
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -20,7 +20,6 @@ import numpy as np
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
-from trainingkit.data import splits as split
 from trainingkit.data.files import DataFile, missing_path_error
 from trainingkit.data.images.pixels import (
     CommonShape,
@@ -31,7 +30,8 @@ from trainingkit.data.images.pixels import (
     scan_headers,
     unusable_image_notes,
 )
-from trainingkit.data.splits import find_splits
+from trainingkit.data.splits import find_splits, split_rows
+from trainingkit.data.text.streams import JoinedRows, TokenStream
 
 BUILDERS = {".parquet": "parquet", ".jsonl": "json", ".json": "json", ".csv": "csv", ".arrow": "arrow"}
 """The `datasets` builder for each file extension."""
@@ -61,7 +61,7 @@ def open_saved(
         return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), ()
     loaded = _load(path)
     if not isinstance(loaded, dict):
-        train, validation = split.split_rows(len(loaded), share)
+        train, validation = split_rows(len(loaded), share)
         return (
             DatasetSplit(loaded, train),
             DatasetSplit(loaded, validation),
@@ -76,7 +76,7 @@ def open_saved(
     if validation_name:
         validation = loaded[validation_name]
         return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), notes
-    train_rows, validation_rows = split.split_rows(len(train), share)
+    train_rows, validation_rows = split_rows(len(train), share)
     return (
         DatasetSplit(train, train_rows),
         DatasetSplit(train, validation_rows),
@@ -87,9 +87,9 @@ def open_saved(
 def arrow_files(path: str) -> list[DataFile]:
     """Return the dataset's table files sorted by name, excluding cache files."""
     root = Path(path).expanduser()
-    found = sorted(root.rglob("data-*.arrow")) or _table_files(root)
+    paths = sorted(root.rglob("data-*.arrow")) or _table_files(root)
     root = root if root.is_dir() else root.parent
-    return [DataFile(each.relative_to(root).as_posix(), each, each.stat().st_size) for each in found]
+    return [DataFile(each.relative_to(root).as_posix(), each, each.stat().st_size) for each in paths]
 
 
 def typed_column(part: DatasetSplit, name: str, field: str, fits: Callable[[Any], bool], expected: str) -> Any:
@@ -155,8 +155,8 @@ def _load(path: str) -> Any:
 
 def _table_files(root: Path) -> list[Path]:
     """Return the file itself, or all files in a folder that have its dominant table format by size."""
-    every = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
-    by_kind = {kind: [each for each in every if each.suffix == kind] for kind in BUILDERS}
+    paths = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
+    by_kind = {kind: [each for each in paths if each.suffix == kind] for kind in BUILDERS}
     return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files))
 
 
@@ -177,9 +177,8 @@ def _open_error(found: str, expected: str) -> DataError:
     )
 
 
-@dataclass(eq=False)
-class ArrowStream:
-    """A token stream over selected rows, read on demand from the memory-mapped table.
+def column_stream(column: Any, rows: np.ndarray, separator: int | None) -> TokenStream:
+    """Return a token stream over selected rows, which are read on demand from the memory-mapped table.
 
     Args:
         column: A pyarrow ChunkedArray of integer lists, or of strings whose UTF-8 bytes are the tokens.
@@ -187,32 +186,11 @@ class ArrowStream:
         separator: A token to append to each row, or None.
     """
 
-    column: Any
-    rows: np.ndarray
-    separator: int | None = None
-    _ends: np.ndarray = field(init=False)
+    def read_row(number: int) -> np.ndarray:
+        tokens = _row_tokens(column[int(rows[number])])
+        return tokens if separator is None else np.append(tokens, separator)
 
-    def __post_init__(self) -> None:
-        lengths = row_lengths(self.column)[self.rows]
-        self._ends = np.cumsum(lengths + (self.separator is not None))
-
-    def __len__(self) -> int:
-        return int(self._ends[-1]) if len(self._ends) else 0
-
-    def read(self, start: int, stop: int) -> np.ndarray:
-        """See `trainingkit.data.text.streams.TokenStream`."""
-        parts: list[np.ndarray] = []
-        number = int(np.searchsorted(self._ends, start, side="right"))
-        while start < stop:
-            begin = int(self._ends[number - 1]) if number else 0
-            end = min(int(self._ends[number]), stop)
-            parts.append(self._row(number)[start - begin : end - begin])
-            start, number = end, number + 1
-        return np.concatenate(parts) if parts else np.zeros(0, np.int64)
-
-    def _row(self, number: int) -> np.ndarray:
-        tokens = row_tokens(self.column[int(self.rows[number])])
-        return tokens if self.separator is None else np.append(tokens, self.separator)
+    return JoinedRows(row_lengths(column)[rows] + (separator is not None), read_row)
 
 
 def row_lengths(column: Any) -> np.ndarray:
@@ -224,7 +202,7 @@ def row_lengths(column: Any) -> np.ndarray:
     return pc.fill_null(lengths, 0).to_numpy().astype(np.int64)
 
 
-def row_tokens(scalar: Any) -> np.ndarray:
+def _row_tokens(scalar: Any) -> np.ndarray:
     """Return a string's bytes or a list's ids as int64. A null gives an empty array."""
     if not scalar.is_valid:
         return np.zeros(0, np.int64)
@@ -241,17 +219,17 @@ class HubImages:
     image_column: str
     label_column: str
     shape: CommonShape
-    normaliser: Normalizer
+    normalizer: Normalizer
 
     def __len__(self) -> int:
         return len(self.part.rows)
 
     def sample(self, index: int) -> dict[str, np.ndarray]:
-        """See Normaliser.sample."""
+        """Return a normalized image and its label."""
         row = self.part.table[int(self.part.rows[index])]
         channels, height, width = self.shape.shape
         pixels = pixels_of(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
-        return self.normaliser.sample(pixels, row[self.label_column])
+        return self.normalizer.sample(pixels, row[self.label_column])
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
@@ -286,9 +264,9 @@ def usable_images(
     require_usable([int(each) for each in classes], names, headers, "data.image_column")
     good = np.array([not header.problem for header in headers])
     splits = np.split(good, np.cumsum([len(part.rows) for part in parts])[:-1])
-    kept = [DatasetSplit(part.table, part.rows[split]) for part, split in zip(parts, splits, strict=True)]
+    usable = [DatasetSplit(part.table, part.rows[split]) for part, split in zip(parts, splits, strict=True)]
     shape = common_shape([header for header in headers if not header.problem], channels=None, image_size=image_size)
-    return kept, shape, (*unusable_image_notes(names, headers), *shape.notes)
+    return usable, shape, (*unusable_image_notes(names, headers), *shape.notes)
 
 
 def _undecoded_column(part: DatasetSplit, name: str) -> Any:

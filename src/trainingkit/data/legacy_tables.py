@@ -56,10 +56,10 @@ def _choose_column(rows: Sequence[Row], column: str | None) -> str:
     wanted = [name for name in names if name and name.lower() == (column or "text").lower()]
     if wanted:
         return wanted[0]
-    held = [name for name in names if any(_is_text(row.get(name)) for row in rows)]
-    if column is None and len(held) == 1:
-        return held[0]
-    raise UnclearColumn(f"columns of text: {', '.join(map(str, held)) or 'none'}")
+    text_names = [name for name in names if any(_is_text(row.get(name)) for row in rows)]
+    if column is None and len(text_names) == 1:
+        return text_names[0]
+    raise UnclearColumn(f"columns of text: {', '.join(map(str, text_names)) or 'none'}")
 
 
 def _is_text(value: Any) -> bool:
@@ -104,16 +104,16 @@ def _json_list(path: Path) -> Iterator[Row]:
         by_line = first.rstrip().endswith("}") and second.startswith("{")  # JSON Lines need not be loaded whole.
         text = "" if by_line else first + second + lines.read()
     try:
-        found = _parse_json(text)
+        document = _parse_json(text)
     except ValueError:
         yield from _json_rows(path)
         return
-    if isinstance(found, dict):
-        lists = [value for value in found.values() if isinstance(value, list)]
-        found = lists[0] if len(lists) == 1 else []
-    if not isinstance(found, list) or not all(isinstance(each, dict) for each in found[:SAMPLE_ROWS]):
+    if isinstance(document, dict):
+        lists = [value for value in document.values() if isinstance(value, list)]
+        document = lists[0] if len(lists) == 1 else []
+    if not isinstance(document, list) or not all(isinstance(each, dict) for each in document[:SAMPLE_ROWS]):
         raise ValueError("no list of objects")
-    yield from map(_as_row, found)
+    yield from map(_as_row, document)
 
 
 def _as_row(value: Any) -> Row:

@@ -9,10 +9,13 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
+from typing import TypeVar
 
 import numpy as np
 
 from trainingkit.data.order import SampleOrder
+
+T = TypeVar("T")
 
 FILES_FOR_SPLIT = 20
 """A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
@@ -30,6 +33,12 @@ def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
     if len(names) > 1 and all(held_out):
         held_out[hashes.index(max(hashes))] = False
     return held_out
+
+
+def split_by_name(items: Sequence[T], names: Sequence[str], share: float) -> tuple[list[T], list[T]]:
+    """Return the training and validation items in their order, as `hold_out_by_name` assigns their `names`."""
+    pairs = list(zip(items, hold_out_by_name(names, share), strict=True))
+    return [item for item, held_out in pairs if not held_out], [item for item, held_out in pairs if held_out]
 
 
 def split_rows(n: int, share: float) -> tuple[np.ndarray, np.ndarray]:
@@ -65,19 +74,19 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     If several names match a split, an exact name (`train` rather than `train_sft`) is preferred, and then the first.
     Splits with the same suffix are paired: `train_sft` selects `test_sft` rather than `test_gen`.
     """
-    every = list(names)
-    own = [
+    ordered = list(names)
+    train_candidates = [
         (not _is_exact_name(name, TRAIN), place)
-        for place, name in enumerate(every)
+        for place, name in enumerate(ordered)
         if _group_index(name, (TRAIN,)) == 0
     ]
-    train = every[min(own)[1]] if own else None
-    held = [
+    train = ordered[min(train_candidates)[1]] if train_candidates else None
+    validation_candidates = [
         (rank, _suffix_words(name) != _suffix_words(train or ""), not _is_exact_name(name, HELD_OUT[rank]), place)
-        for place, name in enumerate(every)
+        for place, name in enumerate(ordered)
         if name != train and (rank := _group_index(name, HELD_OUT)) is not None
     ]
-    return train, every[min(held)[-1]] if held else None
+    return train, ordered[min(validation_candidates)[-1]] if validation_candidates else None
 
 
 def _words(name: str) -> list[str]:

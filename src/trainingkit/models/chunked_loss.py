@@ -332,7 +332,7 @@ class LazyLogits:
         call = self.call
         if call.full is None and not call.is_current():
             raise StepError(
-                "These logits were never computed, and their training step has ended.",
+                "The logits cannot be read after their training step, because the chunked loss does not store them.",
                 field="memory.chunked_loss",
                 next_step="Keep `output.logits.detach()` in the loss function, or set memory.chunked_loss = 'off'.",
             )

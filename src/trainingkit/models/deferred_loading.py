@@ -37,10 +37,10 @@ def dequantize_deferred(tensors: Mapping[str, Tensor], *, transposed: bool) -> d
     """
     plain, states = dict(tensors), defaultdict[str, dict[str, Tensor]](dict)
     for key in tensors:
-        layer, found, part = key.partition(".weight.")
-        if not found:
+        layer, is_state, part = key.partition(".weight.")
+        if not is_state:
             layer, _, part = key.rpartition(".")
-        if found or part in ("SCB", "weight_format"):
+        if is_state or part in ("SCB", "weight_format"):
             states[f"{layer}.weight"][part] = plain.pop(key)
     for name, state in states.items():
         packed = plain[name]

@@ -60,8 +60,8 @@ def copy_files(files: list[Path], source: Path, target: Path) -> bool:
 def other_files(base: Path, *, exclude: Iterable[Path] = ()) -> list[Path]:
     """Return the base's files except its weights, configuration and tokenizer, and those at or below `exclude`."""
     excluded = [path.resolve() for path in exclude if not base.resolve().is_relative_to(path.resolve())]
-    found = {path.relative_to(base).as_posix(): path for pattern in ("*", "*/*") for path in base.glob(pattern)}
-    files = [found[name] for name in _select_other_files(name for name, path in found.items() if path.is_file())]
+    paths = {path.relative_to(base).as_posix(): path for pattern in ("*", "*/*") for path in base.glob(pattern)}
+    files = [paths[name] for name in _select_other_files(name for name, path in paths.items() if path.is_file())]
     return [path for path in files if not any(path.resolve().is_relative_to(other) for other in excluded)]
 
 
@@ -70,8 +70,8 @@ def download_other_files(name: str, commit: str, base: Path, notify: Callable[[s
     from huggingface_hub import HfApi, hf_hub_download
 
     try:
-        listed = HfApi().model_info(name, revision=commit, timeout=hub.CACHED_TIMEOUT_S).siblings or []
-        names = [file.rfilename for file in listed]
+        siblings = HfApi().model_info(name, revision=commit, timeout=hub.CACHED_TIMEOUT_S).siblings or []
+        names = [file.rfilename for file in siblings]
         for file in (*_select_other_files(names), *(file for file in names if _matches(file, TOKENIZER_FILES))):
             if not (base / file).is_file():
                 hf_hub_download(name, file, revision=commit)
@@ -275,13 +275,13 @@ def _patch_added_tokens(folder: Path, original: Any, tokenizer: Any) -> None:
     if not changed:
         return
 
-    def completed(listed: dict[int, Any]) -> dict[int, Any]:
+    def completed(existing: dict[int, Any]) -> dict[int, Any]:
         new = {
             id_: {"content": token.content} | {flag: getattr(token, flag) for flag in _ADDED_TOKEN_FLAGS}
             for id_, token in added.items()
-            if id_ in changed or id_ not in listed
+            if id_ in changed or id_ not in existing
         }
-        return dict(sorted((listed | new).items()))
+        return dict(sorted((existing | new).items()))
 
     backend, settings = read_json(folder / "tokenizer.json"), read_json(folder / TOKENIZER_CONFIG)
     if backend:

@@ -90,11 +90,11 @@ def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_t
 
     if not bytes_are_tokens:
         try:
-            found = AutoTokenizer.from_pretrained(folder, local_files_only=True).mask_token_id
+            mask_id = AutoTokenizer.from_pretrained(folder, local_files_only=True).mask_token_id
         except Exception:  # the tokenizer is missing, or unknown to this version of transformers
-            found = None
-        if found is not None and found < config.vocab_size:
-            return int(found)
+            mask_id = None
+        if mask_id is not None and mask_id < config.vocab_size:
+            return int(mask_id)
     if vocab_size is not None and vocab_size < config.vocab_size:
         return vocab_size
     raise ModelError(
@@ -215,5 +215,5 @@ def _incomplete_error(path: Path, what: str) -> ModelError:
 
 
 def _abbreviate(names: Iterable[str], shown: int = 3) -> str:
-    every = list(names)
-    return ", ".join(every[:shown]) + (f" and {len(every) - shown} more" if len(every) > shown else "")
+    listing = list(names)
+    return ", ".join(listing[:shown]) + (f" and {len(listing) - shown} more" if len(listing) > shown else "")

@@ -18,27 +18,27 @@ from torch import Tensor, nn
 def modules_of(model: nn.Module) -> list[nn.Module]:
     """Return the unique modules, in the order of `model.modules()`."""
     seen: set[int] = set()
-    found: list[nn.Module] = []
+    modules: list[nn.Module] = []
     stack: list[nn.Module | None] = [model]
     while stack:
         module = stack.pop()
         if module is None or id(module) in seen:
             continue
         seen.add(id(module))
-        found.append(module)
+        modules.append(module)
         if module._modules:
             stack.extend(reversed(module._modules.values()))
-    return found
+    return modules
 
 
 def parameters_of(model: nn.Module) -> list[nn.Parameter]:
     """Return the unique parameters, in the order of `model.parameters()`."""
-    found: dict[int, nn.Parameter] = {}
+    parameters: dict[int, nn.Parameter] = {}
     for module in modules_of(model):
         for parameter in module._parameters.values():
             if parameter is not None:
-                found.setdefault(id(parameter), parameter)
-    return list(found.values())
+                parameters.setdefault(id(parameter), parameter)
+    return list(parameters.values())
 
 
 class ModuleCache:

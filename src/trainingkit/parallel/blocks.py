@@ -167,13 +167,13 @@ def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[No
 @contextlib.contextmanager
 def preserve_buffers(model: nn.Module) -> Iterator[None]:
     """Restore the model's buffers, such as BatchNorm statistics, on exit."""
-    kept = [(buffer, buffer.clone()) for buffer in model.buffers()]
+    saved = [(buffer, buffer.clone()) for buffer in model.buffers()]
     registered = [(module, dict(module._buffers)) for module in model.modules() if module._buffers]
     try:
         yield
     finally:
         with torch.no_grad():
-            for buffer, before in kept:
+            for buffer, before in saved:
                 buffer.copy_(before)
         for module, buffers in registered:
             module._buffers.update(buffers)

@@ -42,15 +42,15 @@ class LocalShards(nn.Module):
         super().__init__()
         self._parameter_of_shard: dict[nn.Parameter, nn.Parameter] = {}
         for name, parameter in parameters.items():
-            part = parameter
+            shard = parameter
             if isinstance(parameter, DTensor) or parameter in replicated:
-                part = mark_proxy(
+                shard = mark_proxy(
                     nn.Parameter(local_shard(parameter), requires_grad=parameter.requires_grad), parameter
                 )
-                self._parameter_of_shard[part] = parameter
+                self._parameter_of_shard[shard] = parameter
             owner, _, leaf = name.rpartition(".")
             _ensure_submodule(self, owner, EmbeddingOrHeadShards if name in ends else nn.Module).register_parameter(
-                leaf, part
+                leaf, shard
             )
         for name, buffer in buffers.items():
             owner, _, leaf = name.rpartition(".")
@@ -65,8 +65,8 @@ class LocalShards(nn.Module):
 
     def pairs(self) -> Iterator[tuple[nn.Parameter, nn.Parameter]]:
         """Yield each shard with its parameter in the model."""
-        for part in self.parameters():
-            yield part, self._parameter_of_shard.get(part, part)
+        for shard in self.parameters():
+            yield shard, self._parameter_of_shard.get(shard, shard)
 
     def clear_model_gradients(self) -> None:
         """Clear the DTensor gradients. The optimizer clears those of the shards."""
@@ -75,51 +75,51 @@ class LocalShards(nn.Module):
 
     def refresh_views(self) -> None:
         """Point each shard at its parameter's current memory, which FSDP may move in the first forward pass."""
-        for part, parameter in self._parameter_of_shard.items():
-            part.data = local_shard(parameter)
+        for shard, parameter in self._parameter_of_shard.items():
+            shard.data = local_shard(parameter)
 
     def take_gradients(self) -> None:
         """Set each shard's gradient from its parameter's gradient."""
-        for part in self._parameter_of_shard:
-            self.take_gradient(part)
+        for shard in self._parameter_of_shard:
+            self.take_gradient(shard)
 
-    def take_gradient(self, part: nn.Parameter) -> None:
+    def take_gradient(self, shard: nn.Parameter) -> None:
         """Set one shard's gradient from its parameter's gradient."""
-        spread: Any = self._parameter_of_shard.get(part)
-        if spread is None:
+        parameter: Any = self._parameter_of_shard.get(shard)
+        if parameter is None:
             return
-        gradient: Any = spread.grad
+        gradient: Any = parameter.grad
         if isinstance(gradient, DTensor):  # a tensor-parallel gradient may have other placements
-            gradient = local_shard(gradient.redistribute(spread.device_mesh, spread.placements))
-        part.grad = gradient
+            gradient = local_shard(gradient.redistribute(parameter.device_mesh, parameter.placements))
+        shard.grad = gradient
 
     def write_back_gradients(self) -> None:
         """Write each shard's gradient back to its parameter, creating the gradient if needed."""
-        for part, parameter in self._parameter_of_shard.items():
-            if part.grad is None or not isinstance(parameter, DTensor):
+        for shard, parameter in self._parameter_of_shard.items():
+            if shard.grad is None or not isinstance(parameter, DTensor):
                 continue
             if parameter.grad is None:
-                parameter.grad = dtensor_like(part.grad, parameter)
-            elif local_shard(parameter.grad).data_ptr() != part.grad.data_ptr():
-                local_shard(parameter.grad).copy_(part.grad)
+                parameter.grad = dtensor_like(shard.grad, parameter)
+            elif local_shard(parameter.grad).data_ptr() != shard.grad.data_ptr():
+                local_shard(parameter.grad).copy_(shard.grad)
 
     def share_gradients(self) -> None:
         """Make each parameter's gradient a view of its shard's gradient, which DDP has moved into a bucket."""
-        for part, parameter in self._parameter_of_shard.items():
-            if part.grad is not None:
-                parameter.grad = dtensor_like(part.grad, parameter) if isinstance(parameter, DTensor) else part.grad
+        for shard, parameter in self._parameter_of_shard.items():
+            if shard.grad is not None:
+                parameter.grad = dtensor_like(shard.grad, parameter) if isinstance(parameter, DTensor) else shard.grad
 
     def replace_optimizer_params(self, optimizer: Optimizer) -> None:
         """Replace the parameters of a new optimizer with their local shards."""
-        parts = {parameter: part for part, parameter in self._parameter_of_shard.items()}
+        shards = {parameter: shard for shard, parameter in self._parameter_of_shard.items()}
         for group in optimizer.param_groups:
-            group["params"] = [parts.get(parameter, parameter) for parameter in group["params"]]
+            group["params"] = [shards.get(parameter, parameter) for parameter in group["params"]]
 
     def named_shards(self) -> Iterator[tuple[str, torch.Tensor, DTensor | None]]:
         """Yield the name, the local shard and the DTensor of each parameter. The last is None if unsharded."""
-        for name, part in self.named_parameters():
-            parameter = self._parameter_of_shard.get(part)
-            yield name, part, parameter if isinstance(parameter, DTensor) else None
+        for name, shard in self.named_parameters():
+            parameter = self._parameter_of_shard.get(shard)
+            yield name, shard, parameter if isinstance(parameter, DTensor) else None
 
 
 def embedding_and_head_names(model: nn.Module) -> set[str]:

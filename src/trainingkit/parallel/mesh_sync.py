@@ -24,20 +24,20 @@ class MeshSync(ReplicaSync):
     """The synchronizer for a `ParallelModel`.
 
     Args:
-        copies: The synchronizer between replicas, built over `placed.parts`.
+        inner: The synchronizer between replicas, built over `model.parts`.
         embeddings: Send the gradient of a tied weight between stages in the format of `parallel.boundary`.
     """
 
-    def __init__(self, placed: ParallelModel, copies: Sync, *, embeddings: bool = False) -> None:
-        super().__init__(placed.module, copies, ranks=placed.mesh.degrees.ranks)
-        self._parallel_model = placed
-        self._tied_codec = placed.module.codec if embeddings and isinstance(placed.module, Pipeline) else None
+    def __init__(self, model: ParallelModel, inner: Sync, *, embeddings: bool = False) -> None:
+        super().__init__(model.module, inner, ranks=model.mesh.degrees.ranks)
+        self._model = model
+        self._tied_codec = model.module.codec if embeddings and isinstance(model.module, Pipeline) else None
         self._reference_weight = 0.0
         self._latest_weight = self._weight_correction = 0.0
         self._early: EarlyExchange | None = None
-        degrees = placed.mesh.degrees
-        if isinstance(copies.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
-            self._early = EarlyExchange(placed.parts, copies.module, self._gradient_factor, late=placed.replicated)
+        degrees = model.mesh.degrees
+        if isinstance(inner.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
+            self._early = EarlyExchange(model.parts, inner.module, self._gradient_factor, late=model.replicated)
 
     @property
     def weighs(self) -> bool:
@@ -57,7 +57,7 @@ class MeshSync(ReplicaSync):
         """Return `weight` divided by the replica's mean weight in its first micro-batch."""
         if not self._reference_weight:
             self._reference_weight = (
-                self._parallel_model.mesh.sum_number(weight, "shard") / self._parallel_model.mesh.degrees.shard or 1.0
+                self._model.mesh.sum_number(weight, "shard") / self._model.mesh.degrees.shard or 1.0
             )
         self._latest_weight = weight
         return weight / self._reference_weight
@@ -69,61 +69,59 @@ class MeshSync(ReplicaSync):
             with self._replica_sync.micro_batch(last=True):
                 self._early.open()
                 yield
-                for part in self._parallel_model.replicated:
-                    self._parallel_model.parts.take_gradient(part)
-                self._parallel_model.average_replicated_gradients()
+                for part in self._model.replicated:
+                    self._model.parts.take_gradient(part)
+                self._model.average_replicated_gradients()
                 self._early.close()
-                self._parallel_model.parts.share_gradients()
+                self._model.parts.share_gradients()
             return
         yield
-        if isinstance(self._parallel_model.module, Pipeline):
-            self._weight_correction += self._latest_weight * (self._parallel_model.module.weight_ratio - 1.0)
+        if isinstance(self._model.module, Pipeline):
+            self._weight_correction += self._latest_weight * (self._model.module.weight_ratio - 1.0)
         if not last:
             return
-        self._parallel_model.parts.take_gradients()
-        self._parallel_model.average_replicated_gradients()
-        self._parallel_model.all_reduce_tied_gradients(self._tied_codec)
+        self._model.parts.take_gradients()
+        self._model.average_replicated_gradients()
+        self._model.all_reduce_tied_gradients(self._tied_codec)
         factor = self._gradient_factor()
-        for part in self._parallel_model.parts.parameters() if factor != 1.0 else ():
+        for part in self._model.parts.parameters() if factor != 1.0 else ():
             if part.grad is not None:
                 part.grad.mul_(factor)
         with self._replica_sync.micro_batch(last=True):
             if isinstance(self._replica_sync.module, StepDDP):
                 backward(self._replica_sync.module, torch.zeros(()))
-                self._parallel_model.parts.share_gradients()
-        if self._parallel_model.mesh.degrees.replicate > 1 and not self.local_steps:
-            self._parallel_model.equalize_tied_gradients(compressed=self.compresses)
+                self._model.parts.share_gradients()
+        if self._model.mesh.degrees.replicate > 1 and not self.local_steps:
+            self._model.equalize_tied_gradients(compressed=self.compresses)
 
     def begin(self) -> None:
         """Start a step by clearing the gradients."""
         self._weight_correction = 0.0
-        self._parallel_model.parts.refresh_views()
-        self._parallel_model.parts.clear_model_gradients()
+        self._model.parts.refresh_views()
+        self._model.parts.clear_model_gradients()
         self._replica_sync.begin()
         if isinstance(self._replica_sync.module, StepDDP):
             self._replica_sync.module()
 
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip by the gradient norm of the full model, and return that norm."""
-        return clip_to_norm(list(self._parallel_model.parts.parameters()), norm, self._parallel_model.norm(), scale)
+        return clip_to_norm(list(self._model.parts.parameters()), norm, self._model.norm(), scale)
 
     def named_gradients(self) -> dict[str, torch.Tensor]:
         """Return the gradients of the local shards by name."""
-        return {
-            name: part.grad for name, part in self._parallel_model.parts.named_parameters() if part.grad is not None
-        }
+        return {name: part.grad for name, part in self._model.parts.named_parameters() if part.grad is not None}
 
     def norms(self) -> tuple[dict[str, float], float]:
         """Return the gradient norm of each full parameter, and the total norm."""
-        return self._parallel_model.norms()
+        return self._model.norms()
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas and the mesh."""
-        return {**super().describe(), "mesh": str(self._parallel_model.mesh.degrees)}
+        return {**super().describe(), "mesh": str(self._model.mesh.degrees)}
 
     def stats(self) -> dict[str, Any]:
         """Return the description of the exchange and its running totals."""
-        return {**super().stats(), "mesh": str(self._parallel_model.mesh.degrees)}
+        return {**super().stats(), "mesh": str(self._model.mesh.degrees)}
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the exchange threads."""
@@ -138,18 +136,16 @@ class MeshSync(ReplicaSync):
             yield
             return
         with self._replica_sync.global_weights():
-            self._parallel_model.reshard()
+            self._model.reshard()
             yield
-        self._parallel_model.reshard()
+        self._model.reshard()
 
     def _gradient_factor(self) -> float:
         """Return the factor that turns the accumulated gradients into the mean over the step's samples."""
-        degrees = self._parallel_model.mesh.degrees
-        total = self._replica_sync.weight = self._parallel_model.mesh.sum_number(
-            self.weight + self._weight_correction, "shard"
-        )
+        degrees = self._model.mesh.degrees
+        total = self._replica_sync.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
         if not self._reference_weight or not total:
             return 1.0
         if degrees.replicate > 1 and not self._replica_sync.weighs:
-            total = self._parallel_model.mesh.sum_number(total, "replicate") / degrees.replicate
+            total = self._model.mesh.sum_number(total, "replicate") / degrees.replicate
         return self._reference_weight * degrees.shard / total

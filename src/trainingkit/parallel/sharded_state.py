@@ -267,8 +267,8 @@ class ShardedState:
         known = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
         groups = []
         for own in training_state.parameter_group_names(self._parts, optimizer):
-            found = next((group for group, members in known if members & set(own) or not own), None)
-            if found is None:
+            saved = next((group for group, members in known if members & set(own) or not own), None)
+            if saved is None:
                 raise CheckpointError(
                     "The snapshot has no optimizer settings for some parameters.",
                     field="optimizer",
@@ -276,7 +276,7 @@ class ShardedState:
                     expected="settings for every parameter",
                     next_step="Resume with the recipe that made the snapshot.",
                 )
-            groups.append({**found, "params": own})
+            groups.append({**saved, "params": own})
         members = {name for group in groups for name in group["params"]}
         state = {
             name: entries

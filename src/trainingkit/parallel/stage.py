@@ -38,8 +38,8 @@ class Stage(nn.Module):
         self, model: nn.Module, outline: ModelOutline, blocks: range, loss: Callable[[Any], torch.Tensor]
     ) -> None:
         super().__init__()
-        every = model_blocks(model, outline)
-        self.is_last = blocks.stop == len(every)
+        all_blocks = model_blocks(model, outline)
+        self.is_last = blocks.stop == len(all_blocks)
         self._loss = loss
         self._received: list[torch.Tensor] = []
         self._first = blocks.start
@@ -51,7 +51,7 @@ class Stage(nn.Module):
         if has_router_loss(model, outline):
             end = self._save_output
             model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
-        for place, block in enumerate(every):
+        for place, block in enumerate(all_blocks):
             if place not in blocks:
                 handler = (
                     self._return_received if place == blocks.start - 1 else end if place == blocks.stop else _identity

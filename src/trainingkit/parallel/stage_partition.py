@@ -71,8 +71,8 @@ class StagePartition:
             most: The number of blocks that fit in each stage's memory.
         """
         by_stage = {stage: speed for speed, own in zip(speeds, self.by_rank, strict=True) for stage in own}
-        found = partition_blocks(self.costs, [by_stage[stage] for stage in range(len(self.blocks))], most)
-        return replace(self, blocks=tuple(len(part) for part in found))
+        ranges = partition_blocks(self.costs, [by_stage[stage] for stage in range(len(self.blocks))], most)
+        return replace(self, blocks=tuple(len(part) for part in ranges))
 
     def speeds(self, seconds: Sequence[float], places: Sequence[int]) -> list[float]:
         """Return the speed of every rank in all pipelines, in cost units per second.
@@ -103,10 +103,10 @@ class StagePartition:
 
 def slowest_speed_per_stage(speeds: Sequence[float], places: Sequence[int]) -> list[float]:
     """Return the speed of the slowest rank at each pipeline position."""
-    found = dict.fromkeys(range(max(places) + 1), float("inf"))
+    slowest = dict.fromkeys(range(max(places) + 1), float("inf"))
     for speed, place in zip(speeds, places, strict=True):
-        found[place] = min(found[place], speed)
-    return [*found.values()]
+        slowest[place] = min(slowest[place], speed)
+    return [*slowest.values()]
 
 
 def stages_of(rank: int, ranks: int, chunks: int, *, folded: bool) -> tuple[int, ...]:

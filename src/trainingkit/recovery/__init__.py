@@ -8,8 +8,8 @@
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     with Snapshots(Path(folder), keep=2) as snapshots:
     ...         seconds = snapshots.save(7, model.state_dict(), {"epoch": 1})
-    ...     found, damaged = newest_good(Path(folder))
-    ...     load(found.path, model.state_dict())
+    ...     newest, damaged = newest_good(Path(folder))
+    ...     load(newest.path, model.state_dict())
     {'epoch': 1}
 """
 

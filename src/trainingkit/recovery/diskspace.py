@@ -50,21 +50,21 @@ def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:
 
 def _out_of_space_error(folder: Path, needed_bytes: int, why: str) -> NotWritten:
     try:
-        found = f"{format_bytes(free_bytes(folder))} free in {folder}"
+        available = f"{format_bytes(free_bytes(folder))} free in {folder}"
     except OSError:
-        found = str(folder)
+        available = str(folder)
     if _MEMORY.match(str(folder)):
         return NotWritten(
             f"The snapshot could not be kept in memory: {IN_MEMORY} of this host is full.",
             field="snapshot.memory_every",
-            found=found,
+            found=available,
             expected=f"at least {format_bytes(needed_bytes)} free for one more snapshot",
             next_step=f"Make {IN_MEMORY} larger (mount -o remount,size=...), or set snapshot.memory_every = 0.",
         )
     return NotWritten(
         f"The snapshot could not be written: {why}.",
         field="snapshots",
-        found=found,
+        found=available,
         expected=f"at least {format_bytes(needed_bytes)} free for one more snapshot",
         next_step="Free space or use another run folder, then resume; earlier snapshots are intact.",
     )

@@ -110,8 +110,8 @@ def left_in_memory(snapshots: Path, *, base: Path = BASE) -> bool:
 
 def steps_in_memory(snapshots: Path, *, base: Path = BASE) -> list[int]:
     """Return the steps of which this host's memory holds any part of a snapshot, in ascending order."""
-    found = {layout.step_of(path) for folder in _folders(snapshots, base)[:1] for path in folder.glob("rank-*/step-*")}
-    return sorted(step for step in found if step is not None)
+    steps = {layout.step_of(path) for folder in _folders(snapshots, base)[:1] for path in folder.glob("rank-*/step-*")}
+    return sorted(step for step in steps if step is not None)
 
 
 def rank_folder(memory: Path, rank: int) -> Path:
@@ -119,29 +119,29 @@ def rank_folder(memory: Path, rank: int) -> Path:
     return memory / f"rank-{rank}"
 
 
-def write_in_memory(target: SnapshotTarget, memory: Path, job: SnapshotContent, work: Assignment) -> None:
-    """Replace the previous in-memory snapshot with that of `job.step`. All ranks must call this.
+def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotContent, work: Assignment) -> None:
+    """Replace the previous in-memory snapshot with that of `content.step`. All ranks must call this.
 
     Raises:
         CheckpointError: On every surviving rank if any rank fails or is lost. The previous snapshot is kept.
     """
-    doing = f"keeping the snapshot of step {job.step} in memory"
+    doing = f"keeping the snapshot of step {content.step} in memory"
     own = rank_folder(memory, target.rank)
     partial, earlier = own / PARTIAL, work.earlier
 
     def write() -> Files:
         with explained_write_errors(partial, work.needed_bytes):
-            return write_files(job, work, partial)
+            return write_files(content, work, partial)
 
     on_all_ranks(target.group, lambda: _begin_in_memory(partial, work.needed_bytes), doing=doing)
     parts = on_all_ranks(target.group, write, doing=doing)
     wanted = on_all_ranks(target.group, lambda: _link_or_request(target, partial, parts, earlier), doing=doing)
     on_all_ranks(target.group, lambda: _exchange_files(target, partial, wanted, work.needed_bytes), doing=doing)
     files = {name: record for rank in target.disks.local_ranks for name, record in parts[rank].items()}
-    whole = Manifest(job.step, target.world_size, work.time_s, files)
+    whole = Manifest(content.step, target.world_size, work.time_s, files)
     on_all_ranks(target.group, lambda: _publish_in_memory(own, whole), doing=doing)
     for old in own.glob("step-*"):
-        if old.name != f"step-{job.step:08d}":
+        if old.name != f"step-{content.step:08d}":
             shutil.rmtree(old, ignore_errors=True)
 
 
@@ -249,7 +249,8 @@ def rescue(
     disks = target.disks
     parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=DOING)
     parts = [
-        held if leader == disks.leader else [] for held, leader in zip(parts_by_rank, disks.leader_of, strict=True)
+        own_parts if leader == disks.leader else []
+        for own_parts, leader in zip(parts_by_rank, disks.leader_of, strict=True)
     ]
     on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=DOING)[disks.leader]
     newest = _newest_complete(parts)
@@ -263,16 +264,16 @@ def rescue(
 
 
 def _list_local_parts(memory: Path) -> list[_HostPart]:
-    return [held for path in sorted(memory.glob("rank-*/step-*")) if (held := _verify_part(path)) is not None]
+    return [part for path in sorted(memory.glob("rank-*/step-*")) if (part := _verify_part(path)) is not None]
 
 
 def _verify_part(path: Path) -> _HostPart | None:
     try:
-        listed = manifest.read(path)
+        snapshot = manifest.read(path)
     except BadManifest:
         return None
-    files = {name: path / name for name, record in listed.files.items() if manifest.is_intact(path / name, record)}
-    return _HostPart(listed.step, manifest.render(listed), files)
+    files = {name: path / name for name, record in snapshot.files.items() if manifest.is_intact(path / name, record)}
+    return _HostPart(snapshot.step, manifest.render(snapshot), files)
 
 
 def _newest_step(target: SnapshotTarget) -> int:
@@ -286,12 +287,12 @@ def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
     """Return the manifest of the newest snapshot whose files are all present on some host."""
     names: dict[tuple[int, str], set[str]] = {}
     for holdings in parts:
-        for held in holdings:
-            names.setdefault((held.step, held.text), set()).update(held.files)
+        for part in holdings:
+            names.setdefault((part.step, part.text), set()).update(part.files)
     for (_, text), present in sorted(names.items(), reverse=True):
-        listed = manifest.parse(text.encode())
-        if present >= set(listed.files):
-            return listed
+        snapshot = manifest.parse(text.encode())
+        if present >= set(snapshot.files):
+            return snapshot
     return None
 
 
@@ -309,7 +310,11 @@ def _copy_own(target: SnapshotTarget, chosen: Manifest, parts: Sequence[Sequence
     partial = layout.hidden_path(target.folder, chosen.step, "partial")
     with explained_write_errors(target.folder, chosen.total_bytes):
         for name in chosen.files:
-            holders = [rank for rank, held in enumerate(parts) if any(h.text == text and name in h.files for h in held)]
+            holders = [
+                rank
+                for rank, own_parts in enumerate(parts)
+                if any(h.text == text and name in h.files for h in own_parts)
+            ]
             if holders[0] == target.rank:
                 source = next(h.files[name] for h in parts[target.rank] if h.text == text and name in h.files)
                 shutil.copyfile(source, partial / name)

@@ -54,12 +54,12 @@ def hidden_path(folder: Path, step: int, kind: str) -> Path:
 
 def list_snapshot_folders(folder: Path) -> list[SnapshotFolder]:
     """List all snapshot folders by name, newest step first, and within a step the published one first."""
-    found: list[SnapshotFolder] = []
+    places: list[SnapshotFolder] = []
     for path in folder.iterdir() if folder.is_dir() else ():
         match = _NAME.fullmatch(path.name)
         if match and path.is_dir():
-            found.append(SnapshotFolder(int(match[1] or match[2]), match[3] or PUBLISHED, path))
-    return sorted(found, key=lambda place: (-place.step, _KIND_ORDER[place.kind]))
+            places.append(SnapshotFolder(int(match[1] or match[2]), match[3] or PUBLISHED, path))
+    return sorted(places, key=lambda place: (-place.step, _KIND_ORDER[place.kind]))
 
 
 def published_paths(folder: Path) -> list[Path]:
@@ -150,10 +150,10 @@ def find(folder: Path) -> list[SnapshotStatus]:
 def newest_good(folder: Path) -> tuple[SnapshotStatus | None, list[SnapshotStatus]]:
     """Return the newest intact snapshot, and the newer ones that are damaged or unfinished."""
     skipped: list[SnapshotStatus] = []
-    for found in _verify_all(folder):
-        if found.problem is None:
-            return found, skipped
-        skipped.append(found)
+    for status in _verify_all(folder):
+        if status.problem is None:
+            return status, skipped
+        skipped.append(status)
     return None, skipped
 
 
@@ -164,30 +164,30 @@ def verify_snapshot(place: SnapshotFolder, *, contents: bool = True) -> Snapshot
             place.step, place.path, "it is being written, or its writing was cut short", unfinished=True
         )
     try:
-        listed = manifest.read(place.path)
+        snapshot = manifest.read(place.path)
     except BadManifest as error:
         return SnapshotStatus(place.step, place.path, f"{manifest.MANIFEST}: {error}")
-    invalid = manifest_problem(place.path, listed)
+    invalid = manifest_problem(place.path, snapshot)
     if invalid is not None:
         return SnapshotStatus(place.step, place.path, invalid)
-    problem = manifest.mismatch(place.path, listed, checksums_of=None if contents else set())
-    return SnapshotStatus(place.step, place.path, problem, listed.world_size)
+    problem = manifest.mismatch(place.path, snapshot, checksums_of=None if contents else set())
+    return SnapshotStatus(place.step, place.path, problem, snapshot.world_size)
 
 
 def _verify_all(folder: Path) -> Iterator[SnapshotStatus]:
     return (verify_snapshot(place) for place in list_snapshot_folders(folder) if place.kind != "removed")
 
 
-def manifest_problem(path: Path, listed: Manifest) -> str | None:
+def manifest_problem(path: Path, snapshot: Manifest) -> str | None:
     """Check that a manifest has the folder's step and one state per rank. Return the problem, or None."""
     step = step_of(path)
-    if step is not None and listed.step != step:
-        return f"{MANIFEST} belongs to another snapshot: found step {listed.step}, expected {step}"
-    ranks = sorted(int(match[1]) for name in listed.files if (match := _RANK_FILE.fullmatch(name)))
-    if ranks == list(range(listed.world_size)):
+    if step is not None and snapshot.step != step:
+        return f"{MANIFEST} belongs to another snapshot: found step {snapshot.step}, expected {step}"
+    ranks = sorted(int(match[1]) for name in snapshot.files if (match := _RANK_FILE.fullmatch(name)))
+    if ranks == list(range(snapshot.world_size)):
         return None
-    found = ", ".join(map(str, ranks)) or "none"
-    return f"{MANIFEST} says {listed.world_size} ranks: found the state of ranks {found}, expected one of each"
+    stored_ranks = ", ".join(map(str, ranks)) or "none"
+    return f"{MANIFEST} says {snapshot.world_size} ranks: found the state of ranks {stored_ranks}, expected one of each"
 
 
 @dataclass(frozen=True)
@@ -226,13 +226,13 @@ def _find_unneeded_folders(
 ) -> Iterator[tuple[SnapshotFolder, str]]:
     faults = {place: _find_problem(place, just_written, distrusted) for place in places}
     good = sorted({place.step for place, fault in faults.items() if fault is None}, reverse=True)
-    kept = {*good[:keep], just_written, next((step for step in best if step in good), just_written)}
+    steps_to_keep = {*good[:keep], just_written, next((step for step in best if step in good), just_written)}
     seen: set[int] = set()
     for place, fault in faults.items():
         if fault is not None:
             if place.kind == "removed" or place.step <= good[0]:
                 yield place, f"damaged: {fault}"
-        elif place.step not in kept:
+        elif place.step not in steps_to_keep:
             yield place, f"older than the newest {keep}"
         elif place.step in seen:
             yield place, "replaced by a later snapshot of the same step"

@@ -206,7 +206,11 @@ class LocatedSnapshot:
             return
         folder = self._target.folder
         partial, earlier = layout.hidden_path(folder, self.step, "partial"), layout.published_paths(folder)
-        stored = {name: found for name in needed if name.startswith(FROZEN) and (found := find_intact(name, earlier))}
+        stored = {
+            name: source_file
+            for name in needed
+            if name.startswith(FROZEN) and (source_file := find_intact(name, earlier))
+        }
         size = sum(self._source(name)[1].bytes for name in needed - set(stored))
         with explained_write_errors(folder, size):
             begin_partial(folder, self.step, size)
@@ -221,24 +225,24 @@ class LocatedSnapshot:
                     present[file.name] = live.write(partial / file.name, file.tensors)
 
     def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[_DiskCopy, int]:
-        listed = dataclasses.replace(self._manifest, files={**present, **received})
-        path = commit_copied(self._target.folder, listed, set(received))
+        snapshot = dataclasses.replace(self._manifest, files={**present, **received})
+        path = commit_copied(self._target.folder, snapshot, set(received))
         self._target.distrusted.discard(path)
-        return _DiskCopy(path.name, listed, None), sum(record.bytes for record in received.values())
+        return _DiskCopy(path.name, snapshot, None), sum(record.bytes for record in received.values())
 
 
-def commit_copied(folder: Path, listed: Manifest, copied: set[str]) -> Path:
+def commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:
     """Verify the `copied` files of a partial folder, and publish it in place of any snapshot of the same step."""
-    problem = manifest.mismatch(layout.hidden_path(folder, listed.step, "partial"), listed, checksums_of=copied)
+    problem = manifest.mismatch(layout.hidden_path(folder, snapshot.step, "partial"), snapshot, checksums_of=copied)
     if problem is not None:
         raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
-    with explained_write_errors(folder, listed.total_bytes):
-        seal(folder, listed)
-        publish(folder, listed.step)
-        replaced = layout.hidden_path(folder, listed.step, "replaced")
+    with explained_write_errors(folder, snapshot.total_bytes):
+        seal(folder, snapshot)
+        publish(folder, snapshot.step)
+        replaced = layout.hidden_path(folder, snapshot.step, "replaced")
         if replaced.exists():
-            layout.remove(folder, listed.step, replaced)
-    return layout.published_path(folder, listed.step)
+            layout.remove(folder, snapshot.step, replaced)
+    return layout.published_path(folder, snapshot.step)
 
 
 def locate(
@@ -256,7 +260,7 @@ def locate(
     skipped: list[SnapshotStatus] = []
     for candidate in sorted({each for steps in listings for each in steps if step in (None, each)}, reverse=True):
         results = on_all_ranks(target.group, lambda step=candidate: _verify(target, step), doing=_LOCATING)
-        skipped += [found for _, rejected in results for found in rejected]
+        skipped += [status for _, rejected in results for status in rejected]
         copies = {rank: copy for rank, (copy, _) in enumerate(results) if copy is not None}
         for time_s in sorted({copy.manifest.time_s for copy in copies.values()}, reverse=True):
             located = LocatedSnapshot(target, {r: c for r, c in copies.items() if c.manifest.time_s == time_s}, notify)
@@ -283,13 +287,13 @@ def _verify(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[S
         with contextlib.suppress(OSError):
             publish(target.folder, step)
     rejected: list[SnapshotStatus] = []
-    for found in (verify_snapshot(place) for place in _places(target) if place.step == step):
-        if found.problem is None:
-            return _DiskCopy(found.path.name, manifest.read(found.path), read_index(found.path)), rejected
-        if not found.unfinished:
-            target.distrusted.add(found.path)
+    for status in (verify_snapshot(place) for place in _places(target) if place.step == step):
+        if status.problem is None:
+            return _DiskCopy(status.path.name, manifest.read(status.path), read_index(status.path)), rejected
+        if not status.unfinished:
+            target.distrusted.add(status.path)
         where = "" if target.disks.shared else f" (on the disk of rank {target.rank})"
-        rejected.append(dataclasses.replace(found, problem=found.problem + where))
+        rejected.append(dataclasses.replace(status, problem=status.problem + where))
     return None, rejected
 
 
@@ -318,27 +322,27 @@ def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[CollectedS
                 expected="a complete copy of the same run's folder from another host",
                 next_step="Stop the run, then copy the folder again.",
             )
-    for key, (path, listed) in own.items():
-        copies = [*(other[key] for other in others if key in other), (path, listed)]
+    for key, (path, snapshot) in own.items():
+        copies = [*(other[key] for other in others if key in other), (path, snapshot)]
         files = {name: (where / name, record) for where, each in copies for name, record in each.files.items()}
-        merged = dataclasses.replace(listed, files={name: record for name, (_, record) in files.items()})
-        index, added = read_index(path), merged.total_bytes - listed.total_bytes
+        merged = dataclasses.replace(snapshot, files={name: record for name, (_, record) in files.items()})
+        index, added = read_index(path), merged.total_bytes - snapshot.total_bytes
         if added:
-            progress = transfer_progress(f"Collecting step {listed.step}", merged.total_bytes)
+            progress = transfer_progress(f"Collecting step {snapshot.step}", merged.total_bytes)
             with explained_write_errors(folder, added), progress as show:
-                begin_partial(folder, listed.step, 0)
+                begin_partial(folder, snapshot.step, 0)
                 done = 0
                 for name, (source, record) in files.items():
-                    link_or_copy(source, layout.hidden_path(folder, listed.step, "partial") / name)
+                    link_or_copy(source, layout.hidden_path(folder, snapshot.step, "partial") / name)
                     done += record.bytes
                     show(done)
-            commit_copied(folder, merged, set(files) - set(listed.files))
+            commit_copied(folder, merged, set(files) - set(snapshot.files))
         missing = index.hosts_of(index.files(MODEL, FROZEN, STATE) - set(files)) if index else ""
-        yield CollectedSnapshot(listed.step, added, missing)
+        yield CollectedSnapshot(snapshot.step, added, missing)
 
 
 def _find_intact_snapshots(folder: Path) -> dict[tuple[int, float], tuple[Path, Manifest]]:
     """Return the newest intact snapshot of each step, keyed by the step and time that identify it across disks."""
-    paths = {found.step: found.path for found in reversed(find(folder)) if found.problem is None}
+    paths = {status.step: status.path for status in reversed(find(folder)) if status.problem is None}
     manifests = {path: manifest.read(path) for path in paths.values()}
-    return {(listed.step, listed.time_s): (path, listed) for path, listed in manifests.items()}
+    return {(snapshot.step, snapshot.time_s): (path, snapshot) for path, snapshot in manifests.items()}

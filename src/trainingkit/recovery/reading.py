@@ -56,11 +56,11 @@ def load(
     Raises:
         CheckpointError: On every rank of `group`, if the snapshot is damaged or does not match `tensors`.
     """
-    listed = _verify(path, rank, world_size, group)
+    snapshot = _verify(path, rank, world_size, group)
     on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
     on_all_ranks(group, lambda: check_fit(tensors, stored_specs(path, rank, only)), doing=DOING)
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
-    return {} if only else _state(path, listed, rank, world_size)
+    return {} if only else _state(path, snapshot, rank, world_size)
 
 
 def load_new(
@@ -82,7 +82,7 @@ def load_new(
         verify: False if the caller has verified the files already.
     """
     owner = rank if of is None else of
-    listed = _verify(path, rank, world_size, group) if verify else manifest.read(path)
+    snapshot = _verify(path, rank, world_size, group) if verify else manifest.read(path)
     if place is None:
         on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
     specs: dict[str, TensorSpec] = {}
@@ -93,7 +93,7 @@ def load_new(
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
     if of is not None:
         return tensors, read_state(path, of)
-    return tensors, {} if only else _state(path, listed, owner, world_size)
+    return tensors, {} if only else _state(path, snapshot, owner, world_size)
 
 
 def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
@@ -175,14 +175,14 @@ def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) 
 def _checker(path: Path, part: int, parts: int) -> Callable[[], Manifest]:
     def check() -> Manifest:
         try:
-            listed = manifest.read(path)
+            snapshot = manifest.read(path)
         except BadManifest as error:
             raise _damaged_error(path, f"{manifest.MANIFEST}: {error}") from error
-        assigned = set(sorted(listed.files)[part::parts])
-        problem = manifest_problem(path, listed) or manifest.mismatch(path, listed, checksums_of=assigned)
+        assigned = set(sorted(snapshot.files)[part::parts])
+        problem = manifest_problem(path, snapshot) or manifest.mismatch(path, snapshot, checksums_of=assigned)
         if problem is not None:
             raise _damaged_error(path, problem)
-        return listed
+        return snapshot
 
     return check
 
@@ -197,11 +197,11 @@ def _damaged_error(path: Path, problem: str) -> CheckpointError:
     )
 
 
-def _state(path: Path, listed: Manifest, rank: int, world_size: int) -> dict[str, Any]:
-    if world_size < listed.world_size and rank == 0:
-        LOG.warning("%s: the state of ranks %d to %d is not used", path.name, world_size, listed.world_size - 1)
-    if rank >= listed.world_size:
-        LOG.warning("%s was made by %d ranks: rank %d starts without state", path.name, listed.world_size, rank)
+def _state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
+    if world_size < snapshot.world_size and rank == 0:
+        LOG.warning("%s: the state of ranks %d to %d is not used", path.name, world_size, snapshot.world_size - 1)
+    if rank >= snapshot.world_size:
+        LOG.warning("%s was made by %d ranks: rank %d starts without state", path.name, snapshot.world_size, rank)
         return {}
     return read_state(path, rank)
 
@@ -310,4 +310,4 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
     places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
     ranked = ((verify_snapshot(place), loss) for step, loss in improvements for place in places if place.step == step)
-    return next(((found, loss) for found, loss in ranked if found.problem is None), None)
+    return next(((status, loss) for status, loss in ranked if status.problem is None), None)

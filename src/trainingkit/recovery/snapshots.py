@@ -139,23 +139,23 @@ class Snapshots:
         """
         self.wait()
         start = time.perf_counter()
-        job = self._make_write_job(
+        content = self._describe_content(
             step, tensors, state, shared or {}, frozen=frozen, best_steps=best_steps, dtypes=dtypes or {}
         )
         target, writes_frozen = self._target, False
         with self._deferring_errors(step):
-            work = assign(target, job, target.folder if memory is None else rank_folder(memory, target.rank))
+            work = assign(target, content, target.folder if memory is None else rank_folder(memory, target.rank))
             writes_frozen = bool(work.index.files(FROZEN, rank=target.rank) - work.linked)
-            job, work = self._stage(job, work, 0 if wait else staging_bytes)
+            content, work = self._stage(content, work, 0 if wait else staging_bytes)
             for device in {local_shard(tensor).device for tensor in tensors.values()}:
                 Event(device).synchronize()  # the writer thread does not use this thread's stream
-            thread = threading.Thread(target=self._write, args=(job, work, memory), name="snapshot-writer")
+            thread = threading.Thread(target=self._write, args=(content, work, memory), name="snapshot-writer")
             thread.start()
             self._thread = thread
         staging_s = time.perf_counter() - start
         if self._thread is not None:
-            job.live.wait()
-        if wait or job.problem is not None:
+            content.live.wait()
+        if wait or content.problem is not None:
             self.wait()
         return staging_s if wait or writes_frozen else time.perf_counter() - start
 
@@ -198,7 +198,7 @@ class Snapshots:
     ) -> None:
         self.close()
 
-    def _make_write_job(
+    def _describe_content(
         self,
         step: int,
         tensors: Mapping[str, Tensor],
@@ -209,7 +209,7 @@ class Snapshots:
         best_steps: Sequence[int],
         dtypes: Mapping[str, torch.dtype],
     ) -> SnapshotContent:
-        """Describe this rank's state. An error is stored in the job, because the other ranks wait for an answer."""
+        """Describe this rank's state. An error is stored in the result, because the other ranks wait for an answer."""
         try:
             self._check(tensors)
             texts = {rank_file(self._target.rank): jsonstate.dumps(state, where="state")}
@@ -233,11 +233,13 @@ class Snapshots:
         digests = {name: digest for name, digest in current.items() if known[name]}
         return FrozenTensors({name: tensors[name] for name in digests}, digests)
 
-    def _stage(self, job: SnapshotContent, work: Assignment, limit_bytes: float) -> tuple[SnapshotContent, Assignment]:
+    def _stage(
+        self, content: SnapshotContent, work: Assignment, limit_bytes: float
+    ) -> tuple[SnapshotContent, Assignment]:
         """Copy as many of this rank's files as fit, and move the others to the front of the writer's list."""
         changing = [file for file in work.files if not file.name.startswith(FROZEN)]
         self.stageable_bytes = sum(file.bytes for file in changing)
-        tensors = {name: job.tensors[name] for file in changing for name in file.tensors}
+        tensors = {name: content.tensors[name] for file in changing for name in file.tensors}
         live = {file.name for file in work.files} - work.linked
         if staged := select_within(changing, limit_bytes):
             try:
@@ -246,20 +248,20 @@ class Snapshots:
             except (RuntimeError, MemoryError) as error:
                 LOG.warning("the snapshot could not be staged, so training waits for the disk: %s", error)
         return (
-            dataclasses.replace(job, tensors=tensors, live=LiveFiles(live)),
+            dataclasses.replace(content, tensors=tensors, live=LiveFiles(live)),
             dataclasses.replace(work, files=sorted(work.files, key=lambda file: file.name not in live)),
         )
 
-    def _write(self, job: SnapshotContent, work: Assignment, memory: Path | None) -> None:
+    def _write(self, content: SnapshotContent, work: Assignment, memory: Path | None) -> None:
         try:
-            with self._deferring_errors(job.step, BaseException):
+            with self._deferring_errors(content.step, BaseException):
                 if memory is None:
-                    write_snapshot(self._target, job, work)
+                    write_snapshot(self._target, content, work)
                 else:
-                    write_in_memory(self._target, memory, job, work)
+                    write_in_memory(self._target, memory, content, work)
                 self._after_write(memory is not None)
         finally:
-            job.live.release()
+            content.live.release()
 
     @contextlib.contextmanager
     def _deferring_errors(self, step: int, caught: type[BaseException] = Exception) -> Iterator[None]:

@@ -45,7 +45,7 @@ class SnapshotTarget:
     """Where snapshots are written, and by which ranks.
 
     Args:
-        distrusted: Snapshot folders that were found damaged. They do not count towards `keep`.
+        distrusted: Snapshot folders that were found damaged. They do not count toward `keep`.
     """
 
     folder: Path
@@ -108,7 +108,7 @@ class Assignment:
 
 @dataclass(frozen=True)
 class _Announcement:
-    """What a rank tells the others about its job. `own_files` maps the names of its per-rank files to their sizes."""
+    """What a rank tells the others about its content. `own_files` has the size of each per-rank file, by name."""
 
     host: str
     shards: list[Shard]
@@ -122,27 +122,27 @@ def rank_file(rank: int) -> str:
     return f"rank-{rank}.json"
 
 
-def write_snapshot(target: SnapshotTarget, job: SnapshotContent, work: Assignment) -> None:
-    """Make the snapshot of `job.step` durable, then remove old ones. All ranks must call this.
+def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assignment) -> None:
+    """Make the snapshot of `content.step` durable, then remove old ones. All ranks must call this.
 
     Raises:
         CheckpointError: On every rank if any rank fails or is lost. Earlier snapshots stay intact.
     """
-    doing = f"saving the snapshot of step {job.step}"
-    partial = layout.hidden_path(target.folder, job.step, "partial")
+    doing = f"saving the snapshot of step {content.step}"
+    partial = layout.hidden_path(target.folder, content.step, "partial")
     stages = _Stages(target, work, doing)
     try:
-        stages.on_leaders(lambda: begin_partial(target.folder, job.step, work.needed_bytes))
-        parts = stages.on_ranks(lambda: write_files(job, work, partial))
+        stages.on_leaders(lambda: begin_partial(target.folder, content.step, work.needed_bytes))
+        parts = stages.on_ranks(lambda: write_files(content, work, partial))
         files = {name: record for rank in target.disks.local_ranks for name, record in (parts[rank] or {}).items()}
-        stages.on_leaders(lambda: seal(target.folder, Manifest(job.step, target.world_size, work.time_s, files)))
-        stages.on_leaders(lambda: publish(target.folder, job.step))
+        stages.on_leaders(lambda: seal(target.folder, Manifest(content.step, target.world_size, work.time_s, files)))
+        stages.on_leaders(lambda: publish(target.folder, content.step))
     finally:
         if target.disks.is_leader:
             with contextlib.suppress(OSError):
-                layout.discard(target.folder, job.step)
+                layout.discard(target.folder, content.step)
     if target.disks.is_leader and target.rank not in stages.failures:
-        _prune(target, job)
+        _prune(target, content)
     for error in stages.failures.values():
         raise error
 
@@ -187,23 +187,23 @@ def _on_host(error: CheckpointError, host: str) -> CheckpointError:
     )
 
 
-def assign(target: SnapshotTarget, job: SnapshotContent, folder: Path) -> Assignment:
+def assign(target: SnapshotTarget, content: SnapshotContent, folder: Path) -> Assignment:
     """Agree on the snapshot's files and return this rank's share. All ranks must call this.
 
     Args:
         folder: Holds the earlier snapshots, whose frozen files can be linked and therefore need no space.
     """
-    disks, doing = target.disks, f"saving the snapshot of step {job.step}"
-    shards = list_shards({**job.tensors, **job.frozen.streams()}, job.frozen.digests)
+    disks, doing = target.disks, f"saving the snapshot of step {content.step}"
+    shards = list_shards({**content.tensors, **content.frozen.streams()}, content.frozen.digests)
     common = [shard for shard in shards if owner_of(shard.name) is None]
     own_files = plan_files({target.rank: [shard for shard in shards if owner_of(shard.name) is not None]})
-    time_s, described_by = _compare_jobs(target, job, common, doing)
+    time_s, described_by = _compare_contents(target, content, common, doing)
     own = _Announcement(
         socket.gethostname(),
         common if described_by[target.rank] == target.rank else [],
         {file.name: file.bytes for file in own_files},
-        {} if disks.shared else job.texts,
-        sum(map(len, job.texts.values())),
+        {} if disks.shared else content.texts,
+        sum(map(len, content.texts.values())),
     )
     ranks = on_all_ranks(target.group, lambda: own, doing=doing)
     files = plan_files({rank: ranks[source].shards for rank, source in enumerate(described_by)})
@@ -211,7 +211,7 @@ def assign(target: SnapshotTarget, job: SnapshotContent, folder: Path) -> Assign
     holders |= {name: [rank] for rank, each in enumerate(ranks) for name in each.own_files}
     shapes = {shard.name: shard.full_shape for each in ranks for shard in each.shards if shard.full_shape}
     index = Index([each.host for each in ranks], holders, shapes)
-    texts = dict(job.texts)
+    texts = dict(content.texts)
     if disks.is_leader and not disks.shared:
         remote = [each for each, leader in zip(ranks, disks.leader_of, strict=True) if leader != disks.leader]
         texts |= {INDEX: index.render()} | {name: text for each in remote for name, text in each.texts.items()}
@@ -223,15 +223,15 @@ def assign(target: SnapshotTarget, job: SnapshotContent, folder: Path) -> Assign
     return Assignment(time_s, index, writers[target.rank] + own_files, texts, needed, earlier, stored)
 
 
-def _compare_jobs(
-    target: SnapshotTarget, job: SnapshotContent, common: Sequence[Shard], doing: str
+def _compare_contents(
+    target: SnapshotTarget, content: SnapshotContent, common: Sequence[Shard], doing: str
 ) -> tuple[float, list[int]]:
     """Return rank 0's time and, for each rank, the lowest rank with the same shards. Only that one lists them."""
 
     def summary() -> tuple[int, float, str]:
-        if job.problem is not None:
-            raise job.problem
-        return job.step, time.time(), combined_digest(map(repr, common))
+        if content.problem is not None:
+            raise content.problem
+        return content.step, time.time(), combined_digest(map(repr, common))
 
     steps, times, digests = zip(*on_all_ranks(target.group, summary, doing=doing), strict=True)
     if len(set(steps)) > 1:
@@ -262,18 +262,20 @@ def begin_partial(folder: Path, step: int, needed_bytes: int) -> None:
     layout.begin(folder, step)
 
 
-def write_files(job: SnapshotContent, work: Assignment, partial: Path) -> dict[str, FileRecord]:
+def write_files(content: SnapshotContent, work: Assignment, partial: Path) -> dict[str, FileRecord]:
     """Write this rank's files into `partial`, linking frozen files from earlier snapshots where possible."""
     written: dict[str, FileRecord] = {}
     for file in work.files:
         if not file.name.startswith(FROZEN):
-            written[file.name] = store.write(partial / file.name, {name: job.tensors[name] for name in file.tensors})
+            written[file.name] = store.write(
+                partial / file.name, {name: content.tensors[name] for name in file.tensors}
+            )
         elif stored := find_intact(file.name, work.earlier):
             source, written[file.name] = stored
             link_or_copy(source, partial / file.name)
         else:
-            written[file.name] = job.frozen.write(partial / file.name, file.tensors)
-        job.live.written(file.name)
+            written[file.name] = content.frozen.write(partial / file.name, file.tensors)
+        content.live.written(file.name)
     for name, text in work.texts.items():
         raw = text.encode()
         write_atomic(partial / manifest.plain_name(name), raw)
@@ -282,10 +284,10 @@ def write_files(job: SnapshotContent, work: Assignment, partial: Path) -> dict[s
     return written
 
 
-def seal(folder: Path, listed: Manifest) -> None:
+def seal(folder: Path, snapshot: Manifest) -> None:
     """Write the manifest into a partial folder. Raise CheckpointError if the folder's files do not match it."""
-    partial = layout.hidden_path(folder, listed.step, "partial")
-    problem = manifest.mismatch(partial, listed, checksums_of=set())
+    partial = layout.hidden_path(folder, snapshot.step, "partial")
+    problem = manifest.mismatch(partial, snapshot, checksums_of=set())
     if problem is not None:
         raise CheckpointError(
             f"The files of a new snapshot changed while it was being written: {problem}.",
@@ -294,7 +296,7 @@ def seal(folder: Path, listed: Manifest) -> None:
             expected="a folder that only this run writes to",
             next_step="Stop other programs that modify the run folder, then resume.",
         )
-    write_atomic(partial / manifest.MANIFEST, manifest.render(listed))
+    write_atomic(partial / manifest.MANIFEST, manifest.render(snapshot))
 
 
 def publish(folder: Path, step: int) -> None:
@@ -303,11 +305,15 @@ def publish(folder: Path, step: int) -> None:
     layout.publish(folder, step, old_is_good=old.path.exists() and verify_snapshot(old).problem is None)
 
 
-def _prune(target: SnapshotTarget, job: SnapshotContent) -> None:
-    target.distrusted.discard(layout.published_path(target.folder, job.step))
+def _prune(target: SnapshotTarget, content: SnapshotContent) -> None:
+    target.distrusted.discard(layout.published_path(target.folder, content.step))
     try:
         for removed in layout.prune(
-            target.folder, keep=target.keep, just_written=job.step, distrusted=target.distrusted, best=job.best_steps
+            target.folder,
+            keep=target.keep,
+            just_written=content.step,
+            distrusted=target.distrusted,
+            best=content.best_steps,
         ):
             LOG.info("removed %s: %s", removed.path.name, removed.reason)
     except OSError as error:

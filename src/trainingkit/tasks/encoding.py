@@ -27,11 +27,12 @@ import numpy as np
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import DataError
-from trainingkit.data import splits
 from trainingkit.data.dataset_files import DatasetFiles, cell
 from trainingkit.data.files import DataFile, files_cache_key
 from trainingkit.data.rows import Row
 from trainingkit.data.rows.row import RowError, text_size
+from trainingkit.data.splits import split_rows
+from trainingkit.data.text.streams import JoinedRows, TokenStream
 from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.sample_cache import CacheStats, DroppedRow, EncodedRow, SampleCache, cached_samples
@@ -132,6 +133,11 @@ class Selection:
     def origins(self) -> np.ndarray:
         """The table row that each selected sample came from."""
         return self.cache.rows_of(self.rows)
+
+    def token_stream(self) -> TokenStream:
+        """Return the `input_ids` of the selected samples as one stream."""
+        lengths = self.cache.lengths("input_ids")[self.rows]
+        return JoinedRows(lengths, lambda number: self.cache.sequence("input_ids", int(self.rows[number])))
 
 
 @dataclass(frozen=True)
@@ -236,9 +242,7 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
         caches = cached(files.train, "data.path", 1), cached(files.validation, "data.validation_path", 1)
         return EncodedSplits(*map(Selection.whole, caches))
     cache = cached(files.train, "data.path", 2)
-    return EncodedSplits(
-        *(Selection.of_rows(cache, rows) for rows in splits.split_rows(cache.stats.kept, validation_share))
-    )
+    return EncodedSplits(*(Selection.of_rows(cache, rows) for rows in split_rows(cache.stats.kept, validation_share)))
 
 
 def check_vocabulary(results: Sequence[EncodedRow | DroppedRow], vocab_size: int) -> None:
@@ -318,14 +322,14 @@ def with_progress(items: Iterable[T], describe: Callable[[int], str]) -> Iterato
         sys.stderr.write("\r\x1b[K")
 
 
-def batched(items: Iterable[T], size: int, chars: Callable[[T], int] = lambda _: 0) -> Iterator[list[T]]:
-    """Yield lists of `size` items. A list ends early at `BATCH_CHARS`, which bounds the tokenizer's memory."""
-    batch: list[T] = []
+def _batched(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """Yield lists of `BATCH_ROWS` rows. A list ends early at `BATCH_CHARS`, which bounds the tokenizer's memory."""
+    batch: list[Row] = []
     total = 0
-    for item in items:
-        batch.append(item)
-        total += chars(item)
-        if len(batch) == size or total >= BATCH_CHARS:
+    for row in rows:
+        batch.append(row)
+        total += text_size(row.values)
+        if len(batch) == BATCH_ROWS or total >= BATCH_CHARS:
             yield batch
             batch, total = [], 0
     if batch:
@@ -338,7 +342,7 @@ def _encode_rows(
     warnings: list[str] = []
     total = limit or _count_lines(tables)
     of_total = f" of {total:,}" if total else ""
-    batches = batched(islice(files.rows(tables, warnings.append), limit), BATCH_ROWS, lambda row: text_size(row.values))
+    batches = _batched(islice(files.rows(tables, warnings.append), limit))
     results = chain.from_iterable(map_in_order(partial(_encode_batch, encode, field), batches))
     yield from with_progress(results, lambda done: f"{done:,}{of_total} rows")
     yield from warnings

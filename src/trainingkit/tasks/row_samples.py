@@ -142,10 +142,10 @@ class TokenRows:
             values.setdefault("labels", ids.copy())
             for name in values.keys() & {"attention_mask", *LOSS_MASKS}:
                 values["labels"][values[name] == 0] = IGNORED
-        kept = {name: sequence[: self.seq_len] for name, sequence in values.items() if name not in LOSS_MASKS}
-        if "labels" in kept and (kept["labels"][1 if self.labels == "next" else 0 :] == IGNORED).all():
+        sequences = {name: sequence[: self.seq_len] for name, sequence in values.items() if name not in LOSS_MASKS}
+        if "labels" in sequences and (sequences["labels"][1 if self.labels == "next" else 0 :] == IGNORED).all():
             return DroppedRow(f"no label within the first {self.seq_len} tokens")
-        return EncodedRow(kept, truncated=any(len(sequence) > self.seq_len for sequence in values.values()))
+        return EncodedRow(sequences, truncated=any(len(sequence) > self.seq_len for sequence in values.values()))
 
 
 def token_columns(row: Row, ids_column: str) -> tuple[str, ...]:

@@ -19,14 +19,13 @@ from trainingkit.data.rows import Row
 from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
-from trainingkit.data.text.documents import Span, read_pieces
+from trainingkit.data.text.documents import Span, span_bytes, tokenize_spans
 from trainingkit.data.text.streams import TokenStream, Windows
 from trainingkit.data.text.tables import text_columns
 from trainingkit.data.text.tokenizer import load_tokenizer
 from trainingkit.tasks.encoding import (
     EncodedSplits,
     Selection,
-    batched,
     check_vocabulary,
     compared_with,
     encode_for_model,
@@ -38,30 +37,6 @@ from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.row_samples import table_info
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow, cached_samples
-
-BATCH_PIECES = 8
-
-
-class ConcatenatedRows:
-    """A token stream over the selected rows of a cache entry."""
-
-    def __init__(self, selection: Selection) -> None:
-        self._selection = selection
-        self._ends = np.cumsum(selection.cache.lengths("input_ids")[selection.rows])
-
-    def __len__(self) -> int:
-        return int(self._ends[-1])
-
-    def read(self, start: int, stop: int) -> np.ndarray:
-        """Return the tokens in [start, stop) as int64."""
-        parts: list[np.ndarray] = []
-        number = int(np.searchsorted(self._ends, start, side="right"))
-        while start < stop:
-            row = self._selection.cache.sequence("input_ids", int(self._selection.rows[number]))
-            end = int(self._ends[number])
-            parts.append(row[start - end + len(row) : stop - end + len(row)])
-            start, number = end, number + 1
-        return np.concatenate(parts).astype(np.int64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -99,7 +74,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int],
         streams, info = [stored.train.stream, stored.validation.stream], stored.info
     else:
         splits, info = _encode_column(data, outdated) if data.files.layout == "tables" else _encode_files(data)
-        streams = [ConcatenatedRows(splits.train), ConcatenatedRows(splits.validation)]
+        streams = [splits.train.token_stream(), splits.validation.token_stream()]
         stats = splits.validation.cache.stats
         info = dataclasses.replace(info, bytes_per_token=stats.text_bytes / max(1, stats.totals["input_ids"]))
     special = len(prefix) + len(suffix)
@@ -113,25 +88,29 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int],
     return corpus.with_info(train_samples=len(train), validation_samples=len(validation), seq_len=length)
 
 
-def _tokenize(tokenizer: Any, texts: list[str], ends_document: list[bool]) -> list[EncodedRow]:
-    separator = [id_ for id_ in (tokenizer.eos_token_id, tokenizer.sep_token_id) if id_ is not None][:1]
-    encoded = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
-    return [
-        EncodedRow({"input_ids": ids + separator if last else ids}, text_bytes=len(text.encode()))
-        for text, ids, last in zip(texts, encoded, ends_document, strict=True)
-    ]
+def _tokenize(tokenizer: Any, texts: list[str]) -> list[list[int]]:
+    return tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+
+
+def _separator(tokenizer: Any) -> list[int]:
+    """Return the token that ends a document, as a list that is empty if the tokenizer has none."""
+    return [id_ for id_ in (tokenizer.eos_token_id, tokenizer.sep_token_id) if id_ is not None][:1]
+
+
+def _text_row(text: str, ids: list[int]) -> EncodedRow:
+    return EncodedRow({"input_ids": ids}, text_bytes=len(text.encode()))
 
 
 def _encode_column(data: TaskInput, outdated: bool) -> tuple[EncodedSplits, DataInfo]:
     tokenizer, columns = data.model.tokenizer, find_text_columns(data)
-    bos = tokenizer.decode(data.model.special_affixes[0])
+    bos, separator = tokenizer.decode(data.model.special_affixes[0]), _separator(tokenizer)
 
     def encode(rows: Sequence[Row], *, keeps_special: bool = False) -> list[EncodedRow | DroppedRow]:
         texts = [text_of(row, *columns) for row in rows]
         if not keeps_special:  # Windows get their own BOS, and documents their own EOS.
             texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
-        results = _tokenize(tokenizer, texts, [True] * len(rows))
-        return [result if result.text_bytes else DroppedRow("no text") for result in results]
+        pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
+        return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
 
     legacy = compared_with(partial(encode, keeps_special=True), None if outdated else encode)
     splits = encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
@@ -165,11 +144,12 @@ def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
 
 def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
     def encode() -> Iterator[EncodedRow]:
-        sizes = {"done": 0, "total": sum(span.stop - span.start for span in spans)}
-        batches = batched(read_pieces(spans), BATCH_PIECES)
+        tokenizer = data.model.tokenizer
+        sizes = {"done": 0, "total": span_bytes(spans)}
+        batches = tokenize_spans(spans, partial(_tokenize, tokenizer), _separator(tokenizer))
         for batch in with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
-            sizes["done"] += sum(piece.n_bytes for piece in batch)
-            results = _tokenize(data.model.tokenizer, [piece.text for piece in batch], [piece.last for piece in batch])
+            sizes["done"] += sum(piece.n_bytes for piece, _ in batch)
+            results = [_text_row(piece.text, ids) for piece, ids in batch]
             try:
                 check_vocabulary(results, data.model.vocab_size)
             except ValueError as error:

@@ -97,7 +97,7 @@ def test_transformers_loads_the_tokenizer_and_it_can_be_used_for_another_build(t
     seen: list[tuple[str, int, int]] = []
     build_tokens(str(texts), tmp_path / "again", options, lambda *call: seen.append(call))
     assert np.array_equal(side_ids(tmp_path / "again", "train"), side_ids(built, "train"))
-    assert seen[-1] == ("tokenise", seen[-1][2], seen[-1][2])
+    assert seen[-1] == ("tokenize", seen[-1][2], seen[-1][2])
 
 
 @settings(deadline=None, max_examples=40)

@@ -17,7 +17,6 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
-from trainingkit.data import splits as split
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import (
     DataFile,
@@ -38,7 +37,7 @@ from trainingkit.data.images.pixels import (
     scan_headers,
     unusable_image_notes,
 )
-from trainingkit.data.splits import find_splits
+from trainingkit.data.splits import find_splits, split_by_name
 
 
 @dataclass(frozen=True)
@@ -66,44 +65,39 @@ def split_images(
         DataError: If it is not clear which level of folders names the classes.
     """
     images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
-    train, held = find_splits(dict.fromkeys(image.label for image in images))
-    if train and held:
-        return _split_by_folder(images, train, held)
+    train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
+    if train and validation_name:
+        return _split_by_folder(images, train, validation_name)
     _refuse_unclear_classes(images)
-    is_validation = split.hold_out_by_name([image.file.name for image in images], share)
-    pairs = list(zip(images, is_validation, strict=True))
-    return (
-        [image for image, own in pairs if not own],
-        [image for image, own in pairs if own],
-        _nested_folder_notes(images),
-    )
+    return *split_by_name(images, [image.file.name for image in images], share), _nested_folder_notes(images)
 
 
 def images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
     """Label the images of one split. If the files have no folders named after splits, all of them belong to it."""
     images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
-    train, held = find_splits(dict.fromkeys(image.label for image in images))
-    if train and held:
-        training, held_out, _ = _split_by_folder(images, train, held)
+    train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
+    if train and validation_name:
+        training, held_out, _ = _split_by_folder(images, train, validation_name)
         return held_out if validation else training
     _refuse_unclear_classes(images)
     return images
 
 
 def _split_by_folder(
-    images: Sequence[LabeledImage], train: str, held: str
+    images: Sequence[LabeledImage], train: str, validation_name: str
 ) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
-    """Return the images in the folders `train` and `held`, and notes on any others."""
+    """Return the images in the folders `train` and `validation_name`, and notes on any others."""
     below = [
         [_strip_outer_folder(each) for each in images if each.label == part and len(each.folders) > 1]
-        for part in (train, held)
+        for part in (train, validation_name)
     ]
     own = _without_wrappers(below[0])
     validation = _without_wrappers(below[1], known={image.label for image in own})
-    notes = () if held == "validation" else (f"Validation is the folder {held!r}.",)
+    notes = () if validation_name == "validation" else (f"Validation is the folder {validation_name!r}.",)
     if unread := len(images) - len(own) - len(validation):
-        others = sorted({image.label for image in images} - {train, held}) or ["they are not in a class folder"]
-        notes += (f"{unread} images in neither the train nor the validation folder were skipped: {_shorten(others)}.",)
+        others = sorted({image.label for image in images} - {train, validation_name})
+        where = _shorten(others) if others else "they are not in a class folder"
+        notes += (f"{unread} images in neither the train nor the validation folder were skipped: {where}.",)
     return own, validation, notes
 
 
@@ -113,8 +107,8 @@ def _strip_outer_folder(image: LabeledImage) -> LabeledImage:
 
 def _without_wrappers(images: list[LabeledImage], known: Collection[str] = ()) -> list[LabeledImage]:
     """Strip outer folders that contain all the images, stopping at a `known` class name."""
-    while len(around := {image.label for image in images}) == 1 and all(len(image.folders) > 1 for image in images):
-        if around <= set(known):
+    while len(outermost := {image.label for image in images}) == 1 and all(len(image.folders) > 1 for image in images):
+        if outermost <= set(known):
             break
         images = [_strip_outer_folder(image) for image in images]
     return images
@@ -165,19 +159,19 @@ class ImageFiles:
     files: Sequence[tuple[DataFile, int]]
     shape: tuple[int, int, int]
     resize: bool
-    normaliser: Normalizer
+    normalizer: Normalizer
 
     def __len__(self) -> int:
         return len(self.files)
 
     def sample(self, index: int) -> dict[str, np.ndarray]:
-        """Decode one file; see Normaliser.sample.
+        """Decode one file; see `Normalizer.sample`.
 
         Raises:
             DataError: If the file is damaged or has changed since the dataset was opened.
         """
         file, label = self.files[index]
-        return self.normaliser.sample(_decode(file, self.shape, self.resize), label)
+        return self.normalizer.sample(_decode(file, self.shape, self.resize), label)
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
@@ -211,18 +205,18 @@ def open_folders(
     if held_out is None:
         train, validation, more = split_images(pictures, share)
     else:
-        found, _ = find_files(str(held_out), field="data.validation_path")
-        others += _skipped_file_notes([file for file in found if not _is_in_class_folder(file)])
-        train = images_of_split(without_files(pictures, found), validation=False)
-        validation, more = images_of_split(list(filter(_is_in_class_folder, found)), validation=True), ()
+        validation_files, _ = find_files(str(held_out), field="data.validation_path")
+        others += _skipped_file_notes([file for file in validation_files if not _is_in_class_folder(file)])
+        train = images_of_split(without_files(pictures, validation_files), validation=False)
+        validation, more = images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True), ()
     train, validation, headers, problems = _drop_unusable(train, validation)
     classes = sorted({image.label for image in train})
     _check_splits(folder, train, validation, classes)
     common = common_shape(headers, channels=channels, image_size=image_size)
-    normaliser = Normalizer(mean, std, common.shape[0])
+    normalizer = Normalizer(mean, std, common.shape[0])
     splits = [
         ImageFiles(
-            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normaliser
+            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normalizer
         )
         for split in (train, validation)
     ]
@@ -262,32 +256,33 @@ def _drop_unusable(
     train: list[LabeledImage], validation: list[LabeledImage]
 ) -> tuple[list[LabeledImage], list[LabeledImage], list[ImageHeader], tuple[str, ...]]:
     """Drop unusable images, and return both splits, the remaining images' headers, and notes on those dropped."""
-    every = train + validation
-    files = [image.file for image in every]
+    images = train + validation
+    files = [image.file for image in images]
     headers = scan_headers(
         [partial(open, file.path, "rb") for file in files], files_cache_key(files), total_bytes(files)
     )
     names = [file.name for file in files]
-    require_usable([image.label for image in every], names, headers, "data.path")
-    kept = [
+    require_usable([image.label for image in images], names, headers, "data.path")
+    usable = [
         [image for image, header in pairs if not header.problem]
         for pairs in (
             zip(train, headers[: len(train)], strict=True),
             zip(validation, headers[len(train) :], strict=True),
         )
     ]
-    return kept[0], kept[1], [header for header in headers if not header.problem], unusable_image_notes(names, headers)
+    usable_headers = [header for header in headers if not header.problem]
+    return usable[0], usable[1], usable_headers, unusable_image_notes(names, headers)
 
 
 def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:
     unknown = sorted({image.label for image in validation} - set(classes))
     if train and validation and not unknown:
         return
-    found = f"classes {unknown} only in validation" if unknown else f"{len(train)} and {len(validation)} images"
+    problem = f"classes {unknown} only in validation" if unknown else f"{len(train)} and {len(validation)} images"
     raise DataError(
         "The training and validation split must have images of the same classes.",
         field="data.path",
-        found=f"{found} in {folder}",
+        found=f"{problem} in {folder}",
         expected="folders named after classes, with images for training and for validation",
         next_step="Use train/CLASS/* and validation/CLASS/*, or more images per class.",
     )
@@ -305,8 +300,8 @@ def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.nda
     channels, height, width = shape
     pixels = _read(file, channels, (height, width) if resize else None)
     if pixels.shape[:2] != (height, width):
-        found = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
-        raise _bad_image_error(file, found, f"{height} x {width} pixels, as when the data were opened")
+        size = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
+        raise _bad_image_error(file, size, f"{height} x {width} pixels, as when the data were opened")
     return pixels
 
 

@@ -19,10 +19,10 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
-from trainingkit.data import splits
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
 from trainingkit.data.images.pixels import Normalizer
+from trainingkit.data.splits import split_rows
 
 UNSIGNED_BYTES = 8
 
@@ -57,17 +57,17 @@ def find_idx(folder: Path, stem: str) -> Path | None:
         for path in (folder / name, folder / f"{name}.gz"):
             if path.is_file():
                 return path
-    found = [path for name in names for path in sorted(folder.glob(f"emnist-*-{name}*")) if path.is_file()]
-    return found[0] if len({path.name.removesuffix(".gz") for path in found}) == 1 else None
+    matches = [path for name in names for path in sorted(folder.glob(f"emnist-*-{name}*")) if path.is_file()]
+    return matches[0] if len({path.name.removesuffix(".gz") for path in matches}) == 1 else None
 
 
 def idx_folder(folder: Path) -> Path | None:
     """Return the folder with the training images: `folder`, or a unique one up to two levels below it."""
     for pattern in ("", "*/", "*/*/"):
         places = [folder] if not pattern else sorted(each for each in folder.glob(pattern) if each.is_dir())
-        found = [place for place in places if find_idx(place, "train-images-idx3-ubyte")]
-        if found:
-            return found[0] if len(found) == 1 else None
+        matches = [place for place in places if find_idx(place, "train-images-idx3-ubyte")]
+        if matches:
+            return matches[0] if len(matches) == 1 else None
     return None
 
 
@@ -97,15 +97,15 @@ class ImageArray:
     images: np.ndarray
     labels: np.ndarray
     rows: np.ndarray
-    normaliser: Normalizer
+    normalizer: Normalizer
 
     def __len__(self) -> int:
         return len(self.rows)
 
     def sample(self, index: int) -> dict[str, np.ndarray]:
-        """See Normaliser.sample."""
+        """Return a normalized image and its label."""
         row = self.rows[index]
-        return self.normaliser.sample(self.images[row], int(self.labels[row]))
+        return self.normalizer.sample(self.images[row], int(self.labels[row]))
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
@@ -121,20 +121,20 @@ def open_idx(
     Raises:
         DataError: If a file is missing or damaged, the numbers of images and labels differ, or a split is empty.
     """
-    normaliser = Normalizer(mean, std, channels=1)
-    train, files = _load_split(folder, "train", normaliser)
+    normalizer = Normalizer(mean, std, channels=1)
+    train, files = _load_split(folder, "train", normalizer)
     notes: tuple[str, ...] = ()
     if held_out is not None:
         part = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
-        validation, more = _load_split(held_out, part, normaliser)
+        validation, more = _load_split(held_out, part, normalizer)
         files += more
     elif find_idx(folder, "t10k-images-idx3-ubyte"):
-        validation, more = _load_split(folder, "t10k", normaliser)
+        validation, more = _load_split(folder, "t10k", normalizer)
         files += more
     else:
-        own, held = splits.split_rows(len(train), share)
-        validation = ImageArray(train.images, train.labels, held, normaliser)
-        train = ImageArray(train.images, train.labels, own, normaliser)
+        train_rows, validation_rows = split_rows(len(train), share)
+        validation = ImageArray(train.images, train.labels, validation_rows, normalizer)
+        train = ImageArray(train.images, train.labels, train_rows, normalizer)
         notes = ("There is no t10k pair: validation is a fixed random share of train.",)
     _check_splits(folder, train, validation)
     classes = int(max(train.labels.max(), validation.labels.max())) + 1
@@ -156,7 +156,7 @@ def open_idx(
     )
 
 
-def _load_split(folder: Path, part: str, normaliser: Normalizer) -> tuple[ImageArray, list[DataFile]]:
+def _load_split(folder: Path, part: str, normalizer: Normalizer) -> tuple[ImageArray, list[DataFile]]:
     paths = [_require_idx(folder, f"{part}-images-idx3-ubyte"), _require_idx(folder, f"{part}-labels-idx1-ubyte")]
     images, labels = read_idx(paths[0], 3), read_idx(paths[1], 1)
     if len(images) != len(labels):
@@ -168,7 +168,7 @@ def _load_split(folder: Path, part: str, normaliser: Normalizer) -> tuple[ImageA
             next_step="Download both files again from the same source.",
         )
     files = [DataFile(path.name, path, path.stat().st_size) for path in paths]
-    return ImageArray(images, labels, np.arange(len(images)), normaliser), files
+    return ImageArray(images, labels, np.arange(len(images)), normalizer), files
 
 
 def _require_idx(folder: Path, stem: str) -> Path:

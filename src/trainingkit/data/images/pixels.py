@@ -208,9 +208,9 @@ class CommonShape:
 
 def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_size: int | None) -> CommonShape:
     """Choose RGB if any image has color, and the most frequent size, unless the arguments override them."""
-    colours = channels or max(header.channels for header in headers)
+    channels = channels or max(header.channels for header in headers)
     if image_size is not None:
-        return CommonShape((colours, image_size, image_size), True, ())
+        return CommonShape((channels, image_size, image_size), True, ())
     sizes = Counter((header.height, header.width) for header in headers)
     (height, width), _ = max(sizes.items(), key=lambda item: (item[1], -item[0][0] * item[0][1]))
     notes: list[str] = []
@@ -222,7 +222,7 @@ def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_
         )
     if height * width > LARGE_PIXELS:
         notes.append(f"Images are large ({height} x {width} pixels); data.image_size = 224 makes training much faster.")
-    return CommonShape((colours, height, width), len(sizes) > 1, tuple(notes))
+    return CommonShape((channels, height, width), len(sizes) > 1, tuple(notes))
 
 
 def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
@@ -232,9 +232,9 @@ def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -
         if header.problem:
             by_problem.setdefault(header.problem, []).append(name)
     return tuple(
-        f"{len(found)} images were skipped, {problem}: {', '.join(found[:MAX_NAMES_SHOWN])}"
-        + ", ..." * (len(found) > MAX_NAMES_SHOWN)
-        for problem, found in by_problem.items()
+        f"{len(affected)} images were skipped, {problem}: {', '.join(affected[:MAX_NAMES_SHOWN])}"
+        + ", ..." * (len(affected) > MAX_NAMES_SHOWN)
+        for problem, affected in by_problem.items()
     )
 
 

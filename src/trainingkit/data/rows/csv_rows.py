@@ -177,9 +177,9 @@ def _records(path: Path, header: Header, dialect: dict[str, Any]) -> Iterator[tu
     try:
         for cells in csv.reader(lines(), **dialect):
             if '"' in raw[0] and (fault := _quoting_fault([padding.sub('"', text) for text in raw], dialect)):
-                found = excerpt(raw[0].rstrip())
+                start = excerpt(raw[0].rstrip())
                 raise malformed_row_error(
-                    path, line, fault, found=found, expected="paired quotes", next_step=_HOW_TO_QUOTE
+                    path, line, fault, found=start, expected="paired quotes", next_step=_HOW_TO_QUOTE
                 )
             yield line, cells
             line += len(raw)

@@ -202,8 +202,8 @@ class _Scanner:
     def _error(self, position: int, cause: str, next_step: str) -> TableError:
         line = self.line + self._text.count("\n", self._position, position)
         start = max(self._text.rfind("\n", 0, position) + 1, position - 50)
-        found = excerpt(self._text[start : start + 100].partition("\n")[0])
+        context = excerpt(self._text[start : start + 100].partition("\n")[0])
         if line != self.line:
-            found += f", in the row that starts on line {self.line}"
+            context += f", in the row that starts on line {self.line}"
         expected = "one JSON object per line, or a JSON array of objects"
-        return malformed_row_error(self.path, line, cause, found=found, expected=expected, next_step=next_step)
+        return malformed_row_error(self.path, line, cause, found=context, expected=expected, next_step=next_step)

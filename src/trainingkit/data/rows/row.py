@@ -158,7 +158,7 @@ def _decoding_error(path: Path, first_line: int, error: UnicodeDecodeError) -> T
     elif not is_mostly_utf8(data) and (likely := likely_encoding(data[max(0, error.start - 200) :])):
         cause, next_step = f"{cause} (it may be {likely})", "Save the file as UTF-8."
     line = first_line + data.count(b"\n", 0, error.start)
-    found = f"byte 0x{data[error.start]:02x}"
+    byte = f"byte 0x{data[error.start]:02x}"
     return malformed_row_error(
-        path, line, cause, found=found, expected="UTF-8, UTF-16 or Windows-1252", next_step=next_step
+        path, line, cause, found=byte, expected="UTF-8, UTF-16 or Windows-1252", next_step=next_step
     )

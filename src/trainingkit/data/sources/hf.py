@@ -13,10 +13,10 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.data.contract import LOSS_MASKS, Corpus
 from trainingkit.data.files import DataFile, files_cache_key, sampled_digest_notes, total_bytes
 from trainingkit.data.hf_dataset import (
-    ArrowStream,
     DatasetSplit,
     HubImages,
     arrow_files,
+    column_stream,
     open_saved,
     require_column,
     row_lengths,
@@ -25,7 +25,7 @@ from trainingkit.data.hf_dataset import (
 )
 from trainingkit.data.images.pixels import Normalizer, image_module
 from trainingkit.data.registry import SOURCES, HubDatasetSection
-from trainingkit.data.text.streams import FILE_SEPARATOR, byte_corpus_info, language_corpus, language_info
+from trainingkit.data.text.streams import FILE_SEPARATOR, TokenStream, byte_corpus_info, language_corpus, language_info
 
 Splits = tuple[DatasetSplit, DatasetSplit]
 
@@ -109,8 +109,8 @@ class HfData(HubDatasetSection):
         assert self.text_column is not None
         columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
         streams = _streams(columns, splits, FILE_SEPARATOR)
-        facts = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
-        return language_corpus(streams[0], streams[1], self.seq_len, facts)
+        info = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
+        return language_corpus(streams[0], streams[1], self.seq_len, info)
 
     def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
@@ -122,9 +122,9 @@ class HfData(HubDatasetSection):
             *_empty_row_notes(columns, splits),
             "Bits per byte are unknown: the dataset has token ids but no text.",
         )
-        facts = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=more)
+        info = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=more)
         train, validation = _streams(columns, splits, None)
-        return language_corpus(train, validation, self.seq_len, facts)
+        return language_corpus(train, validation, self.seq_len, info)
 
     def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
@@ -160,8 +160,8 @@ class HfData(HubDatasetSection):
         return Corpus(images[0], images[1], info)
 
 
-def _streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple[ArrowStream, ArrowStream]:
-    train, validation = (ArrowStream(each, part.rows, separator) for each, part in zip(columns, splits, strict=True))
+def _streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple[TokenStream, TokenStream]:
+    train, validation = (column_stream(each, part.rows, separator) for each, part in zip(columns, splits, strict=True))
     return train, validation
 
 

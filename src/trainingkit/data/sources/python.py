@@ -80,8 +80,10 @@ def first_sample(source: Source, split: str) -> dict[str, np.ndarray]:
 
 def _arrays(item: Any, name: str) -> dict[str, np.ndarray]:
     if not isinstance(item, dict) or not item or not all(isinstance(key, str) for key in item):
-        found = f"{name} is a {type(item).__name__}" + (" that is empty or has other keys" * isinstance(item, dict))
-        raise _invalid_data_error(name, found, "a dict with names as keys, for example input_ids and labels")
+        description = f"{name} is a {type(item).__name__}" + (
+            " that is empty or has other keys" * isinstance(item, dict)
+        )
+        raise _invalid_data_error(name, description, "a dict with names as keys, for example input_ids and labels")
     return {key: _array(value, f"{name}[{key!r}]") for key, value in item.items()}
 
 
@@ -186,11 +188,11 @@ class PythonData(DataSection):
         layout = {name: str(value.dtype) for name, value in sorted(sample.items())}
         # The file may be in a different folder on each host. Snapshots of earlier releases include the folder.
         ref = self.ref if self.preprocessing == "plain" else Path(self.ref).name
-        covered = json.dumps([ref, self.args, len(train), len(validation), layout], sort_keys=True, default=str)
+        identity = json.dumps([ref, self.args, len(train), len(validation), layout], sort_keys=True, default=str)
         return DataInfo(
             self.ref,
             "language" if ids is not None else "images" if pixels is not None else "custom",
-            hashlib.sha256(covered.encode()).hexdigest(),
+            hashlib.sha256(identity.encode()).hexdigest(),
             "not stated",
             len(train),
             len(validation),

@@ -12,10 +12,10 @@ from pydantic import Field
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
-from trainingkit.data import splits
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.registry import SOURCES, DataSection
+from trainingkit.data.splits import split_by_name
 from trainingkit.data.text.documents import Span, whole_files
 from trainingkit.data.text.streams import FILE_SEPARATOR, ArrayStream, byte_corpus_info, language_corpus
 
@@ -49,11 +49,9 @@ class StdlibData(DataSection):
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation files, and their metadata."""
         files = stdlib_files(Path(sysconfig.get_path("stdlib")))
-        is_validation = splits.hold_out_by_name([file.name for file in files], self.validation_share)
-        pairs = list(zip(whole_files(files), is_validation, strict=True))
+        train, validation = split_by_name(whole_files(files), [file.name for file in files], self.validation_share)
         name = f"Python {platform.python_version()} standard library source"
-        info = byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))
-        return [span for span, held in pairs if not held], [span for span, held in pairs if held], info
+        return train, validation, byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))
 
 
 def stdlib_files(root: Path) -> list[DataFile]:

@@ -9,10 +9,10 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.data import splits
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, find_files, sampled_digest_notes, without_files
 from trainingkit.data.registry import SOURCES, FileSection
+from trainingkit.data.splits import FILES_FOR_SPLIT, split_by_name
 from trainingkit.data.text.conversion import text_files
 from trainingkit.data.text.documents import Span, split_documents, whole_files
 from trainingkit.data.text.streams import (
@@ -94,11 +94,9 @@ class TextData(FileSection):
 
 
 def _splits(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
-    if len(files) >= splits.FILES_FOR_SPLIT:
-        is_validation = splits.hold_out_by_name([file.name for file in files], share)
-        pairs = list(zip(files, is_validation, strict=True))
-        train = MappedFiles([file for file, held in pairs if not held], separator=FILE_SEPARATOR)
-        return train, MappedFiles([file for file, held in pairs if held], separator=FILE_SEPARATOR)
+    if len(files) >= FILES_FOR_SPLIT:
+        train, validation = split_by_name(files, [file.name for file in files], share)
+        return MappedFiles(train, separator=FILE_SEPARATOR), MappedFiles(validation, separator=FILE_SEPARATOR)
     stream = MappedFiles(files, separator=FILE_SEPARATOR)
     border = len(stream) - round(len(stream) * share)
     return StreamSlice(stream, 0, border), StreamSlice(stream, border, len(stream))

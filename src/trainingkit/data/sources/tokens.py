@@ -45,7 +45,7 @@ class TokensData(FileSection):
             self._check_same_tokenizer(self.validation_path)
             train, validation, evaluated = train + validation, parts[0] + parts[1], [other.train, other.validation]
             digest.update(other.model_dump_json().encode())
-        facts = language_info(
+        info = language_info(
             manifest.name,
             digest.hexdigest(),
             "not stated",
@@ -54,7 +54,7 @@ class TokensData(FileSection):
             notes=without_excerpts(manifest.notes),
         )
         streams = [MappedFiles(files, dtype=manifest.numpy_dtype) for files in (train, validation)]
-        return language_corpus(streams[0], streams[1], self.seq_len, facts)
+        return language_corpus(streams[0], streams[1], self.seq_len, info)
 
     @property
     def tokenizer_folder(self) -> Path:
@@ -100,11 +100,11 @@ def _check_files(folder: Path, manifest: TokenManifest, verify: str) -> None:
 
 
 def _check_file(path: Path, expected: FileSum, with_crc: bool) -> None:
-    found = path.stat().st_size if path.is_file() else None
-    if found is None:
+    size = path.stat().st_size if path.is_file() else None
+    if size is None:
         raise _damaged_error(f"{path} is missing", expected)
-    if found != expected.n_bytes:
-        raise _damaged_error(f"{path} has {found} bytes", expected)
+    if size != expected.n_bytes:
+        raise _damaged_error(f"{path} has {size} bytes", expected)
     if with_crc and (crc := crc32_of(path)) != expected.crc32:
         raise _damaged_error(f"{path} has CRC-32 {crc:08x}", expected)
 

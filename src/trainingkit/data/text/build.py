@@ -1,14 +1,9 @@
-"""Tokenize text files into a folder of packed tokens in bounded memory, for `trainingkit data build`.
-
-Text is tokenized in pieces that end at a line break, so no token spans two pieces. If a tokenizer merges across line
-breaks, the ids near a boundary (about one per 256 KiB) can differ from those of tokenizing the whole file.
-"""
+"""Tokenize text files into a folder of packed tokens in bounded memory, for `trainingkit data build`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +15,7 @@ from trainingkit.core.files import crc32_of, fsync_folder, write_atomic
 from trainingkit.core.units import format_bytes
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
 from trainingkit.data.text.conversion import text_files
-from trainingkit.data.text.documents import Piece, Span, read_pieces, split_documents
+from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split_documents, tokenize_spans
 from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileSum, ShardWriter, Split, TokenManifest
 from trainingkit.data.text.tokenizer import (
     BpeSampler,
@@ -32,7 +27,6 @@ from trainingkit.data.text.tokenizer import (
     unknown_token_id,
 )
 
-PIECES_PER_BATCH = 8
 UINT16_IDS = 1 << 16
 NOTABLE_SHARE = 0.01
 """Fraction of invalid bytes or unknown tokens above which the likely cause is reported."""
@@ -130,9 +124,9 @@ def _build(
     vocab_size = id_bound(tokenizer)
     dtype = "uint16" if vocab_size <= UINT16_IDS else "uint32"
     saved = save_tokenizer(tokenizer, origin, separator, output / "tokenizer")
-    encode = _Encoder(tokenizer, separator_id, progress, _bytes_of(train) + _bytes_of(validation))
+    writer = _SplitWriter(tokenizer, separator_id, progress, span_bytes([*train, *validation]))
     splits = {
-        name: _write_split(ShardWriter(output, name, DTYPES[dtype], options.shard_bytes), split, encode)
+        name: writer.write(split, ShardWriter(output, name, DTYPES[dtype], options.shard_bytes))
         for name, split in (("train", train), ("validation", validation))
     }
     manifest = TokenManifest(
@@ -141,7 +135,7 @@ def _build(
         vocab_size=vocab_size,
         separator_id=separator_id,
         source_sha256=digest_files(files),
-        notes=(*notes, *sampled_digest_notes(files), *sampled, *encode.notes()),
+        notes=(*notes, *sampled_digest_notes(files), *sampled, *writer.notes()),
         tokenizer=tuple(_file_checksum(path, output) for path in saved),
         train=splits["train"],
         validation=splits["validation"],
@@ -151,8 +145,8 @@ def _build(
     return manifest
 
 
-class _Encoder:
-    """Tokenizes batches of pieces on all cores, and keeps statistics."""
+class _SplitWriter:
+    """Tokenizes the splits into shards, and counts the invalid bytes and unknown tokens of all of them."""
 
     def __init__(self, tokenizer: Any, separator_id: int, progress: Progress, total_bytes: int) -> None:
         self._tokenizer = tokenizer
@@ -160,61 +154,48 @@ class _Encoder:
         self._progress = progress
         self._total_bytes = total_bytes
         self._unknown_id = unknown_token_id(tokenizer)
-        self.done_bytes = 0
-        self.replaced = 0
-        self.documents = 0
-        self._tokens = 0
-        self._unknown = 0
+        self._done_bytes = self._replaced = self._tokens = self._unknown = 0
 
-    def __call__(self, group: Sequence[Piece]) -> np.ndarray:
-        """Return the int64 token ids of the pieces, with the separator after each document."""
-        encodings = self._tokenizer.encode_batch_fast([piece.text for piece in group], add_special_tokens=False)
-        parts: list[list[int]] = []
-        for piece, encoding in zip(group, encodings, strict=True):
-            parts += [encoding.ids, [self._separator_id]] if piece.last else [encoding.ids]
-            self.done_bytes += piece.n_bytes
-            self.replaced += piece.replaced
-            self.documents += piece.last
-        self._progress("tokenise", self.done_bytes, self._total_bytes)
-        ids = np.concatenate([np.array(part, dtype=np.int64) for part in parts])
-        self._tokens += len(ids)
-        self._unknown += int((ids == self._unknown_id).sum()) if self._unknown_id is not None else 0
-        return ids
+    def write(self, spans: Sequence[Span], shards: ShardWriter) -> Split:
+        """Write the tokens of one split, with the separator after each document."""
+        documents = 0
+        with shards:
+            for batch in tokenize_spans(spans, self._tokenize, [self._separator_id]):
+                for piece, _ in batch:
+                    self._done_bytes += piece.n_bytes
+                    self._replaced += piece.replaced
+                    documents += piece.last
+                self._progress("tokenize", self._done_bytes, self._total_bytes)
+                ids = np.concatenate([np.array(piece_ids, dtype=np.int64) for _, piece_ids in batch])
+                self._tokens += len(ids)
+                self._unknown += int((ids == self._unknown_id).sum()) if self._unknown_id is not None else 0
+                shards.write(ids)
+            files = shards.close()
+        return Split(tokens=shards.tokens, text_bytes=span_bytes(spans), documents=documents, shards=files)
+
+    def _tokenize(self, texts: list[str]) -> Iterator[list[int]]:
+        return (encoding.ids for encoding in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False))
 
     def notes(self) -> tuple[str, ...]:
         """Describe any invalid bytes and unknown tokens."""
-        found: list[str] = []
-        if self.replaced:
-            much = self.replaced > NOTABLE_SHARE * self.done_bytes
-            cause = f" ({self.replaced / self.done_bytes:.0%} of all: save the files as UTF-8)" if much else ""
-            found.append(f"{self.replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
+        notes: list[str] = []
+        if self._replaced:
+            much = self._replaced > NOTABLE_SHARE * self._done_bytes
+            cause = f" ({self._replaced / self._done_bytes:.0%} of all: save the files as UTF-8)" if much else ""
+            notes.append(f"{self._replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
         if self._unknown > NOTABLE_SHARE * self._tokens:
             share = self._unknown / self._tokens
-            found.append(
+            notes.append(
                 f"{share:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "
                 "Use another one, or --train-bpe."
             )
-        return tuple(found)
-
-
-def _write_split(writer: ShardWriter, spans: Sequence[Span], encode: _Encoder) -> Split:
-    before = encode.documents
-    with writer:
-        for group in _groups(read_pieces(spans)):
-            writer.write(encode(group))
-        shards = writer.close()
-    return Split(tokens=writer.tokens, text_bytes=_bytes_of(spans), documents=encode.documents - before, shards=shards)
-
-
-def _groups(every: Iterator[Piece]) -> Iterator[list[Piece]]:
-    while group := list(islice(every, PIECES_PER_BATCH)):
-        yield group
+        return tuple(notes)
 
 
 def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Progress) -> tuple[Any, tuple[str, ...]]:
     """Train a BPE tokenizer. Return it with a note if some text was skipped."""
     assert options.train_bpe is not None
-    total = _bytes_of(spans)
+    total = span_bytes(spans)
     sampler = BpeSampler()
 
     def texts() -> Iterator[list[str]]:
@@ -229,10 +210,6 @@ def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Pro
         return tokenizer, ()
     left_out = format_bytes(sampler.skipped_bytes)
     return tokenizer, (f"To limit memory, tokenizer training skipped {left_out} of text that has no spaces.",)
-
-
-def _bytes_of(spans: Sequence[Span]) -> int:
-    return sum(span.stop - span.start for span in spans)
 
 
 def _file_checksum(path: Path, output: Path) -> FileSum:
@@ -268,7 +245,7 @@ def _check_splits(source: str, train: list[Span], validation: list[Span]) -> Non
         raise DataError(
             "There is too little text for a training and a validation split.",
             field="INPUT",
-            found=f"{source}: {_bytes_of(train)} bytes for train and {_bytes_of(validation)} for validation",
+            found=f"{source}: {span_bytes(train)} bytes for train and {span_bytes(validation)} for validation",
             expected="text for training and for validation",
             next_step="Give more text, or change --validation-share.",
         )

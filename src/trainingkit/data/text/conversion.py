@@ -69,20 +69,20 @@ def text_files(
     Raises:
         DataError: If nothing is there, or most of it cannot be read as text.
     """
-    found, notes = find_files(path, field=field)
-    converter = _Converter(column, column_field, source_tree=_is_mostly_plain(found), legacy=legacy)
-    results = [converter.convert(file) for file in found]
-    kept = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
+    files, notes = find_files(path, field=field)
+    converter = _Converter(column, column_field, source_tree=_is_mostly_plain(files), legacy=legacy)
+    results = [converter.convert(file) for file in files]
+    converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
     skipped = [each for each in results if isinstance(each, SkippedFile)]
     unread = [each for each in skipped if each.may_hold_text]
-    if not kept or sum(each.file.n_bytes for each in unread) > sum(file.n_bytes for file in kept):
+    if not converted or sum(each.file.n_bytes for each in unread) > sum(file.n_bytes for file in converted):
         raise _no_text_error(path, unread or skipped, field)
     table_notes, warnings = describe_tables(converter.summaries)
     if converter.legacy_names:
         warnings.append(f"Tables were read without checks (data.legacy_tables): {_first_few(converter.legacy_names)}")
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_first_few(converter.plain_json)}")
-    return kept, (*table_notes, *notes), (*_describe_skipped(skipped), *warnings)
+    return converted, (*table_notes, *notes), (*_describe_skipped(skipped), *warnings)
 
 
 class _Converter:
@@ -197,10 +197,10 @@ def _convert_text(file: DataFile, head: bytes) -> DataFile | SkippedFile:
 
 def _text_encoding(head: bytes) -> str | None:
     """Detect the encoding of plain text. UTF-8 with a few damaged bytes still counts as UTF-8."""
-    found = detect_encoding(head)
+    encoding = detect_encoding(head)
     if b"\0" in head:
-        return found if found and _is_printable(head.decode(found, "ignore")) else None
-    return "utf-8" if found in ("cp1252", None) and is_mostly_utf8(head) else found
+        return encoding if encoding and _is_printable(head.decode(encoding, "ignore")) else None
+    return "utf-8" if encoding in ("cp1252", None) and is_mostly_utf8(head) else encoding
 
 
 def _is_printable(text: str) -> bool:

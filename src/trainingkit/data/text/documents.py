@@ -1,18 +1,29 @@
-"""Split text files into documents, and stream them to the tokenizer in pieces of bounded size."""
+"""Split text files into documents, and tokenize them in pieces of bounded size.
+
+`tokenize_spans` feeds both the token folders of `trainingkit data build` and the sample cache of a task. Pieces end at
+a line break, so no token spans two of them. If a tokenizer merges across line breaks, the ids near a boundary (about
+one per 256 KiB) can differ from those of tokenizing the whole file.
+"""
 
 from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from trainingkit.core.errors import DataError
-from trainingkit.data import splits
 from trainingkit.data.files import DataFile, total_bytes
+from trainingkit.data.splits import FILES_FOR_SPLIT, split_by_name
 
 BLOCK_BYTES = 1 << 18
 LONGEST_PIECE = 1 << 18
+PIECES_PER_BATCH = 8
+"""The tokenizer works on the pieces of a batch in parallel."""
+
+Tokenize = Callable[[list[str]], Iterable[list[int]]]
+"""Returns the token ids of each text, without special tokens."""
 _STRAY_BYTE = re.compile("[\udc80-\udcff]")
 
 
@@ -49,10 +60,8 @@ def whole_files(files: Sequence[DataFile]) -> list[Span]:
 
 def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
     """Split into training and validation spans: by file with 20 or more files, else at a line near the end."""
-    if len(files) >= splits.FILES_FOR_SPLIT:
-        pairs = list(zip(files, splits.hold_out_by_name([file.name for file in files], share), strict=True))
-        whole = [(Span(file, 0, file.n_bytes), held) for file, held in pairs]
-        return [span for span, held in whole if not held], [span for span, held in whole if held]
+    if len(files) >= FILES_FOR_SPLIT:
+        return split_by_name(whole_files(files), [file.name for file in files], share)
     border = total_bytes(files) - round(total_bytes(files) * share)
     train: list[Span] = []
     validation: list[Span] = []
@@ -65,6 +74,21 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
         begin += file.n_bytes
     return train, validation
+
+
+def span_bytes(spans: Iterable[Span]) -> int:
+    """Return the combined size of the spans."""
+    return sum(span.stop - span.start for span in spans)
+
+
+def tokenize_spans(
+    spans: Iterable[Span], tokenize: Tokenize, separator: list[int]
+) -> Iterator[list[tuple[Piece, list[int]]]]:
+    """Yield batches of pieces with their token ids. The ids in `separator` follow each document."""
+    pieces = read_pieces(spans)
+    while batch := list(islice(pieces, PIECES_PER_BATCH)):
+        pairs = zip(batch, tokenize([piece.text for piece in batch]), strict=True)
+        yield [(piece, ids + separator if piece.last else ids) for piece, ids in pairs]
 
 
 def read_pieces(spans: Iterable[Span]) -> Iterator[Piece]:

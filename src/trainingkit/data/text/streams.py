@@ -1,12 +1,12 @@
 """Random-access token streams, and the language-modeling samples of equal length that are cut from them.
 
-A stream reads from an array, from memory-mapped files, or from a slice of another stream.
+A stream reads from an array, from memory-mapped files, from the rows of a table, or from a slice of another stream.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
@@ -43,7 +43,7 @@ class ArrayStream:
         return len(self.tokens)
 
     def read(self, start: int, stop: int) -> np.ndarray:
-        """See TokenStream."""
+        """Return the tokens in [start, stop) as int64."""
         return self.tokens[start:stop].astype(np.int64)
 
 
@@ -59,9 +59,36 @@ class StreamSlice:
         return self.stop - self.start
 
     def read(self, start: int, stop: int) -> np.ndarray:
-        """See TokenStream."""
+        """Return the tokens in [start, stop) as int64."""
         assert 0 <= start <= stop <= len(self)
         return self.stream.read(self.start + start, self.start + stop)
+
+
+class JoinedRows:
+    """A stream over rows of tokens that are read on demand.
+
+    Args:
+        lengths: The number of tokens in each row.
+        read_row: Returns the tokens of the row with a given index.
+    """
+
+    def __init__(self, lengths: np.ndarray, read_row: Callable[[int], np.ndarray]) -> None:
+        self._ends = np.cumsum(lengths)
+        self._read_row = read_row
+
+    def __len__(self) -> int:
+        return int(self._ends[-1]) if len(self._ends) else 0
+
+    def read(self, start: int, stop: int) -> np.ndarray:
+        """Return the tokens in [start, stop) as int64."""
+        parts: list[np.ndarray] = []
+        number = int(np.searchsorted(self._ends, start, side="right"))
+        while start < stop:
+            begin = int(self._ends[number - 1]) if number else 0
+            end = min(int(self._ends[number]), stop)
+            parts.append(self._read_row(number)[start - begin : end - begin])
+            start, number = end, number + 1
+        return np.concatenate(parts, dtype=np.int64) if parts else np.zeros(0, np.int64)
 
 
 class MappedFiles:
@@ -86,7 +113,7 @@ class MappedFiles:
         return int(self._ends[-1]) if len(self._ends) else 0
 
     def read(self, start: int, stop: int) -> np.ndarray:
-        """See TokenStream.
+        """Return the tokens in [start, stop) as int64.
 
         Raises:
             DataError: If a file was removed or changed size after the dataset was opened.
@@ -107,10 +134,10 @@ class MappedFiles:
     def _open(self, number: int) -> np.ndarray:
         file = self._files[number]
         try:
-            found = file.path.stat().st_size
-            if found == file.n_bytes:
+            size = file.path.stat().st_size
+            if size == file.n_bytes:
                 return np.memmap(file.path, dtype=self._dtype, mode="r", shape=(int(self._counts[number]),))
-            what = f"{file.path}, {found} bytes"
+            what = f"{file.path}, {size} bytes"
         except OSError as error:
             what = f"{file.path}: {error.strerror}"
         raise DataError(
@@ -149,13 +176,13 @@ class Windows:
         return {"input_ids": ids, "labels": ids.copy()}
 
 
-def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, facts: DataInfo) -> Corpus:
-    """Cut both splits into windows, and add the sample counts and skipped tokens to `facts`.
+def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, metadata: DataInfo) -> Corpus:
+    """Cut both splits into windows, and add the sample counts and skipped tokens to `metadata`.
 
     Raises:
         DataError: If a split has fewer tokens than one window.
     """
-    notes = list(facts.notes)
+    notes = list(metadata.notes)
     for name, stream in (("train", train), ("validation", validation)):
         if len(stream) < seq_len:
             raise _too_short_error(name, len(stream), seq_len)
@@ -163,19 +190,19 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, f
             notes.append(f"The last {rest} tokens of {name} do not fill a window and are skipped.")
     splits = Windows(train, seq_len), Windows(validation, seq_len)
     counts = {"train_samples": len(splits[0]), "validation_samples": len(splits[1])}
-    info = dataclasses.replace(facts, task="language", seq_len=seq_len, notes=tuple(notes), **counts)
+    info = dataclasses.replace(metadata, task="language", seq_len=seq_len, notes=tuple(notes), **counts)
     return Corpus(*splits, info)
 
 
-def language_info(name: str, sha256: str, licence: str, **more: object) -> DataInfo:
+def language_info(name: str, sha256: str, license_name: str, **more: object) -> DataInfo:
     """Return the metadata of a text corpus whose sample counts are not known yet."""
-    base = DataInfo(name, "language", sha256, licence, train_samples=0, validation_samples=0)
+    base = DataInfo(name, "language", sha256, license_name, train_samples=0, validation_samples=0)
     return dataclasses.replace(base, **more)  # pyright: ignore[reportArgumentType]
 
 
-def byte_corpus_info(name: str, sha256: str, licence: str, notes: tuple[str, ...]) -> DataInfo:
+def byte_corpus_info(name: str, sha256: str, license_name: str, notes: tuple[str, ...]) -> DataInfo:
     """Return the metadata of a corpus whose tokens are bytes."""
-    return language_info(name, sha256, licence, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
+    return language_info(name, sha256, license_name, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
 
 
 def _too_short_error(split: str, n_tokens: int, seq_len: int) -> DataError:

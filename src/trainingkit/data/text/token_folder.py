@@ -89,9 +89,9 @@ def read_manifest(folder: Path) -> TokenManifest:
         where = ".".join(str(part) for part in first["loc"]) or "the file"
         raise _invalid_folder_error(f"{path}: {where}: {first['msg']}") from error
     for name, split in (("train", manifest.train), ("validation", manifest.validation)):
-        held = sum(shard.n_bytes for shard in split.shards)
-        if held != split.tokens * int(manifest.numpy_dtype[-1]):
-            raise _invalid_folder_error(f"{path}: {name} counts {split.tokens} tokens, its shards {held} bytes")
+        shard_bytes = sum(shard.n_bytes for shard in split.shards)
+        if shard_bytes != split.tokens * int(manifest.numpy_dtype[-1]):
+            raise _invalid_folder_error(f"{path}: {name} counts {split.tokens} tokens, its shards {shard_bytes} bytes")
     return manifest
 
 

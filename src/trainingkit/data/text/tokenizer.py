@@ -90,10 +90,10 @@ def _from_wordpiece_vocab(path: Path) -> Any:
 def _config_of(folder: Path) -> dict[str, Any]:
     path = folder / KEPT_FILES[1]
     try:
-        found = json.loads(path.read_text(encoding="utf-8-sig"))
+        config = json.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return config if isinstance(config, dict) else {}
 
 
 def _sentencepiece_error(folder: Path) -> DataError:

@@ -318,8 +318,8 @@ class HfSection(ModelSection):
                 expected="a model class, for example LlamaForCausalLM",
                 next_step=f"Did you mean {close!r}?" if close else "Check the spelling.",
             )
-        found = getattr(transformers, name)
-        if not hasattr(found, "from_config") and not issubclass(found, transformers.PreTrainedModel):
+        model_class = getattr(transformers, name)
+        if not hasattr(model_class, "from_config") and not issubclass(model_class, transformers.PreTrainedModel):
             raise ModelError(
                 f"{name} is not a model.",
                 field="model.architecture",
@@ -327,7 +327,7 @@ class HfSection(ModelSection):
                 expected="a model class, for example LlamaForCausalLM",
                 next_step="Name the class that computes the loss.",
             )
-        return found
+        return model_class
 
 
 def _head_names(model: Any) -> list[str]:

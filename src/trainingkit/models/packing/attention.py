@@ -99,24 +99,24 @@ class _GroupedRow:
     def __init__(self, layout: Layout, groups: list[np.ndarray]) -> None:
         self._layout = layout
         self.shapes = [(len(samples), int(layout.lengths[samples].max())) for samples in groups]
-        spread, collect = layout.regroup(groups)
-        is_identity = np.array_equal(spread, np.arange(len(collect)))
-        self._spread, self._collect = (None, None) if is_identity else (layout.index(spread), layout.index(collect))
+        to_groups, to_row = layout.regroup(groups)
+        is_identity = np.array_equal(to_groups, np.arange(len(to_row)))
+        self._to_groups, self._to_row = (None, None) if is_identity else (layout.index(to_groups), layout.index(to_row))
 
     @cached_property
     def offsets(self) -> Tensor:
         return self._layout.index(np.cumsum([0, *(length for _, length in self.shapes)], dtype=np.int32))
 
-    def spread(self, row: Tensor) -> Tensor:
-        return row if self._spread is None else row.index_select(0, self._spread)
+    def to_groups(self, row: Tensor) -> Tensor:
+        return row if self._to_groups is None else row.index_select(0, self._to_groups)
 
     def split(self, row: Tensor) -> list[Tensor]:
         """Return each group as [samples, heads, length, dim]."""
-        parts = self.spread(row).split([count * length for count, length in self.shapes])
+        parts = self.to_groups(row).split([count * length for count, length in self.shapes])
         return [part.unflatten(0, shape).transpose(1, 2) for part, shape in zip(parts, self.shapes, strict=True)]
 
-    def collect(self, grouped: Tensor) -> Tensor:
-        return grouped if self._collect is None else grouped.index_select(0, self._collect)
+    def to_row(self, grouped: Tensor) -> Tensor:
+        return grouped if self._to_row is None else grouped.index_select(0, self._to_row)
 
 
 class _PackedMask:
@@ -194,7 +194,7 @@ def _attend(
     groups = mask.segments.padded_groups
     inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
     outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]
-    return groups.queries.collect(torch.cat(outputs))[None], None
+    return groups.queries.to_row(torch.cat(outputs))[None], None
 
 
 def _suits_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
@@ -214,9 +214,9 @@ def _varlen(
     from torch.nn.attention import varlen
 
     groups, dtype, repeats = segments.single_samples, _compute_dtype(query), query.shape[1] // key.shape[1]
-    key, value = (groups.keys.spread(each.to(dtype)).repeat_interleave(repeats, 1) for each in (key, value))
+    key, value = (groups.keys.to_groups(each.to(dtype)).repeat_interleave(repeats, 1) for each in (key, value))
     output: Any = varlen.varlen_attn(
-        groups.queries.spread(query.to(dtype)).contiguous(),
+        groups.queries.to_groups(query.to(dtype)).contiguous(),
         key,
         value,
         groups.queries.offsets,
@@ -226,7 +226,7 @@ def _varlen(
         scale=scale,
         window_size=(-1, 0 if causal else -1),
     )
-    return groups.queries.collect(output)
+    return groups.queries.to_row(output)
 
 
 def _varlen_matches(device: torch.device, dtype: torch.dtype, head_dim: int, *, causal: bool) -> bool:

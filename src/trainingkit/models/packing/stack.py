@@ -175,9 +175,9 @@ class PaddingRemover:
                 if _is_per_token(value, own):
                     part[name] = value.expand(len(own.lengths), *value.shape[1:])[index, : own.lengths[samples].max()]
             outputs.append(forward(**part))
-        spread, collect = layout.regroup(groups)
-        output = _to_padded(outputs, layout, collect[layout.sources])
-        self.computed_tokens += len(spread)
+        to_groups, to_row = layout.regroup(groups)
+        output = _to_padded(outputs, layout, to_row[layout.sources])
+        self.computed_tokens += len(to_groups)
         if outputs[0].get("pooler_output") is not None:
             pooled = torch.cat([each["pooler_output"] for each in outputs])
             output["pooler_output"] = pooled[layout.index(np.argsort(np.concatenate(groups)))]

@@ -71,10 +71,10 @@ def cover(base: Base, scans: Iterable[Scan]) -> Coverage:
     fallback = Coverage((), None, None, ())
     for attempt in sorted(attempts, reverse=True):
         route = _route(base, attempt, attempts)
-        covered = _trim_to_valid_end(_cover_route(base, route, attempts)) if route else fallback
-        if covered.steps:
-            return covered
-        fallback = covered if fallback.why is None else fallback
+        coverage = _trim_to_valid_end(_cover_route(base, route, attempts)) if route else fallback
+        if coverage.steps:
+            return coverage
+        fallback = coverage if fallback.why is None else fallback
     return fallback
 
 
@@ -204,8 +204,8 @@ def check_reaches(covered: Coverage, base: Base, step: int) -> Coverage:
     Raises:
         CheckpointError: If the journal does not reach that step.
     """
-    kept = until(covered, step)
-    if step != (kept.end or base.step):
+    reached = until(covered, step)
+    if step != (reached.end or base.step):
         reach = f"steps {base.step} to {covered.end}" if covered.end else f"step {base.step} alone"
         if any(not each.ends for each in covered.steps):
             reach = f"step {base.step}, or one that ends a round, up to {covered.end}"
@@ -216,7 +216,7 @@ def check_reaches(covered: Coverage, base: Base, step: int) -> Coverage:
             expected=f"{reach}, after the snapshot of step {base.step}" + (f" ({covered.why})" if covered.why else ""),
             next_step="List the recoverable steps with: trainingkit recover RUN --inspect",
         )
-    return kept
+    return reached
 
 
 def until(covered: Coverage, step: int) -> Coverage:
@@ -226,21 +226,21 @@ def until(covered: Coverage, step: int) -> Coverage:
     return _trim_to_valid_end(_with_steps(covered, tuple(each for each in covered.steps if each.step <= step), None))
 
 
-def _trim_to_valid_end(covered: Coverage) -> Coverage:
+def _trim_to_valid_end(coverage: Coverage) -> Coverage:
     """Drop the trailing steps at which a replay cannot end."""
-    count = len(covered.steps)
-    while count and not covered.steps[count - 1].ends:
+    count = len(coverage.steps)
+    while count and not coverage.steps[count - 1].ends:
         count -= 1
-    return covered if count == len(covered.steps) else _with_steps(covered, covered.steps[:count], covered.why)
+    return coverage if count == len(coverage.steps) else _with_steps(coverage, coverage.steps[:count], coverage.why)
 
 
-def _with_steps(covered: Coverage, kept: tuple[Step, ...], why: str | None) -> Coverage:
+def _with_steps(coverage: Coverage, steps: tuple[Step, ...], why: str | None) -> Coverage:
     return replace(
-        covered,
-        steps=kept,
-        attempt=kept[-1].attempt if kept else None,
+        coverage,
+        steps=steps,
+        attempt=steps[-1].attempt if steps else None,
         why=why,
-        lost=_ranks_without_last_step(kept, covered.ranks),
+        lost=_ranks_without_last_step(steps, coverage.ranks),
     )
 
 

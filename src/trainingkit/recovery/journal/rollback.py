@@ -99,11 +99,11 @@ def roll_back(run: RunFolder, step: int, *, ready: Callable[[], object] = lambda
     Raises:
         CheckpointError: If no intact snapshot and journal reach that step, or a disk operation fails.
     """
-    found = survey(run)
-    lead = _snapshot_reaching(found, step)
-    target_step = next((each for each in lead.covered.steps if each.step == step), None)
-    attempt = target_step.attempt if target_step else lead.base.attempt if lead.base is not None else 0
-    return _discard_after(run, found, RollbackPoint(step, lead.found.step, attempt), target_step, ready)
+    contents = survey(run)
+    start = _snapshot_reaching(contents, step)
+    target_step = next((each for each in start.covered.steps if each.step == step), None)
+    attempt = target_step.attempt if target_step else start.base.attempt if start.base is not None else 0
+    return _discard_after(run, contents, RollbackPoint(step, start.found.step, attempt), target_step, ready)
 
 
 def repeat_rollback(run: RunFolder, point: RollbackPoint) -> None:
@@ -112,11 +112,11 @@ def repeat_rollback(run: RunFolder, point: RollbackPoint) -> None:
 
 
 def _discard_after(
-    run: RunFolder, found: Survey, point: RollbackPoint, target_step: Step | None, ready: Callable[[], object]
+    run: RunFolder, contents: Survey, point: RollbackPoint, target_step: Step | None, ready: Callable[[], object]
 ) -> Rollback:
     """Move everything newer than `point` aside. `target_step` is the journal's record of that step, if there is one."""
     step, history = point.step, read_history(run)
-    segments = _segments_to_discard(found, target_step, step, point.attempt)
+    segments = _segments_to_discard(contents, target_step, step, point.attempt)
     aside = _unused_path(run.root / ASIDE, f"{time.strftime('%Y%m%d-%H%M%S')}-after-step-{step}")
     with _as_checkpoint_error(
         aside, "Nothing has changed. Free some space", undo=lambda: shutil.rmtree(aside, ignore_errors=True)
@@ -124,7 +124,7 @@ def _discard_after(
         for scan, end in segments:
             if end:
                 _copy(scan.slot.path, _aside_folder(scan, aside) / scan.slot.path.name)
-        if found.in_memory:
+        if contents.in_memory:
             _copy(folder_of_run(run.snapshots), aside / MEMORY)
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
@@ -132,9 +132,9 @@ def _discard_after(
         for place in layout.list_snapshot_folders(run.snapshots):
             if place.step > point.snapshot_step:
                 moved.append(_move(place.path, aside / "snapshots"))
-        _invalidate_memory(run, found)
+        _invalidate_memory(run, contents)
         write_history(run, replace(history, rollbacks=(*history.rollbacks, point)))
-    moved += [f"{MEMORY}/step-{each:08d}" for each in found.in_memory]
+    moved += [f"{MEMORY}/step-{each:08d}" for each in contents.in_memory]
     return Rollback(step, point.snapshot_step, step - point.snapshot_step, aside if moved else None, tuple(moved))
 
 
@@ -159,17 +159,17 @@ def _unused_path(folder: Path, name: str) -> Path:
     return next(folder / each for each in names if not (folder / each).exists())
 
 
-def _snapshot_reaching(found: Survey, step: int) -> RecoveryPoint:
+def _snapshot_reaching(contents: Survey, step: int) -> RecoveryPoint:
     """Return the newest intact snapshot from which `step` can be recovered."""
-    good = [lead for lead in found.leads if lead.found.problem is None and lead.found.step <= step]
-    for lead in good:
-        if lead.reaches(step):
-            return lead
+    good = [start for start in contents.leads if start.found.problem is None and start.found.step <= step]
+    for start in good:
+        if start.reaches(step):
+            return start
     if good:
         newest = good[0]
         base = newest.base or Base("", 0, newest.found.step, newest.found.world_size or 1)
         check_reaches(newest.covered, base, step)
-    ranges = ", ".join(f"{first} to {last}" if first < last else str(first) for first, last in found.reach())
+    ranges = ", ".join(f"{first} to {last}" if first < last else str(first) for first, last in contents.reach())
     raise CheckpointError(
         "There is no intact snapshot at or before this step.",
         field="--to-step",
@@ -179,7 +179,7 @@ def _snapshot_reaching(found: Survey, step: int) -> RecoveryPoint:
     )
 
 
-def _segments_to_discard(found: Survey, target_step: Step | None, step: int, attempt: int) -> list[tuple[Scan, int]]:
+def _segments_to_discard(contents: Survey, target_step: Step | None, step: int, attempt: int) -> list[tuple[Scan, int]]:
     """Return the segments with records to discard, each with the offset to truncate it at (0 removes it).
 
     If a rank has lost its record of `step`, its whole segment is removed. Otherwise it would look like a rank that was
@@ -187,15 +187,15 @@ def _segments_to_discard(found: Survey, target_step: Step | None, step: int, att
     """
     target_segments = {entry.path.name for entry in target_step.entries.values()} if target_step else set()
     chosen: list[tuple[Scan, int]] = []
-    for scan in found.scans:
-        kept = [entry for entry in scan.entries if entry.step <= step and scan.slot.attempt <= attempt]
+    for scan in contents.scans:
+        remaining = [entry for entry in scan.entries if entry.step <= step and scan.slot.attempt <= attempt]
         lost = (
             target_step is not None
             and scan.slot.path.name in target_segments
             and scan.slot.rank not in target_step.entries
         )
         if lost or _is_newer(scan, step, attempt):
-            chosen.append((scan, kept[-1].end if kept and not lost else 0))
+            chosen.append((scan, remaining[-1].end if remaining and not lost else 0))
     return chosen
 
 
@@ -205,9 +205,9 @@ def _is_newer(scan: Scan, step: int, attempt: int) -> bool:
     return scan.slot.attempt > attempt or last > step or scan.problem is not None
 
 
-def _invalidate_memory(run: RunFolder, found: Survey) -> None:
+def _invalidate_memory(run: RunFolder, contents: Survey) -> None:
     """Invalidate the in-memory snapshots. This host's part has already been copied to `aside/`."""
-    memory = folder_of_run(run.snapshots) if found.in_memory else None
+    memory = folder_of_run(run.snapshots) if contents.in_memory else None
     leave_memory(run.snapshots)
     if memory is not None:
         shutil.rmtree(memory)

@@ -101,9 +101,9 @@ def read_record(handle: BinaryIO, left: int) -> Record:
     if length > left:
         raise BadFrame(f"it ends after {left} of {length} bytes of a record", cut=True)
     body = handle.read(length - FRAME_BYTES)
-    found = zlib.crc32(body, zlib.crc32(front[_FRONT.size :]))
-    if found != crc:
-        raise BadFrame(f"found CRC-32 {found:08x}, expected {crc:08x}", cut=False)
+    actual_crc = zlib.crc32(body, zlib.crc32(front[_FRONT.size :]))
+    if actual_crc != crc:
+        raise BadFrame(f"found CRC-32 {actual_crc:08x}, expected {crc:08x}", cut=False)
     return _parse_record(step, memoryview(body), head_bytes, length)
 
 
@@ -180,14 +180,14 @@ def segment_path(journal: Path, origin: Origin) -> Path:
 
 def slots(journal: Path) -> list[Slot]:
     """List the segments by rank, attempt and first step, without opening them."""
-    found: list[Slot] = []
+    segments: list[Slot] = []
     for folder in journal.iterdir() if journal.is_dir() else ():
         rank = _RANK.fullmatch(folder.name)
         for path in folder.iterdir() if rank else ():
             name = _NAME.fullmatch(path.name)
             if rank and name and path.is_file():
-                found.append(Slot(int(rank[1]), int(name[1]), int(name[2]), path))
-    return sorted(found, key=lambda slot: (slot.rank, slot.attempt, slot.first_step))
+                segments.append(Slot(int(rank[1]), int(name[1]), int(name[2]), path))
+    return sorted(segments, key=lambda slot: (slot.rank, slot.attempt, slot.first_step))
 
 
 def encode_segment_start(origin: Origin) -> list[Bytes]:
@@ -271,9 +271,9 @@ def scan(slot: Slot) -> Scan:
 
 
 def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
-    found = handle.read(len(OPENING))
-    if found != OPENING:
-        raise BadFrame(f"found {found!r}, expected {OPENING!r}", cut=OPENING.startswith(found))
+    magic = handle.read(len(OPENING))
+    if magic != OPENING:
+        raise BadFrame(f"found {magic!r}, expected {OPENING!r}", cut=OPENING.startswith(magic))
     record = read_record(handle, size - len(OPENING))
     try:
         origin = Origin(**record.head)

@@ -68,14 +68,14 @@ class Survey:
     @property
     def newest(self) -> RecoveryPoint | None:
         """The snapshot from which the run would resume, or None if none is intact."""
-        return next((lead for lead in self.leads if lead.found.problem is None), None)
+        return next((point for point in self.leads if point.found.problem is None), None)
 
     def reach(self) -> list[tuple[int, int]]:
         """Return the recoverable steps as ascending (first, last) ranges."""
-        leads = [lead for lead in self.leads if lead.found.problem is None]
-        replayed = {each.step for lead in leads for each in lead.covered.steps if each.ends}
+        leads = [point for point in self.leads if point.found.problem is None]
+        replayed = {each.step for point in leads for each in point.covered.steps if each.ends}
         ranges: list[tuple[int, int]] = []
-        for step in sorted(replayed | {lead.found.step for lead in leads}):
+        for step in sorted(replayed | {point.found.step for point in leads}):
             if ranges and step == ranges[-1][1] + 1:
                 ranges[-1] = (ranges[-1][0], step)
             else:
@@ -86,16 +86,16 @@ class Survey:
 def survey(run: RunFolder) -> Survey:
     """Verify every snapshot and journal segment of a run, without modifying anything."""
     scans = tuple(scan(slot) for slot in slots(run.journal))
-    leads = tuple(_find_replay(found, scans) for found in find(run.snapshots))
+    leads = tuple(_find_replay(status, scans) for status in find(run.snapshots))
     return Survey(leads, scans, tuple(steps_in_memory(run.snapshots)))
 
 
-def _find_replay(found: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
-    base = base_in(found.path, found.step, found.world_size) if found.problem is None else None
+def _find_replay(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
+    base = base_in(status.path, status.step, status.world_size) if status.problem is None else None
     if base is None:
-        return RecoveryPoint(found, None, Coverage((), None, None, ()))
+        return RecoveryPoint(status, None, Coverage((), None, None, ()))
     return max(
-        (RecoveryPoint(found, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)),
+        (RecoveryPoint(status, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)),
         key=_last_attempt,
     )
 
@@ -106,8 +106,8 @@ def _bases_per_world_size(base: Base, scans: Sequence[Scan]) -> list[Base]:
     return [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]
 
 
-def _last_attempt(lead: RecoveryPoint) -> int:
-    return lead.covered.attempt or 0
+def _last_attempt(point: RecoveryPoint) -> int:
+    return point.covered.attempt or 0
 
 
 def base_in(snapshot: Path, step: int, world_size: int | None) -> Base | None:
@@ -142,26 +142,26 @@ class JournalScan:
 
         copies: dict[Path, dict[int, Scan]] = {}
         for rank, share in enumerate(on_all_ranks(group, scan_share, doing=DOING)):
-            for found in map(self._with_local_path, share):
-                copies.setdefault(found.slot.path, {})[disks.leader_of[rank]] = found
-        longest = {path: max(each.values(), key=lambda found: len(found.entries)) for path, each in copies.items()}
+            for scanned in map(self._with_local_path, share):
+                copies.setdefault(scanned.slot.path, {})[disks.leader_of[rank]] = scanned
+        longest = {path: max(each.values(), key=lambda scanned: len(scanned.entries)) for path, each in copies.items()}
         self._holders = {
-            path: [leader for leader, found in each.items() if len(found.entries) == len(longest[path].entries)]
+            path: [leader for leader, scanned in each.items() if len(scanned.entries) == len(longest[path].entries)]
             for path, each in copies.items()
         }
-        self.scans = sorted(longest.values(), key=lambda found: (found.slot.rank, found.slot.path))
+        self.scans = sorted(longest.values(), key=lambda scanned: (scanned.slot.rank, scanned.slot.path))
 
-    def fetch(self, covered: Coverage) -> Coverage:
+    def fetch(self, coverage: Coverage) -> Coverage:
         """Copy the segments that this disk needs for a replay. All ranks must call this.
 
         Returns:
-            `covered`, listing only the blobs that can be read from this disk.
+            `coverage`, listing only the blobs that can be read from this disk.
         """
         disks = self._disks
         if disks.shared or self._group is None:
-            return covered
+            return coverage
         present = {path for path, leaders in self._holders.items() if disks.leader in leaders}
-        needed = self._select_needed_segments(covered, present)
+        needed = self._select_needed_segments(coverage, present)
         wanted = {self._name(path): self._holders[path][0] for path in sorted(needed - present) if disks.is_leader}
         offered = {self._name(path): path for path in present}
         copy_from_peers(self._group, wanted, offered, self._journal, label="Copying the journal")
@@ -169,13 +169,13 @@ class JournalScan:
         def readable(entry: Entry) -> Entry:
             return entry if entry.path in needed else replace(entry, blobs={})
 
-        steps = (replace(step, entries={r: readable(e) for r, e in step.entries.items()}) for step in covered.steps)
-        return replace(covered, steps=tuple(steps))
+        steps = (replace(step, entries={r: readable(e) for r, e in step.entries.items()}) for step in coverage.steps)
+        return replace(coverage, steps=tuple(steps))
 
-    def _select_needed_segments(self, covered: Coverage, present: set[Path]) -> set[Path]:
+    def _select_needed_segments(self, coverage: Coverage, present: set[Path]) -> set[Path]:
         """Return `present`, the segments of this disk's ranks, and enough others to supply all messages and buffers."""
         needed = set(present)
-        for step in covered.steps:
+        for step in coverage.steps:
             needed |= {step.entries[rank].path for rank in self._disks.local_ranks if rank in step.entries}
             blobs = {name for entry in step.entries.values() if entry.path in needed for name in entry.blobs}
             for entry in step.entries.values():
@@ -187,7 +187,7 @@ class JournalScan:
     def _name(self, path: Path) -> str:
         return str(path.relative_to(self._journal))
 
-    def _with_local_path(self, found: Scan) -> Scan:
-        path = rank_folder(self._journal, int(found.slot.rank)) / found.slot.path.name
-        entries = tuple(replace(entry, path=path) for entry in found.entries)
-        return replace(found, slot=replace(found.slot, path=path), entries=entries)
+    def _with_local_path(self, scanned: Scan) -> Scan:
+        path = rank_folder(self._journal, int(scanned.slot.rank)) / scanned.slot.path.name
+        entries = tuple(replace(entry, path=path) for entry in scanned.entries)
+        return replace(scanned, slot=replace(scanned.slot, path=path), entries=entries)

@@ -41,21 +41,21 @@ def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, l
         oldest_step: The step of the oldest kept snapshot.
         leader: The leader of this disk.
     """
-    found = slots(journal)
+    existing = slots(journal)
     followed = {
         slot
-        for slot, after in pairwise(found)
+        for slot, after in pairwise(existing)
         if (slot.rank, slot.attempt) == (after.rank, after.attempt) and after.first_step - 1 <= oldest_step
     }
-    newest = max((slot.attempt for slot in found if slot.first_step - 1 < oldest_step), default=0)
+    newest = max((slot.attempt for slot in existing if slot.first_step - 1 < oldest_step), default=0)
     return [
-        slot for slot in found if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
+        slot for slot in existing if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
     ]
 
 
-def _remove_segments(gone: list[Slot]) -> None:
+def _remove_segments(unneeded: list[Slot]) -> None:
     """Delete segments. A segment that cannot be deleted is logged and skipped."""
-    for slot in gone:
+    for slot in unneeded:
         try:
             slot.path.unlink(missing_ok=True)
         except OSError as error:
@@ -152,8 +152,8 @@ class JournalWriter:
     def problems(self) -> list[str]:
         """Return the warnings since the previous call."""
         with self._change:
-            found, self._problems = self._problems, []
-        return found
+            problems, self._problems = self._problems, []
+        return problems
 
     def close(self) -> None:
         """Write and fsync the queued records, and stop the thread. Safe to call twice."""

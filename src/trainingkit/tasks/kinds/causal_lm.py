@@ -40,7 +40,7 @@ class CausalLM(Task):
         elif _is_preformatted(data) and not data.is_legacy:
             corpus = _row_corpus(data)
         else:
-            outdated = data.is_legacy and (_is_preformatted(data) or _is_chat_today(data))
+            outdated = data.is_legacy and (_is_preformatted(data) or _is_chat_in_new_runs(data))
             corpus = window_corpus(data, data.model.special_affixes[0], (), outdated=outdated)
         return with_sample(corpus, data.model.tokenizer, "next")
 
@@ -58,7 +58,7 @@ def _text_columns(data: TaskInput) -> tuple[str, ...]:
         raise type(error)(error.problem, **details, next_step=f"{error.next_step} {advice}") from None
 
 
-def _is_chat_today(data: TaskInput) -> bool:
+def _is_chat_in_new_runs(data: TaskInput) -> bool:
     """Return whether a new run would recognize chats in rows that a stored run reads as text."""
     return choose_task(data.as_current()) == "sft"
 
@@ -97,9 +97,13 @@ def _row_corpus(data: TaskInput) -> Corpus:
         ids = ids if ids[: len(prefix)] == prefix else prefix + ids
         if tokenizer.eos_token and not text.rstrip().endswith(tuple(stops)):
             ids = [*ids, tokenizer.eos_token_id]
-        kept = ids[: data.seq_len]
+        truncated = ids[: data.seq_len]
         is_empty = not text or len(ids) < 2
-        return DroppedRow("no text") if is_empty else EncodedRow({"input_ids": kept, "labels": kept}, ids != kept)
+        return (
+            DroppedRow("no text")
+            if is_empty
+            else EncodedRow({"input_ids": truncated, "labels": truncated}, ids != truncated)
+        )
 
     def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         texts = [valid_unicode(text_of(row, *columns)) for row in rows]

@@ -38,12 +38,12 @@ class ImageClassification(Task):
         plain = data.source.open()
         channels = getattr(data.model.config, "num_channels", 3)
         processor = _image_processor(data, channels)
-        found = plain.info.label_names or tuple(map(str, range(plain.info.classes or 0)))
-        if len(found) < 2:
+        classes = plain.info.label_names or tuple(map(str, range(plain.info.classes or 0)))
+        if len(classes) < 2:
             raise data.unsuitable_error("image classification", "at least two classes", "Add a folder for each class.")
-        names = data.model.label_names if sorted(data.model.label_names) == sorted(found) else found
+        names = data.model.label_names if sorted(data.model.label_names) == sorted(classes) else classes
         positions = {name: label for label, name in enumerate(names)}
-        labels = range(len(found)) if names is found else [positions[name] for name in found]
+        labels = range(len(classes)) if names is classes else [positions[name] for name in classes]
         train, validation = (ProcessedImages(s, processor, channels, labels) for s in (plain.train, plain.validation))
         first = train.sample(0)
         shape = first["pixel_values"].shape

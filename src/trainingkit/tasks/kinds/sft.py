@@ -92,10 +92,10 @@ def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
     renderer = LegacyRenderer(tokenizer)
     legacy = LegacyEncoder(tokenizer, renderer, layout, not named, data.seq_len)
     try:
-        today = current([*_layouts(data.as_current()), layout][0])
+        modern = current([*_layouts(data.as_current()), layout][0])
     except ConfigError:  # A stored run resumes even if a new one would refuse its template.
-        today = None
-    return compared_with(legacy, today), renderer.end_of_turn
+        modern = None
+    return compared_with(legacy, modern), renderer.end_of_turn
 
 
 def _is_named(data: TaskInput) -> bool:
