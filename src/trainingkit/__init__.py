@@ -5,8 +5,10 @@ The names people type are loaded on first use, so `import trainingkit` is quick 
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
+from trainingkit.core import aliases
 from trainingkit.core.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
     from trainingkit.planner import plan as plan
 
 __all__ = ["Callback", "EarlyStopping", "Trainer", "attach", "compress", "muon", "plan", "small_states"]
+
+sys.meta_path.insert(0, aliases.AliasFinder(aliases.read_table()))
 
 
 def __getattr__(name: str) -> Any:

@@ -1,0 +1,106 @@
+"""Keep the import paths of earlier releases working after their modules and names have moved.
+
+`aliases.txt` is the one table of old and new paths. `AliasFinder` serves it to `import`, to `python -m`, and to
+`pickle`, which finds classes by path. A module that has moved is replaced by a stand-in that forwards attribute
+lookups. A module that still exists gets a `__getattr__` for the names that it lost.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+
+def read_table() -> dict[str, str]:
+    """Return the new path of each old one. A path is "package.module" or "package.module:name"."""
+    lines = Path(__file__).with_name("aliases.txt").read_text(encoding="utf-8").splitlines()
+    rows = (line.split() for line in lines if line and not line.startswith("#"))
+    return {f"trainingkit.{old}": f"trainingkit.{new}" for old, new in rows}
+
+
+class AliasFinder:
+    """An entry of `sys.meta_path` that resolves the old paths in `table`, and leaves all other imports alone."""
+
+    def __init__(self, table: dict[str, str]) -> None:
+        self._table = table
+        self._with_moved_names = {old.partition(":")[0] for old in table if ":" in old}
+        self._moved_children: dict[str, list[str]] = {}
+        for parent, _, child in (old.rpartition(".") for old in table if ":" not in old):
+            self._moved_children.setdefault(parent, []).append(child)
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        """Return the spec of a module that has moved, or that has lost names or submodules."""
+        if name in self._table:
+            new = importlib.util.find_spec(self._table[name])
+            assert new is not None and new.origin is not None, f"the alias {name} leads nowhere"
+            return ModuleSpec(name, _StandInLoader(new.name, new.origin, self), origin=new.origin)
+        if name not in self._with_moved_names and name not in self._moved_children:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _ExtendingLoader(name, spec.loader.path, self)
+        return spec
+
+    def add_old_names(self, module: ModuleType, home: ModuleType) -> None:
+        """Make the old names and submodules of `module` available. Its other names are those of `home`."""
+        self._add_getattr(module)
+        # Importing a submodule assigns it to its parent, which would replace a function of the same name. Python skips
+        # that step for a submodule that is already in `sys.modules`.
+        for child in self._moved_children.get(module.__name__, ()):
+            name = f"{module.__name__}.{child}"
+            if child in vars(home) and name not in sys.modules:
+                sys.modules[name] = ModuleType(name)
+                self._add_getattr(sys.modules[name])
+
+    def _add_getattr(self, module: ModuleType) -> None:
+        old, own_getattr = module.__name__, vars(module).get("__getattr__")
+
+        def find_attribute(name: str) -> Any:
+            if new := self._table.get(f"{old}:{name}"):
+                home, _, new_name = new.partition(":")
+                return getattr(importlib.import_module(home), new_name)
+            if name == "__path__" and old in self._moved_children:
+                return []  # Python looks for submodules only in a module that has this attribute.
+            if old in self._table and name == "__all__":
+                return self._exported_names(old)
+            if old in self._table and not name.startswith("__"):
+                return getattr(importlib.import_module(self._table[old]), name)
+            if own_getattr is not None:
+                return own_getattr(name)
+            raise AttributeError(f"module {old!r} has no attribute {name!r}")
+
+        vars(module)["__getattr__"] = find_attribute
+
+    def _exported_names(self, old: str) -> list[str]:
+        """Return the names that `from old import *` binds."""
+        moved = [path.partition(":")[2] for path in self._table if path.startswith(f"{old}:")]
+        return [name for name in [*vars(importlib.import_module(self._table[old])), *moved] if name[0] != "_"]
+
+
+class _ExtendingLoader(SourceFileLoader):
+    """Loads a module as usual, and then adds its old names."""
+
+    def __init__(self, name: str, path: str, finder: AliasFinder) -> None:
+        super().__init__(name, path)
+        self._finder = finder
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        self._finder.add_old_names(module, module)
+
+
+class _StandInLoader(_ExtendingLoader):
+    """Fills the stand-in of a module that has moved. `name` and `path` are those of the new module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._finder.add_old_names(module, importlib.import_module(self.name))
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the new module's code, which `python -m` runs."""
+        return super().get_code(self.name)
