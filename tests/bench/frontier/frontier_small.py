@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from trainingkit.bench.frontier.tasks import Metric, Task
+from trainingkit.bench.suite.frontier.tasks import Metric, Task
 from trainingkit.data.batch import Batch
 
 WIDTH = 64

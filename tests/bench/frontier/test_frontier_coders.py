@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.frontier.coders import (
+from trainingkit.bench.suite.frontier.coders import (
     FOUR,
     SIGN,
     TERNARY,

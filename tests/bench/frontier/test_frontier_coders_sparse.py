@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.frontier.coders import (
+from trainingkit.bench.suite.frontier.coders import (
     FOUR,
     SIGN,
     TERNARY,
@@ -27,7 +27,7 @@ from trainingkit.bench.frontier.coders import (
     TwoSided,
     index_bits,
 )
-from trainingkit.bench.frontier.forms import elias_fano_bits, plain_bits, selected_count, top_k_mask
+from trainingkit.bench.suite.frontier.forms import elias_fano_bits, plain_bits, selected_count, top_k_mask
 from trainingkit.codec import message_bytes
 
 KEY = Key("weight", 0, "workers")

@@ -7,16 +7,16 @@ from xml.etree import ElementTree
 import pytest
 from test_frontier_sweep import kept
 
-from trainingkit.bench.frontier.coders import Exact
-from trainingkit.bench.frontier.schemes import REFERENCES, Scheme
-from trainingkit.bench.frontier.summary import summarise
-from trainingkit.bench.frontier.sweep import CachedRun
-from trainingkit.bench.render.frontier import frontier_svg
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.page import plots_of, render_bench
 from trainingkit.bench.render.pictures import pictures
 from trainingkit.bench.render.rows import row_tables
 from trainingkit.bench.result import Result, read, write
+from trainingkit.bench.suite.frontier.coders import Exact
+from trainingkit.bench.suite.frontier.render import frontier_svg
+from trainingkit.bench.suite.frontier.schemes import REFERENCES, Scheme
+from trainingkit.bench.suite.frontier.summary import summarise
+from trainingkit.bench.suite.frontier.sweep import CachedRun
 from trainingkit.cli.bench import bench_page
 from trainingkit.core.errors import ConfigError
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from trainingkit.bench.frontier.coders import Exact, Outer, TwoSided
-from trainingkit.bench.frontier.schemes import REFERENCES, SCHEMES
-from trainingkit.bench.frontier.tasks import TASKS
+from trainingkit.bench.suite.frontier.coders import Exact, Outer, TwoSided
+from trainingkit.bench.suite.frontier.schemes import REFERENCES, SCHEMES
+from trainingkit.bench.suite.frontier.tasks import TASKS
 from trainingkit.codec import message_bytes
 
 SHAPE = (128, 96)

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from trainingkit.bench.frontier.coders import SIGN, Exact, FewLevels
-from trainingkit.bench.frontier.forms import largest
-from trainingkit.bench.frontier.run import run
-from trainingkit.bench.frontier.schemes import CATALOG, Scheme, scheme_of
-from trainingkit.bench.frontier.sweep import (
+from trainingkit.bench.stats import mean_interval
+from trainingkit.bench.suite.frontier.coders import SIGN, Exact, FewLevels
+from trainingkit.bench.suite.frontier.forms import largest
+from trainingkit.bench.suite.frontier.run import run
+from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, scheme_of
+from trainingkit.bench.suite.frontier.sweep import (
     NOT_SETTINGS,
     VERSION,
     CachedRun,
@@ -34,8 +35,7 @@ from trainingkit.bench.frontier.sweep import (
     sweep,
     write_run,
 )
-from trainingkit.bench.frontier.tasks import task_of
-from trainingkit.bench.stats import mean_interval
+from trainingkit.bench.suite.frontier.tasks import task_of
 from trainingkit.core.errors import ConfigError
 
 PLAIN = Scheme("s", "s", "gradient", Exact)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import torch
 
-from trainingkit.bench.finetune import run as finetune
 from trainingkit.bench.gpu.report import CheckResult, make_check_result
 from trainingkit.bench.gpu.spec import INT4
+from trainingkit.bench.suite.finetune import run as finetune
 from trainingkit.cluster.rank import find_place
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
@@ -61,7 +61,9 @@ def compare_with_trl(*, quick: bool) -> CheckResult:
     """Run a short `bench finetune` with LoRA. Only unequal losses fail it; without TRL or the model it is skipped."""
     if quick:
         return CheckResult(status="skipped", summary="not part of --quick")
-    spec = finetune.BenchSpec(cases=["lora"], contenders=["trainingkit", "trl-padding-free", "trl-padded"], steps=12)
+    spec = finetune.FinetuneSettings(
+        cases=["lora"], contenders=["trainingkit", "trl-padding-free", "trl-padded"], steps=12
+    )
     try:
         finetune.require_trl()
         hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import torch
 from torch import nn
 
-from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.precision.trainings import compute_of
+from trainingkit.bench.suite.frontier.tasks import Job
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights, make_updates

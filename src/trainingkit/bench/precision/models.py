@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from trainingkit.bench.frontier.tasks import Job
-from trainingkit.bench.frontier.tasks.decoder import DecoderTask
-from trainingkit.bench.frontier.tasks.downloads import debian_folder
-from trainingkit.bench.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
+from trainingkit.bench.suite.frontier.tasks import Job
+from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
+from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
+from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
 from trainingkit.data.batch import Batch
 
 HELD_OUT = 10_000

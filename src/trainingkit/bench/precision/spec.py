@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import Field
 
-from trainingkit.bench.frontier.sweep import default_cache
+from trainingkit.bench.suite.frontier.sweep import default_cache
 from trainingkit.core.section import Section
 
 NAMES = ("decoder", "vit")

@@ -13,8 +13,8 @@ from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
-from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.precision.spec import Pair
+from trainingkit.bench.suite.frontier.tasks import Job
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.compute import ComputePrecision, choose_compute
 from trainingkit.precision.policies import hidden_linear_layers

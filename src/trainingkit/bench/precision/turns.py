@@ -13,9 +13,9 @@ from functools import partial
 
 import torch
 
-from trainingkit.bench.frontier.tasks import Job
 from trainingkit.bench.paired import order
 from trainingkit.bench.precision.trainings import CPU, Training
+from trainingkit.bench.suite.frontier.tasks import Job
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.matmuls import FORMATS, FakeQuantized, FormatOption
 from trainingkit.precision.operands import LayerCall, OperandSamples

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trainingkit.bench.benchmark import find_renderer
-from trainingkit.bench.render.frontier import rows_by_task
 from trainingkit.bench.render.page import title_of
 from trainingkit.bench.render.pictures import picture_name
 from trainingkit.bench.render.rows import has_frontier, row_tables
 from trainingkit.bench.render.tables import aa_sentence, checks_table
 from trainingkit.bench.result import TOO_NOISY, Result
+from trainingkit.bench.suite.frontier.render import rows_by_task
 from trainingkit.core.units import format_bytes
 from trainingkit.report.tables import Table
 

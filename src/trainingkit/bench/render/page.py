@@ -9,7 +9,6 @@ from markupsafe import Markup
 from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.network.spec import JUDGED, REFERENCE
 from trainingkit.bench.render import contender_figures
-from trainingkit.bench.render.frontier import gap_against_bits, rows_by_task, task_title
 from trainingkit.bench.render.minutes_figure import loss_against_minutes
 from trainingkit.bench.render.minutes_tables import rows_by_link
 from trainingkit.bench.render.rows import has_frontier, has_minutes, row_tables
@@ -22,6 +21,7 @@ from trainingkit.bench.render.tables import (
     machine_table,
 )
 from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
+from trainingkit.bench.suite.frontier.render import gap_against_bits, rows_by_task, task_title
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_bytes, format_seconds

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from trainingkit.bench.benchmark import find_renderer
-from trainingkit.bench.render.frontier import frontier_svg, rows_by_task, task_title
 from trainingkit.bench.render.rows import has_frontier
 from trainingkit.bench.result import Result
+from trainingkit.bench.suite.frontier.render import frontier_svg, rows_by_task, task_title
 
 
 def picture_name(task: str, number: int) -> str:

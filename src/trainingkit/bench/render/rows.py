@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from trainingkit.bench.benchmark import find_renderer
-from trainingkit.bench.render.frontier import frontier_tables
 from trainingkit.bench.render.headline_tables import headline_tables
 from trainingkit.bench.render.minutes_tables import minutes_tables
 from trainingkit.bench.render.tables import rows_table
 from trainingkit.bench.result import Result
+from trainingkit.bench.suite.frontier.render import frontier_tables
 from trainingkit.report.tables import Table
 
 

@@ -65,14 +65,14 @@ def bench_chaos(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.chaos.run import run
-    from trainingkit.bench.chaos.spec import ChaosSpec
+    from trainingkit.bench.suite.chaos.run import run
+    from trainingkit.bench.suite.chaos.settings import ChaosSettings
     from trainingkit.cli.progress import progress
     from trainingkit.core.section import check
 
     asked = {"kills": kills, "local_kills": local_kills, "steps": steps, "seeds": seeds, "seed": seed, "link": link}
     chosen = {} if parts is None else {"parts": [part.strip() for part in parts.split(",")]}
-    spec = check(ChaosSpec, {**asked, **chosen, "scale": scale, "minutes": minutes})
+    spec = check(ChaosSettings, {**asked, **chosen, "scale": scale, "minutes": minutes})
     command = shlex.join(without_options(shlex.split(command_typed()), ("--folder",)))
     with progress() as show:
         result = run(spec, command=command, folder=folder, show=show)

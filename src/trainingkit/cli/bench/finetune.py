@@ -60,14 +60,14 @@ def bench_finetune(
         Write an HTML report to this file.
     """
     check_json_path(json_)
-    from trainingkit.bench.finetune.run import BenchSpec, run
+    from trainingkit.bench.suite.finetune.run import FinetuneSettings, run
     from trainingkit.cli.progress import progress
     from trainingkit.core.section import check
 
     lists = {"cases": cases, "contenders": contenders}
     values = {key: [name.strip() for name in text.split(",")] for key, text in lists.items() if text is not None}
     spec = check(
-        BenchSpec, {"model": model, "data": data, "steps": steps, "rounds": rounds, "threads": threads} | values
+        FinetuneSettings, {"model": model, "data": data, "steps": steps, "rounds": rounds, "threads": threads} | values
     )
     with progress() as show:
         result = run(spec, command=command_typed(), show=show, path=json_)

@@ -60,7 +60,7 @@ def bench_frontier(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.frontier.run import run
+    from trainingkit.bench.suite.frontier.run import run
     from trainingkit.cli.progress import progress
 
     with progress() as show:

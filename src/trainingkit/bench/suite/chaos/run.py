@@ -11,20 +11,33 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from trainingkit.bench.chaos.faults import GRACE_S, measure_faults
-from trainingkit.bench.chaos.goodput import measure_goodput
-from trainingkit.bench.chaos.kills import measure_kills
-from trainingkit.bench.chaos.rivals import measure_torchft, measure_torchrun
-from trainingkit.bench.chaos.seeds import measure_seeds
-from trainingkit.bench.chaos.spec import BATCH_SIZE, CODEC, LOCAL_CODEC, PARTS, ChaosSpec, Findings, Outcome, Part
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval, median_interval
+from trainingkit.bench.suite.chaos.parts import (
+    GRACE_S,
+    measure_faults,
+    measure_goodput,
+    measure_kills,
+    measure_seeds,
+    measure_torchft,
+    measure_torchrun,
+)
+from trainingkit.bench.suite.chaos.settings import (
+    BATCH_SIZE,
+    CODEC,
+    LOCAL_CODEC,
+    PARTS,
+    ChaosSettings,
+    Findings,
+    Outcome,
+    Part,
+)
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Show, ignore
 
-MEASURE: dict[Part, Callable[[ChaosSpec, Findings, Path, Show], None]] = {
+MEASURE: dict[Part, Callable[[ChaosSettings, Findings, Path, Show], None]] = {
     "kills": partial(measure_kills, local=False),
     "local-kills": partial(measure_kills, local=True),
     "faults": measure_faults,
@@ -44,7 +57,7 @@ NOTES = [
 ]
 
 
-def run(spec: ChaosSpec, *, command: str, folder: Path | None = None, show: Show = ignore) -> Result:
+def run(spec: ChaosSettings, *, command: str, folder: Path | None = None, show: Show = ignore) -> Result:
     """Run the benchmark. After Ctrl-C or the time limit, return a partial result.
 
     Args:
@@ -66,7 +79,7 @@ def run(spec: ChaosSpec, *, command: str, folder: Path | None = None, show: Show
     return limit.noted(result_of(spec, findings, command=command, part_seconds=seconds), "later parts")
 
 
-def result_of(spec: ChaosSpec, findings: Findings, *, command: str, **more_facts: Any) -> Result:
+def result_of(spec: ChaosSettings, findings: Findings, *, command: str, **more_facts: Any) -> Result:
     """Build the checks, and one row per fault."""
     scale = SCALES[spec.scale]
     facts = {"link": spec.link, "scale": spec.scale, "batch": f"{BATCH_SIZE} x {scale.seq_len} per host"}

@@ -14,7 +14,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from trainingkit.bench.frontier.tasks import TASKS, Metric, Task
+from trainingkit.bench.suite.frontier.tasks import TASKS, Metric, Task
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES
 from trainingkit.data.batch import Batch, gather

@@ -21,7 +21,7 @@ ENDLESS = 100_000
 RUN_FOLDER = "runs/chaos"
 
 
-class ChaosSpec(Section):
+class ChaosSettings(Section):
     """Settings of the chaos benchmark."""
 
     parts: list[Part] = Field(default=list(PARTS), min_length=1, description="the parts to run")

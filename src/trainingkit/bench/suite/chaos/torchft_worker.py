@@ -1,4 +1,4 @@
-"""One torchft replica: `python -m trainingkit.bench.chaos.torchft_worker RECIPE HOST ADDRESS...`.
+"""One torchft replica: `python -m trainingkit.bench.suite.chaos.torchft_worker RECIPE HOST ADDRESS...`.
 
 It trains the recipe's model, all-reduces the gradient in bf16, and writes the records that the benchmark reads. The
 first host serves the lighthouse.
@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.bench.chaos.spec import RUN_FOLDER
+from trainingkit.bench.suite.chaos.settings import RUN_FOLDER
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.network import serve_store
 from trainingkit.compat.distributed import TCPStore

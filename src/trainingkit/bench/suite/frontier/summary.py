@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.bench.frontier.forms import FP32_BITS
-from trainingkit.bench.frontier.schemes import Scheme, reference_of
-from trainingkit.bench.frontier.sweep import UNITS, CachedRun, Point, frontier, gap
-from trainingkit.bench.frontier.tasks import task_of
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
 from trainingkit.bench.stats import Interval, mean_interval
+from trainingkit.bench.suite.frontier.forms import FP32_BITS
+from trainingkit.bench.suite.frontier.schemes import Scheme, reference_of
+from trainingkit.bench.suite.frontier.sweep import UNITS, CachedRun, Point, frontier, gap
+from trainingkit.bench.suite.frontier.tasks import task_of
 from trainingkit.core.errors import ConfigError
 
 NOTES = [

@@ -24,10 +24,10 @@ import torch
 import xxhash
 from pydantic import Field
 
-from trainingkit.bench.finetune.workload import Batches, matmul_peak, write_default_chats
 from trainingkit.bench.paired import order
 from trainingkit.bench.result import Check, Result, make_check, make_result, read, write
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
+from trainingkit.bench.suite.finetune.workload import Batches, matmul_peak, write_default_chats
 from trainingkit.bench.time_limit import STOPPED
 from trainingkit.cluster.machine import VERSIONED, describe_versions, has_fast_bf16, threads_per_worker
 from trainingkit.config.local_settings import as_overrides
@@ -59,7 +59,7 @@ REPORT_GPU_PEAK = (
 )
 
 
-class BenchSpec(Section):
+class FinetuneSettings(Section):
     """The options of the benchmark."""
 
     model: str = Field(default=DEFAULT_MODEL, description="a Hub name or a folder")
@@ -135,7 +135,7 @@ def require_trl() -> None:
         ) from error
 
 
-def run(spec: BenchSpec, *, command: str, show: Show, path: Path | None = None) -> Result:
+def run(spec: FinetuneSettings, *, command: str, show: Show, path: Path | None = None) -> Result:
     """Run the benchmark. After Ctrl-C, return the launches that have finished.
 
     Args:
@@ -202,7 +202,7 @@ def _measure_machine(device: torch.device, recipe: Recipe, wanted_threads: int |
     return _Machine(device, compute, threads, peak_flops, environment)
 
 
-def _describe(spec: BenchSpec, job: _Job, machine: _Machine) -> dict[str, Any]:
+def _describe(spec: FinetuneSettings, job: _Job, machine: _Machine) -> dict[str, Any]:
     """Return the settings that launches must share to be compared."""
     batches = job.batches
     return {

@@ -58,7 +58,7 @@ class Task(Section):
         """Load the data, downloading it into `cache` if needed. Raise DataError if that fails."""
 
 
-TASKS: Registry[Any] = Registry("frontier task", "trainingkit.bench.frontier.tasks")
+TASKS: Registry[Any] = Registry("frontier task", "trainingkit.bench.suite.frontier.tasks")
 
 
 def task_of(name: str, steps: int | None = None) -> Task:

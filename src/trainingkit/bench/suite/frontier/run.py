@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from trainingkit.bench.frontier.schemes import CATALOG
-from trainingkit.bench.frontier.simulate import WORKERS
-from trainingkit.bench.frontier.summary import summarise
-from trainingkit.bench.frontier.sweep import chosen_pairs, default_cache, sweep
 from trainingkit.bench.result import Result
+from trainingkit.bench.suite.frontier.schemes import CATALOG
+from trainingkit.bench.suite.frontier.simulate import WORKERS
+from trainingkit.bench.suite.frontier.summary import summarise
+from trainingkit.bench.suite.frontier.sweep import chosen_pairs, default_cache, sweep
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Show, ignore
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
-from trainingkit.bench.frontier.coders import (
+from trainingkit.bench.suite.frontier.coders import (
     FOUR,
     SIGN,
     TERNARY,

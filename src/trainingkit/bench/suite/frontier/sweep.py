@@ -27,9 +27,9 @@ import torch
 from pydantic import Field
 
 from trainingkit.bench.cache import keep, read_kept, require_writable
-from trainingkit.bench.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
-from trainingkit.bench.frontier.simulate import simulate
-from trainingkit.bench.frontier.tasks import Job, Metric, Task, task_of
+from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
+from trainingkit.bench.suite.frontier.simulate import simulate
+from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.optim import AdamW, Muon, Optimizer
 
-from trainingkit.bench.frontier.coders import Coder, Exact, Exchanged, TwoSided, mean_of
-from trainingkit.bench.frontier.forms import as_bf16
-from trainingkit.bench.frontier.schemes import ResidualName, Scheme
-from trainingkit.bench.frontier.tasks import Job, Task
+from trainingkit.bench.suite.frontier.coders import Coder, Exact, Exchanged, TwoSided, mean_of
+from trainingkit.bench.suite.frontier.forms import as_bf16
+from trainingkit.bench.suite.frontier.schemes import ResidualName, Scheme
+from trainingkit.bench.suite.frontier.tasks import Job, Task
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
 

@@ -13,7 +13,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from trainingkit.bench.frontier.forms import (
+from trainingkit.bench.suite.frontier.forms import (
     FOUR,
     FP32_BITS,
     SIGN,
