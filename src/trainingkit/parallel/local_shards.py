@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.models.parameters import EmbeddingOrHeadShards, embeddings, head, mark_proxy, parameter_ids
-from trainingkit.recovery.dtensors import dtensor_like, local_shard
 
 
 class LocalShards(nn.Module):

@@ -24,12 +24,11 @@ from torch.utils.hooks import RemovableHandle
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
 from trainingkit.compat.distributed import root_mesh
+from trainingkit.compat.parallel import local_shard, scale_reductions
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
-from trainingkit.parallel.weighted_shards import scale_reductions
-from trainingkit.recovery.dtensors import local_shard
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps

@@ -33,11 +33,11 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.optim import Optimizer
 
+from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.core.errors import CheckpointError
 from trainingkit.optim.small_states import SQUARES, decode_state, encode_state, encoded_bytes
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.recovery import training_state
-from trainingkit.recovery.dtensors import dtensor_like, local_shard
 from trainingkit.recovery.reading import materialize
 from trainingkit.recovery.store import TensorSpec, spec_of
 

@@ -17,11 +17,11 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.tensor import DTensor
 
+from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import jsonstate, layout, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.dtensors import dtensor_like, local_shard
 from trainingkit.recovery.file_plan import owner_of
 from trainingkit.recovery.layout import SnapshotStatus, manifest_problem, newest_good, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, MODEL, BadManifest, Manifest, read_index

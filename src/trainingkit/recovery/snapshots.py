@@ -26,12 +26,12 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.disks import Disks
+from trainingkit.compat.parallel import local_shard
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.all_ranks import wrap_unexpected_error
-from trainingkit.recovery.dtensors import local_shard
 from trainingkit.recovery.file_plan import owner_of, select_within
 from trainingkit.recovery.in_memory import rank_folder, write_in_memory
 from trainingkit.recovery.manifest import FROZEN

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from trainingkit.cluster.transfer import tensor_digest
+from trainingkit.compat.parallel import local_shard
 from trainingkit.device import host_buffer, is_gpu
 from trainingkit.recovery import manifest, store
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.dtensors import local_shard
 from trainingkit.recovery.manifest import BadManifest, FileRecord
 from trainingkit.recovery.store import TensorStream
 

@@ -30,9 +30,9 @@ from torch.distributed.checkpoint.planner import ReadItem
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 from torch.distributed.tensor import DTensor
 
+from trainingkit.compat.parallel import local_shard, shard_offsets
 from trainingkit.core.directio import DirectWriter
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.dtensors import local_shard, shard_offsets
 from trainingkit.recovery.manifest import FileRecord, read_index
 
 CHUNK_BYTES = 4 << 20

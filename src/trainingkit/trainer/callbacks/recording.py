@@ -22,6 +22,7 @@ from typing import Any
 import torch
 
 from trainingkit.cluster.machine import describe_machine, describe_versions
+from trainingkit.compat.parallel import local_bytes
 from trainingkit.config.local_settings import flatten
 from trainingkit.core import timeline
 from trainingkit.core.files import write_atomic
@@ -41,7 +42,6 @@ from trainingkit.core.timeline import Span, Timeline
 from trainingkit.device import gpu_name, peak_allocated_bytes, total_bytes
 from trainingkit.models.summary import describe_model
 from trainingkit.parallel.pipeline import Pipeline
-from trainingkit.recovery.dtensors import local_bytes
 from trainingkit.sync.contract import Sync
 from trainingkit.trackers import TRACKERS, BackgroundTracker, Point, TrackedRun
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics

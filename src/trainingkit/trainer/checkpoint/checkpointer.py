@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
+from trainingkit.compat.parallel import local_shard
 from trainingkit.config.sections import SnapshotSection
 from trainingkit.core import decisions, records
 from trainingkit.core.errors import CheckpointError, StepError
@@ -41,7 +42,6 @@ from trainingkit.recovery import (
 )
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.dtensors import local_shard
 from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, rescue
 from trainingkit.recovery.locate import LocatedSnapshot, locate
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.peak_memory import peak_bytes, process_bytes
+from trainingkit.compat.parallel import local_bytes
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
@@ -22,7 +23,6 @@ from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_mem
 from trainingkit.core.units import format_bytes, parse_bytes
 from trainingkit.optim.small_states import can_be_small
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.recovery.dtensors import local_bytes
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.setup.prepare_model import keeps_bf16_base
 
