@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from trainingkit.bench.result import Result
 
@@ -20,6 +20,9 @@ class TimeLimit:
 
     Args:
         given: The limit in minutes, or None for no limit.
+
+    Attributes:
+        partial: What the workers had saved if the block ended while they were running (see `Interrupted`), or None.
 
     Example:
         with TimeLimit(2.0) as limit:
@@ -35,6 +38,7 @@ class TimeLimit:
         self._expired = False
         self.left_out = False
         self.stopped = False
+        self.partial: Any = None
 
     @property
     def left_s(self) -> float:
@@ -78,6 +82,7 @@ class TimeLimit:
         if not isinstance(error, KeyboardInterrupt):
             return False
         self.stopped = not self._expired
+        self.partial = getattr(error, "partial", None)
         return True
 
     def _interrupt(self, number: int, frame: object) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 
 import torch
@@ -16,15 +15,25 @@ FORGET_PEAK = "5"
 _highest = {"VmHWM": 0}
 
 
+class PeakRam:
+    """Tracks how far the process's resident memory grows after construction."""
+
+    def __init__(self) -> None:
+        self._counter = "VmHWM" if _reset_resident_peak() else "VmRSS"
+        self._before = process_bytes()["VmRSS"]
+
+    @property
+    def grown(self) -> int:
+        """The peak growth in bytes, or the current growth if the kernel's peak cannot be reset."""
+        return process_bytes()[self._counter] - self._before
+
+
 def reset_peak(device: torch.device) -> None:
     """Reset the peak. Free heap pages are released first, because the kernel would count them."""
     if device.type == "cuda":
         reset_peak_allocated(device)
         return
-    lifetime_peak_bytes()
-    return_free_pages()
-    with contextlib.suppress(OSError):
-        PEAKS.write_text(FORGET_PEAK)
+    _reset_resident_peak()
 
 
 def peak_bytes(device: torch.device) -> int:
@@ -47,3 +56,14 @@ def process_bytes() -> dict[str, int]:
     except OSError:
         return {}
     return {row[0].rstrip(":"): 1024 * int(row[1]) for row in rows if len(row) == 3 and row[2] == "kB"}
+
+
+def _reset_resident_peak() -> bool:
+    """Reset the kernel's peak of this process, and return whether the kernel allowed that."""
+    lifetime_peak_bytes()
+    return_free_pages()
+    try:
+        PEAKS.write_text(FORGET_PEAK)
+    except OSError:
+        return False
+    return True

@@ -15,7 +15,7 @@ from trainingkit.bench.result import Result, read, write
 from trainingkit.bench.suite.frontier.coders import Exact
 from trainingkit.bench.suite.frontier.render import frontier_svg
 from trainingkit.bench.suite.frontier.schemes import REFERENCES, Scheme
-from trainingkit.bench.suite.frontier.summary import summarise
+from trainingkit.bench.suite.frontier.summary import summarize_runs
 from trainingkit.bench.suite.frontier.sweep import CachedRun
 from trainingkit.cli.bench import bench_page
 from trainingkit.core.errors import ConfigError
@@ -56,7 +56,7 @@ def resnet_runs() -> list[CachedRun]:
 
 def result(runs: list[CachedRun] | None = None) -> Result:
     runs = decoder_runs() + resnet_runs() if runs is None else runs
-    return summarise(runs, SCHEMES, workers=4, command="trainingkit bench frontier", settings={"seeds": 3})
+    return summarize_runs(runs, SCHEMES, {"seeds": 3, "workers": 4})
 
 
 def row(found: Result, task: str, scheme: str) -> dict:

@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from trainingkit.bench.benchmark import Context
+from trainingkit.bench.cache import read_cached, write_cached
 from trainingkit.bench.stats import mean_interval
+from trainingkit.bench.suite.frontier import BENCHMARK, FrontierSettings
 from trainingkit.bench.suite.frontier.coders import SIGN, Exact, FewLevels
 from trainingkit.bench.suite.frontier.forms import largest
-from trainingkit.bench.suite.frontier.run import run
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, scheme_of
 from trainingkit.bench.suite.frontier.sweep import (
     NOT_SETTINGS,
@@ -30,10 +32,8 @@ from trainingkit.bench.suite.frontier.sweep import (
     frontier,
     gap,
     near,
-    read_run,
     settings_to_json,
     sweep,
-    write_run,
 )
 from trainingkit.bench.suite.frontier.tasks import task_of
 from trainingkit.core.errors import ConfigError
@@ -69,7 +69,7 @@ def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) ->
 
 
 def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
-    write_run(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
+    write_cached(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
 
 
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
@@ -123,18 +123,18 @@ def test_a_scheme_without_a_revision_keeps_its_key_and_functions_are_told_by_nam
 
 def test_a_kept_run_is_read_back_and_a_damaged_one_counts_as_none(tmp_path):
     path = tmp_path / "runs" / "a.json"
-    assert read_run(path) is None
-    write_run(path, kept("decoder", "dense", 0, None, 32.0))
-    assert read_run(path) == kept("decoder", "dense", 0, None, 32.0)
+    assert read_cached(path, CachedRun) is None
+    write_cached(path, kept("decoder", "dense", 0, None, 32.0))
+    assert read_cached(path, CachedRun) == kept("decoder", "dense", 0, None, 32.0)
     old = json.loads(path.read_text())
     del old["torch"]
     path.write_text(json.dumps(old))
-    assert read_run(path) == kept("decoder", "dense", 0, None, 32.0)
+    assert read_cached(path, CachedRun) == kept("decoder", "dense", 0, None, 32.0)
     path.write_text(path.read_text()[:-20])
-    assert read_run(path) is None
+    assert read_cached(path, CachedRun) is None
     for other in ({"task": "decoder"}, None, 5, [1]):
         path.write_text(json.dumps(other))
-        assert read_run(path) is None
+        assert read_cached(path, CachedRun) is None
 
 
 def test_a_cache_that_cannot_be_written_is_refused(tmp_path):
@@ -199,8 +199,8 @@ def test_a_name_that_is_not_there_is_told(tasks, schemes, text):
 @pytest.mark.parametrize("field", ["seeds", "jobs", "steps"])
 def test_no_runs_are_refused(field, tmp_path):
     numbers = {"seeds": 1, "jobs": 1, "steps": 1, field: 0}
-    with pytest.raises(ConfigError, match="no runs") as raised:
-        run(tasks=["decoder"], schemes=None, cache=tmp_path, only_near=False, command="c", **numbers)
+    with pytest.raises(ConfigError, match="invalid value") as raised:
+        FrontierSettings.from_options({"tasks": "decoder", "cache": tmp_path, **numbers})
     assert raised.value.field == f"--{field}"
 
 
@@ -235,8 +235,8 @@ def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
 @pytest.mark.long
 def test_real_runs_in_processes_are_kept_and_make_a_result(tmp_path):
     told = []
-    more = {"seeds": 1, "steps": 2, "cache": tmp_path, "only_near": False, "command": "trainingkit bench frontier"}
-    found = run(tasks=["decoder"], schemes=["int4"], jobs=1, show=told.append, **more)
+    settings = FrontierSettings(tasks=("decoder",), schemes=("int4",), seeds=1, steps=2, jobs=1, cache=tmp_path)
+    found = BENCHMARK.run(settings, Context(told.append))
     assert [row["scheme"] for row in found.rows] == ["dense", "int4"]
     assert [row["values"][0] > 4 for row in found.rows] == [True, True]
     assert found.facts["decoder"]["steps"] == 2
@@ -244,9 +244,9 @@ def test_real_runs_in_processes_are_kept_and_make_a_result(tmp_path):
     assert "decoder" in told[-1].text
     files = list((tmp_path / "runs").iterdir())
     assert len(files) == 2
-    assert {read_run(path).torch for path in files} == {torch.__version__}
-    assert all(len(read_run(path).facts["sha256"]) == 64 for path in files)
-    again = run(tasks=["decoder"], schemes=["int4"], jobs=1, show=told.append, **more)
+    assert {read_cached(path, CachedRun).torch for path in files} == {torch.__version__}
+    assert all(len(read_cached(path, CachedRun).facts["sha256"]) == 64 for path in files)
+    again = BENCHMARK.run(settings, Context(told.append))
     assert again.rows == found.rows
     assert len(told) == 3
 

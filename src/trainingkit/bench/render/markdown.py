@@ -6,15 +6,11 @@ from collections.abc import Sequence
 
 from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.render.page import title_of
-from trainingkit.bench.render.pictures import picture_name
-from trainingkit.bench.render.rows import has_frontier, row_tables
+from trainingkit.bench.render.rows import row_tables
 from trainingkit.bench.render.tables import aa_sentence, checks_table
 from trainingkit.bench.result import TOO_NOISY, Result
-from trainingkit.bench.suite.frontier.render import rows_by_task
 from trainingkit.core.units import format_bytes
 from trainingkit.report.tables import Table
-
-_APART = ("title", "data")
 
 
 def render_markdown(title: str, results: Sequence[Result]) -> str:
@@ -38,7 +34,7 @@ def _section(result: Result, number: int) -> str:
     if (sections := find_renderer(result, "markdown")) is not None:
         parts += sections(result, number)
     else:
-        parts += _tasks(result, number) if has_frontier(result) else _tables(row_tables(result))
+        parts += _tables(row_tables(result))
     notes = "\n".join(f"- {_cell(note)}" for note in result.notes)
     return "\n\n".join([*parts, notes] if notes else parts)
 
@@ -48,18 +44,6 @@ def _tables(tables: Sequence[Table]) -> list[str]:
     titles = [f"### {table.title}" for table in tables] if len(tables) > 1 else []
     shown = [markdown_table(table) for table in tables]
     return [part for pair in zip(titles, shown, strict=True) for part in pair] if titles else shown
-
-
-def _tasks(result: Result, number: int) -> list[str]:
-    """Render the settings, plot and table of each frontier task."""
-    parts = []
-    for task, table in zip(rows_by_task(result), row_tables(result), strict=True):
-        facts = result.facts.get(task, {})
-        about = "; ".join(f"{name.replace('_', ' ')} {value}" for name, value in facts.items() if name not in _APART)
-        data = "; ".join(f"{name.replace('_', ' ')}: {value}" for name, value in facts.get("data", {}).items())
-        picture = f"![Gap against bits, {table.title}]({picture_name(task, number)})"
-        parts += [f"### {table.title}", f"- Settings: {about}\n- Data: {data}", picture, markdown_table(table)]
-    return parts
 
 
 def _about(result: Result) -> str:

@@ -11,7 +11,7 @@ from trainingkit.bench.network.spec import JUDGED, REFERENCE
 from trainingkit.bench.render import contender_figures
 from trainingkit.bench.render.minutes_figure import loss_against_minutes
 from trainingkit.bench.render.minutes_tables import rows_by_link
-from trainingkit.bench.render.rows import has_frontier, has_minutes, row_tables
+from trainingkit.bench.render.rows import has_minutes, row_tables
 from trainingkit.bench.render.tables import (
     aa_sentence,
     bounds_text,
@@ -21,7 +21,6 @@ from trainingkit.bench.render.tables import (
     machine_table,
 )
 from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
-from trainingkit.bench.suite.frontier.render import gap_against_bits, rows_by_task, task_title
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_bytes, format_seconds
@@ -115,8 +114,6 @@ def plots_of(result: Result) -> list[Figure]:
     """Build the plots for this kind of result. Some benchmarks have none."""
     if (plots := find_renderer(result, "plots")) is not None:
         return plots(result)
-    if has_frontier(result):
-        return [gap_against_bits(task, task_title(result, task), rows) for task, rows in rows_by_task(result).items()]
     if has_minutes(result):
         target = result.facts.get("target")
         return [loss_against_minutes(link, rows, target) for link, rows in rows_by_link(result).items()]

@@ -7,13 +7,7 @@ from trainingkit.bench.render.headline_tables import headline_tables
 from trainingkit.bench.render.minutes_tables import minutes_tables
 from trainingkit.bench.render.tables import rows_table
 from trainingkit.bench.result import Result
-from trainingkit.bench.suite.frontier.render import frontier_tables
 from trainingkit.report.tables import Table
-
-
-def has_frontier(result: Result) -> bool:
-    """Return whether the result comes from the frontier benchmark."""
-    return any("on_frontier" in row for row in result.rows)
 
 
 def has_minutes(result: Result) -> bool:
@@ -29,4 +23,4 @@ def row_tables(result: Result) -> list[Table]:
         return headline_tables(result)
     if has_minutes(result):
         return minutes_tables(result)
-    return frontier_tables(result) if has_frontier(result) else [rows_table(result)]
+    return [rows_table(result)]

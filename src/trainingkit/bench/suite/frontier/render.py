@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from trainingkit.bench.render.markdown import markdown_table
 from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
@@ -44,7 +45,42 @@ LABEL_FLIP = 0.8
 """Fraction of the plot width beyond which labels go to the left of their dots."""
 
 
-def rows_by_task(result: Result) -> dict[str, list[Row]]:
+def tables(result: Result) -> list[Table]:
+    """Build one table per task."""
+    return [_table(_task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
+
+
+def plots(result: Result) -> list[Figure]:
+    """Build the HTML report's plot of each task."""
+    return [_gap_against_bits(task, _task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
+
+
+def markdown(result: Result, number: int) -> list[str]:
+    """Render the settings, plot and table of each task."""
+    parts = []
+    for task, table in zip(_rows_by_task(result), tables(result), strict=True):
+        facts = result.facts.get(task, {})
+        about = "; ".join(
+            f"{name.replace('_', ' ')} {value}" for name, value in facts.items() if name not in ("title", "data")
+        )
+        data = "; ".join(f"{name.replace('_', ' ')}: {value}" for name, value in facts.get("data", {}).items())
+        picture = f"![Gap against bits, {table.title}]({_picture_name(task, number)})"
+        parts += [f"### {table.title}", f"- Settings: {about}\n- Data: {data}", picture, markdown_table(table)]
+    return parts
+
+
+def pictures(result: Result, number: int) -> dict[str, str]:
+    """Return the SVG plot of each task by file name."""
+    by_task = _rows_by_task(result).items()
+    return {_picture_name(task, number): frontier_svg(_task_title(result, task), rows) for task, rows in by_task}
+
+
+def _picture_name(task: str, number: int) -> str:
+    """Return the file name of a task's plot, given the result's zero-based position on the page."""
+    return f"frontier-{task}.svg" if number == 0 else f"frontier-{task}-{number + 1}.svg"
+
+
+def _rows_by_task(result: Result) -> dict[str, list[Row]]:
     """Group the rows by task, keeping their order."""
     groups: dict[str, list[Row]] = {}
     for row in result.rows:
@@ -52,15 +88,10 @@ def rows_by_task(result: Result) -> dict[str, list[Row]]:
     return groups
 
 
-def task_title(result: Result, task: str) -> str:
+def _task_title(result: Result, task: str) -> str:
     """Return a title such as 'decoder: byte decoder on text'."""
     title = result.facts.get(task, {}).get("title")
     return f"{task}: {title}" if title else task
-
-
-def frontier_tables(result: Result) -> list[Table]:
-    """Build one table per task."""
-    return [_table(task_title(result, task), rows) for task, rows in rows_by_task(result).items()]
 
 
 def _table(title: str, rows: Sequence[Row]) -> Table:
@@ -91,7 +122,7 @@ def _value(metric: str, value: float | None) -> str:
     return f"{value:.4f}" if metric == "loss" else f"{value:.2f}"
 
 
-def gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
+def _gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
     """Plot the gap to dense training against bits per parameter and step, on a logarithmic axis."""
     shown = [row for row in rows if row["gap"] is not None]
     data = [_marker_trace(side, [row for row in shown if row["side"] == side]) for side in SIDES]

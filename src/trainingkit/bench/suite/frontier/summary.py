@@ -36,14 +36,14 @@ NOTES = [
 
 @dataclass(frozen=True)
 class Claim:
-    """A quality goal for the best scheme of a task that sends at most `most_bits`."""
+    """A quality goal for the best scheme of a task that sends at most `max_bits`."""
 
     name: str
     task: str
-    most_bits: float
+    max_bits: float
     goal: str
     unit: str
-    kept: bool = False
+    is_share: bool = False
     """Whether the goal is a percentage of the baseline's metric rather than a gap."""
 
 
@@ -51,20 +51,13 @@ CLAIMS = (
     Claim("decoder_gap", "decoder", FP32_BITS / 20, "<= 0.5", "%"),
     Claim("resnet_gap", "resnet", FP32_BITS / 20, "<= 0.3", "points"),
     Claim("bert_gap", "bert", FP32_BITS / 20, "<= 0.3", "points"),
-    Claim("resnet_kept_at_87", "resnet", 0.13 * FP32_BITS, ">= 99.2", "% of dense", kept=True),
+    Claim("resnet_kept_at_87", "resnet", 0.13 * FP32_BITS, ">= 99.2", "% of dense", is_share=True),
     Claim("bert_loss_at_92", "bert", 0.08 * FP32_BITS, "<= 0.3", "points"),
 )
 
 
-def summarise(
-    runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], *, workers: int, command: str, settings: Mapping[str, Any]
-) -> Result:
-    """Build the result of a sweep.
-
-    Args:
-        runs: All runs, including their baselines.
-        schemes: The runs' schemes by name.
-        settings: Additional facts to record, such as the number of seeds.
+def summarize_runs(runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], facts: Mapping[str, Any]) -> Result:
+    """Build the result from all runs, including their baselines. `facts` describes the sweep.
 
     Raises:
         ConfigError: If a value is invalid, or runs of one task used different data.
@@ -78,9 +71,9 @@ def summarise(
             notes.append(f"{claim.name} is not judged: no scheme in the sweep meets the bit budget on {claim.task}.")
         else:
             checks.append(check)
-            chosen[claim.name] = f"{scheme}, at most {claim.most_bits:.3g} bits"
-    facts = {**settings, "workers": workers, "best": chosen, **_facts(runs)}
-    return make_result("frontier", command=command, checks=checks, rows=rows, facts=facts, notes=notes)
+            chosen[claim.name] = f"{scheme}, at most {claim.max_bits:.3g} bits"
+    facts = {**facts, "best": chosen, **_facts(runs)}
+    return make_result("frontier", checks=checks, rows=rows, facts=facts, notes=notes)
 
 
 def _check_data(runs: Sequence[CachedRun]) -> None:
@@ -88,11 +81,11 @@ def _check_data(runs: Sequence[CachedRun]) -> None:
     for task in dict.fromkeys(run.task for run in runs):
         digests = {str(run.facts.get("sha256", "none")): run for run in runs if run.task == task}
         if len(digests) > 1:
-            found = ", ".join(f"{digest[:12]} ({run.scheme}, seed {run.seed})" for digest, run in digests.items())
+            listed = ", ".join(f"{digest[:12]} ({run.scheme}, seed {run.seed})" for digest, run in digests.items())
             raise ConfigError(
                 f"The cached runs of {task} did not see the same data.",
                 field="--cache",
-                found=f"sha256 {found}",
+                found=f"sha256 {listed}",
                 expected="one digest for all runs of a task",
                 next_step="Pass another folder to --cache to repeat all runs on the current data.",
             )
@@ -147,12 +140,12 @@ def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None
 
 def _check_claim(claim: Claim, rows: Sequence[Mapping[str, Any]]) -> tuple[Check | None, str]:
     """Return the check and label of the best scheme within the budget, among those with the most seeds."""
-    eligible = [row for row in rows if row["bits"] <= claim.most_bits and row["gap"] is not None]
+    eligible = [row for row in rows if row["bits"] <= claim.max_bits and row["gap"] is not None]
     if not eligible:
         return None, ""
     seeds = max(len(row["gaps"]) for row in eligible)
     best = min((row for row in eligible if len(row["gaps"]) == seeds), key=lambda row: row["gap"])
-    interval = mean_interval(_shares(best) if claim.kept else best["gaps"])
+    interval = mean_interval(_shares(best) if claim.is_share else best["gaps"])
     return make_check(claim.name, interval, claim.goal, unit=claim.unit), best["label"]
 
 

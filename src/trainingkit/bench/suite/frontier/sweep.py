@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.cache import keep, read_kept, require_writable
+from trainingkit.bench.cache import read_cached, require_writable, write_cached
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
 from trainingkit.bench.suite.frontier.simulate import simulate
 from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
@@ -85,16 +85,6 @@ def cache_path(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: in
     }
     digest = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
     return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{digest[:16]}.json"
-
-
-def read_run(path: Path) -> CachedRun | None:
-    """Return the cached run, or None if the file is missing or corrupt."""
-    return read_kept(path, CachedRun)
-
-
-def write_run(path: Path, run: CachedRun) -> None:
-    """Write a run to the cache atomically. Raise ConfigError if that fails."""
-    keep(path, json.dumps(run.model_dump(), allow_nan=False) + "\n")
 
 
 def settings_to_json(setting: Any) -> Any:
@@ -243,13 +233,13 @@ def run_one(spec: RunSpec) -> CachedRun:
     about = {"task": spec.task, "scheme": spec.scheme, "seed": spec.seed}
     data = {"settings": task.model_dump(), "facts": job.facts, "torch": version("torch")}
     result = CachedRun(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
-    write_run(spec.path, result)
+    write_cached(spec.path, result)
     return result
 
 
 def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: Show) -> list[CachedRun]:
     """Return the results in order, computing uncached ones. Data is downloaded before the workers start."""
-    results = {run: cached for run in runs if (cached := read_run(run.path)) is not None}
+    results = {run: cached for run in runs if (cached := read_cached(run.path, CachedRun)) is not None}
     remaining = [run for run in runs if run not in results]
     for task in dict.fromkeys(run.task for run in remaining):
         task_of(task).open(runs[0].cache)
