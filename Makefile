@@ -28,10 +28,16 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: bench-auto bench-balance bench-precision bench-changes help venv dev train finetune test check lint style format test-long test-cover test-gpu test-slow test-pretrained acceptance bench-network bench-codec bench-quality bench-rivals bench-frontier bench-planner bench-advise bench-exchange bench-recovery bench-parallel bench-headline bench-time-to-loss bench-update bench-memory clean
+EVERYDAY := train finetune check test format docs gpu
+.PHONY: $(EVERYDAY) help venv dev lint style clean acceptance
+.PHONY: test-long test-cover test-gpu test-slow test-pretrained test-large test-versions
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help:
+	@awk -F ':.*## ' -v everyday="$(EVERYDAY)" ' \
+	  function show(name) { printf "  make %-16s %s\n", name == "bench-%" ? "bench-NAME" : name, text[name]; shown[name] } \
+	  /^[a-z%-]+:.*## / { names[++count] = $$1; text[$$1] = $$2 } \
+	  END { print "Everyday targets:"; n = split(everyday, first, " "); for (i = 1; i <= n; i++) show(first[i]); \
+	        print "\nOther targets:"; for (i = 1; i <= count; i++) if (!(names[i] in shown)) show(names[i]) }' Makefile
 
 venv: $(VENV)/.runtime ## create .venv with the runtime dependencies
 
@@ -50,7 +56,6 @@ finetune: $(VENV)/.runtime ## fine-tune a small chat model and compare its answe
 	@echo "== answers before and after fine-tuning"
 	@$(BIN)/python examples/ask.py "Where can I find spoons?" $(MODEL) $(OUT)/model
 
-.PHONY: gpu
 gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; under ten minutes
 	@$(BIN)/python -m pip show --quiet trl 2>/dev/null || $(PIP) --quiet --editable '.[bench]' \
 	  || echo "TRL could not be installed, so the comparison with it will be skipped."
@@ -86,7 +91,6 @@ test-slow: $(VENV)/.dev ## run the slow tests
 test-pretrained: $(VENV)/.dev ## compare each task with transformers on real pretrained models; needs the Hub
 	@$(PYTEST) --dist load -m hub tests/pretrained $(ARGS)
 
-.PHONY: test-large
 test-large: $(VENV)/.runtime ## train, resume and export a 1.1B model under memory limits; needs 12 GB of RAM and 20 GB of disk
 	@$(BIN)/python tests/large_model.py $(ARGS)
 
@@ -94,7 +98,6 @@ test-large: $(VENV)/.runtime ## train, resume and export a 1.1B model under memo
 # Deprecations are listed but do not fail the target, because mixed releases of the libraries trigger them in each other.
 VERSIONS ?= oldest newest
 VERSIONS_DIR ?= build/versions
-.PHONY: test-versions
 test-versions: ## run the quick life-cycle tests on the oldest and the newest dependencies; installs about 12 GB
 	@code=0; for versions in $(VERSIONS); do \
 	  folder="$(abspath $(VERSIONS_DIR))/$$versions"; echo "== installing the $$versions versions in $$folder"; \
@@ -107,7 +110,6 @@ test-versions: ## run the quick life-cycle tests on the oldest and the newest de
 acceptance: $(VENV)/.dev ## install the wheel and fine-tune on two hosts at 10 Mbit/s; needs the Hub and root
 	@$(BIN)/python -m pytest -m hub -s tests/acceptance $(ARGS)
 
-.PHONY: docs
 docs: $(VENV)/.dev ## build the manual in site/; a broken link is an error
 	@$(BIN)/mkdocs build --strict
 
@@ -121,93 +123,41 @@ style: $(VENV)/.dev
 	@echo "== lint-imports"; $(BIN)/lint-imports
 
 format: $(VENV)/.dev ## format the code and apply ruff's fixes
-	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format .
+	@$(BIN)/ruff check --fix --quiet .; code=$$?; $(BIN)/ruff format . && exit $$code
 
-bench-network: $(VENV)/.runtime ## compare compression with its baselines on a slow link: make bench-network ARGS="--link 25mbit --minutes 8"
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench network --json benchmarks/results/network.json --page benchmarks/results/network.html $(ARGS)
-
-.PHONY: bench-finetune
-bench-finetune: $(VENV)/.dev ## compare fine-tuning speed, start-up and memory with TRL on one machine
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench finetune --json benchmarks/results/finetune.json $(ARGS)
-
-bench-codec: $(VENV)/.runtime ## compare codec throughput with a memory copy, on one thread
-	@$(BIN)/trainingkit bench codec --json benchmarks/results/codec.json $(ARGS)
-
-bench-quality: $(VENV)/.runtime ## compare the loss with a codec and with plain DDP, on three seeds; 15 minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench quality --json benchmarks/results/quality.json $(ARGS)
-
-bench-rivals: $(VENV)/.runtime ## compare bytes and loss on distilgpt2 with DDP and PowerSGD; 40 minutes, but it can be interrupted
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench quality --task full --json benchmarks/results/quality-full.json $(ARGS)
-
-bench-frontier: $(VENV)/.runtime ## measure quality versus bits per value on three tasks; hours, but it can be interrupted
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench frontier --only near-frontier --json benchmarks/results/frontier.json --page benchmarks/results/frontier.html $(ARGS)
-
-bench-advise: $(VENV)/.runtime ## compare the predictions of advise with netlab measurements; ten minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench advise --json benchmarks/results/advise.json $(ARGS)
-
-bench-exchange: $(VENV)/.runtime ## measure traffic and RAM on 2 to 64 ranks, and with islands behind a slow link; five minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench exchange --json benchmarks/results/exchange.json --page benchmarks/results/exchange.html $(ARGS)
-
-bench-recovery: $(VENV)/.runtime ## measure journal and snapshot overhead and replay speed; twenty minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench recovery --json benchmarks/results/recovery.json $(ARGS)
-
-bench-parallel: $(VENV)/.runtime ## measure model parallelism: parity, memory, pipeline bubble and planner error; twelve minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench parallel --json benchmarks/results/parallel.json $(ARGS); code=$$?; [ $$code -le 1 ] && \
-		$(BIN)/trainingkit bench parallel --links --json benchmarks/results/parallel-links.json $(ARGS) && exit $$code
-
-bench-balance: $(VENV)/.runtime ## compare equal and speed-balanced batch splits on unequal machines; 17 minutes, needs root
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench balance --minutes 17 --json benchmarks/results/balance.json $(ARGS)
-
-.PHONY: bench-chaos
-bench-chaos: $(VENV)/.runtime ## hosts that are killed, freeze, lose their link or join; 15 minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench chaos --parts kills,local-kills,torchrun --json benchmarks/results/chaos.json $(ARGS); kills=$$?; \
-		$(BIN)/trainingkit bench chaos --parts goodput,loss,faults,torchft --json benchmarks/results/chaos-joins.json $(ARGS) && exit $$kills
-
-bench-update: $(VENV)/.runtime ## measure large optimizer updates, kit.step overhead and 8-bit states; five minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench update --json benchmarks/results/update.json $(ARGS)
+# `make bench-NAME` runs `trainingkit bench NAME` and stores the result that the manual shows. The variables below adjust
+# single benchmarks. These targets must not be .PHONY, because make skips pattern rules for those.
+RESULTS := benchmarks/results
+BENCH = $*
+JSON = --json $(RESULTS)/$*.json
+bench-%: $(VENV)/.runtime ## run a benchmark and store its result; `.venv/bin/trainingkit bench --help` lists them
+	@mkdir -p $(RESULTS)
+	@$(BIN)/trainingkit bench $(BENCH) $(JSON) $(ARGS)
 
 MEMORY_CASES ?= --pretrained --minutes 30
-bench-memory: $(VENV)/.runtime ## check memory predictions and budgets on six small recipes and SmolLM2; 20 minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench memory $(MEMORY_CASES) --json benchmarks/results/memory.json $(ARGS)
+bench-finetune: $(VENV)/.dev
+bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
+bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
+bench-balance: BENCH = balance --minutes 17
+bench-memory: BENCH = memory $(MEMORY_CASES)
+bench-time-to-loss: JSON =
+bench-rivals: BENCH = quality --task full
+bench-rivals: JSON = --json $(RESULTS)/quality-full.json
+bench-parallel-layouts: BENCH = parallel
+bench-parallel-layouts: JSON = --json $(RESULTS)/parallel.json
+bench-parallel-links: BENCH = parallel --links
+bench-chaos-kills: BENCH = chaos --parts kills,local-kills,torchrun
+bench-chaos-kills: JSON = --json $(RESULTS)/chaos.json
+bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
+bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 
-bench-precision: $(VENV)/.runtime ## compare automatic precision with fp32 in quality, memory and overhead; eight minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench precision --json benchmarks/results/precision.json $(ARGS)
-
-bench-headline: $(VENV)/.runtime ## time to a target loss against stock PyTorch on slow links; in parts: ARGS="--cases lora"
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench headline --json benchmarks/results/headline.json $(ARGS)
-
-bench-time-to-loss: $(VENV)/.runtime ## measure the time to reach plain DDP's loss on slow links; hours, or in parts: ARGS="--part curves --budget 60"
-	@$(BIN)/trainingkit bench time-to-loss $(ARGS)
-
-bench-planner: $(VENV)/.runtime ## compare the planner with published runs; seconds: make bench-planner ARGS="--file RUNS.csv"
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench planner --json benchmarks/results/planner.json $(ARGS)
-
-bench-auto: $(VENV)/.runtime ## benchmark the "auto" codec at 10, 25, 100, 1000 Mbit/s and unshaped; half an hour
-	@mkdir -p benchmarks/results
-	@for link in 100mbit 25mbit 10mbit 1gbit unshaped; do \
-		$(BIN)/trainingkit bench network --codec auto --link $$link --contenders plain --rounds 8 --minutes 3 --loss-steps 0 \
-			--json benchmarks/results/network-auto-$$link.json $(ARGS) || true; \
-	done
-
-bench-changes: $(VENV)/.runtime ## check that the "auto" codec adapts when the link rate changes; ten minutes
-	@mkdir -p benchmarks/results
-	@$(BIN)/trainingkit bench changes --json benchmarks/results/changes.json $(ARGS)
+# A benchmark in parts runs all of them, one at a time, and fails if any part does.
+.PHONY: bench-parallel bench-chaos bench-auto
+bench-parallel: PARTS = parallel-layouts parallel-links
+bench-chaos: PARTS = chaos-kills chaos-joins
+bench-auto: PARTS = $(addprefix network-auto-,100mbit 25mbit 10mbit 1gbit unshaped)
+bench-parallel bench-chaos bench-auto:
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(addprefix bench-,$(PARTS))
 
 clean: ## remove .venv, build output and caches, but not your runs
 	rm -rf $(VENV) dist build site .pytest_cache .ruff_cache .hypothesis .import_linter_cache

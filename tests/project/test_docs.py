@@ -6,6 +6,7 @@ import doctest
 import importlib
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,10 +90,11 @@ def test_commands_and_options_on_pages_exist(tmp_path: Path) -> None:
 
 
 def test_make_targets_on_pages_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
     used = {words[0] for _, words in _after("make") if words}
     assert used
-    assert used <= targets
+    command = ["make", "--dry-run", *sorted(used)]
+    planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert planned.returncode == 0, planned.stderr
 
 
 def test_examples_in_docstrings() -> None:

@@ -1,4 +1,4 @@
-"""No module imports itself through others, not even inside a function."""
+"""No module imports itself through others, not even inside a function or for type checking only."""
 
 import graphlib
 
@@ -7,9 +7,9 @@ import pytest
 
 
 def test_modules_have_no_import_cycles() -> None:
-    graph = grimp.build_graph("trainingkit", exclude_type_checking_imports=True, cache_dir=None)
+    graph = grimp.build_graph("trainingkit", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) - {module} for module in graph.modules}
-    assert imports["trainingkit.api"]
+    assert imports["trainingkit.cli"]
     try:
         graphlib.TopologicalSorter(imports).prepare()
     except graphlib.CycleError as error:

@@ -1,0 +1,60 @@
+"""The Makefile lists the everyday targets first, and its benchmark targets hide no failure."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from ranks.cli import run_cli
+
+ROOT = Path(__file__).parents[2]
+RELEASED = (
+    "advise auto balance changes chaos codec exchange finetune frontier headline memory network parallel planner "
+    "precision quality recovery rivals time-to-loss update"
+)
+FAKE_COMMAND = """#!/bin/sh
+echo "$@" >> calls.txt
+[ "$(wc -l < calls.txt)" != "$FAILING_CALL" ]
+"""
+
+
+@pytest.fixture
+def make(tmp_path):
+    """Run the Makefile in an empty folder, with a `trainingkit` that only records its arguments."""
+    (tmp_path / "Makefile").symlink_to(ROOT / "Makefile")
+    (tmp_path / ".venv" / "bin").mkdir(parents=True)
+    for name in ("pyproject.toml", "constraints.txt", ".venv/bin/python", ".venv/.runtime", ".venv/.dev", "calls.txt"):
+        (tmp_path / name).touch()
+    (tmp_path / ".venv/bin/trainingkit").write_text(FAKE_COMMAND)
+    (tmp_path / ".venv/bin/trainingkit").chmod(0o755)
+
+    def run(*arguments):
+        command = ["env", "-u", "MAKEFLAGS", "make", *arguments]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return done, [line.split() for line in (tmp_path / "calls.txt").read_text().splitlines()]
+
+    return run
+
+
+def test_help_starts_with_the_everyday_targets(make):
+    names = re.findall(r"^  make (\S+) +\w", make()[0].stdout, re.MULTILINE)
+    assert names[:7] == ["train", "finetune", "check", "test", "format", "docs", "gpu"]
+    assert len(names) == len(set(names)) and "bench-NAME" in names
+
+
+def test_each_released_benchmark_target_calls_a_benchmark_with_the_users_arguments(make, tmp_path):
+    done, calls = make(*(f"bench-{name}" for name in RELEASED.split()), "ARGS=--extra")
+    assert done.returncode == 0, done.stderr
+    assert {(call[0], call[-1]) for call in calls} == {("bench", "--extra")}
+    listed = run_cli(["bench", "--help"], cwd=tmp_path, deadline_s=60).stdout.split()
+    assert {call[1] for call in calls} == set(RELEASED.split()) - {"auto", "rivals"} <= set(listed)
+    results = [call[call.index("--json") + 1] for call in calls if "--json" in call]
+    assert len(results) == len(set(results))
+
+
+@pytest.mark.parametrize(("target", "parts"), [("codec", 1), ("parallel", 2), ("chaos", 2), ("auto", 5)])
+def test_a_failing_part_fails_the_target_after_all_parts_have_run(make, target, parts):
+    done, calls = make(f"bench-{target}", "FAILING_CALL=1")
+    assert done.returncode != 0
+    assert len(calls) == parts
