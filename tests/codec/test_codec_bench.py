@@ -31,7 +31,7 @@ def test_bench_gives_checks_rows_machine_and_versions(tmp_path):
     assert read(tmp_path / "codec.json") == result
 
 
-def test_every_quantiser_and_packing_is_measured():
+def test_every_quantizer_and_packing_is_measured():
     text = " ".join(SPECS)
     for name in QUANTIZERS.names():
         assert f"all|{name}" in text

@@ -1,4 +1,4 @@
-"""What every codec promises, for every registered selection and quantiser, on every kernel that runs here."""
+"""What every codec promises, for every registered selection and quantizer, on every kernel that runs here."""
 
 import pytest
 import torch
@@ -16,7 +16,7 @@ COMPILED += [f"topk(0.07)|fp32|{p}" for p in PACKINGS.names()] + [f"all|int2(blo
 COMPILED += ["all|int4(block=8)", "all|int8(block=200)", "all|int3(block=24)", "all|fp8(block=8, format=e5m2)"]
 COMPILED += ["topk(0.3, chunk=50)|int4(block=8)|elias_fano", "topk(0.01, chunk=65536)|int4"]
 COMPILED += ["topk(1.0, chunk=1)|fp32|bits", "topk(1.0, chunk=128)|fp32", "topk(0.015625)|int2"]
-"""Every selection, quantiser and packing. Numba takes up to ten seconds for each combination."""
+"""Every selection, quantizer and packing. Numba takes up to ten seconds for each combination."""
 PAIRS = [f"{s}|{q}" for s in SELECTIONS.names() if s != "lowrank" for q in QUANTIZERS.names()]
 REST = [spec for spec in PAIRS if spec not in COMPILED] + [f"topk(0.07)|int4|{p}" for p in PACKINGS.names()]
 REST += ["topk(0.3, chunk=50)|int4(block=8)", "topk(1.0, chunk=1)|bf16", "topk(0.01, chunk=65536)|int8"]

@@ -1,4 +1,4 @@
-"""What the narrow quantisers lose: against the best scale there is, and against each other."""
+"""What the narrow quantizers lose: against the best scale there is, and against each other."""
 
 import pytest
 import torch

@@ -17,11 +17,11 @@ from trainingkit.core.errors import ConfigError
     density=st.floats(1e-6, 1.0),
     chunk=st.integers(1, 65536),
     block=st.integers(1, 512).map(lambda k: 8 * k),
-    quantiser=st.sampled_from(["int2", "int3", "int4", "int8", "fp8"]),
+    quantizer=st.sampled_from(["int2", "int3", "int4", "int8", "fp8"]),
     packing=st.sampled_from(["", "|bits", "|bitmap", "|elias_fano"]),
 )
-def test_a_spec_prints_and_reads_back(density, chunk, block, quantiser, packing):
-    spec = parse(f"topk(density={density}, chunk={chunk})|{quantiser}(block={block}){packing}")
+def test_a_spec_prints_and_reads_back(density, chunk, block, quantizer, packing):
+    spec = parse(f"topk(density={density}, chunk={chunk})|{quantizer}(block={block}){packing}")
     assert parse(str(spec)) == spec
     assert hash(parse(str(spec))) == hash(spec)
     assert parse(spec) is spec
@@ -39,7 +39,7 @@ def test_short_forms_mean_the_same():
     ("text", "words"),
     [
         ("al|int4", ["no selection called 'al'", "one of all, lowrank, topk", "Did you mean 'all'?"]),
-        ("all|int5", ["no quantiser called 'int5'", "bf16, fp32, fp8, int2, int3, int4, int8"]),
+        ("all|int5", ["no quantizer called 'int5'", "bf16, fp32, fp8, int2, int3, int4, int8"]),
         ("all|fp8(format=e4m2)", ["codec.fp8.format", "found:     'e4m2'", "'e4m3' or 'e5m2'"]),
         ("topk(0.1)|int4|bit", ["no index packing called 'bit'", "Did you mean 'bits'?"]),
         ("all|int4(blok=64)", ["codec.int4.blok", "Did you mean 'block'?"]),
@@ -48,7 +48,7 @@ def test_short_forms_mean_the_same():
         ("topk(chunk=100000)|int4", ["codec.topk.chunk", "65536"]),
         ("all|int4(block=big)", ["codec.int4.block", "found:     'big'", "integer"]),
         ("all|int4|bits", ["sends no indices", "Remove '|bits'."]),
-        ("int4", ["not a valid codec string", "selection|quantiser"]),
+        ("int4", ["not a valid codec string", "selection|quantizer"]),
         ("all|int4(64", ["cannot be read", "'int4(64'", "name(key=value)"]),
         ("all|int3(64), normalised", ["separate setting", "expected:  'int3(64)'", "set normalise to true"]),
         ("all|int3+normalised", ["separate setting", "expected:  'int3'"]),

@@ -8,8 +8,8 @@ import struct
 
 def decode(codec: str, message: bytes, n: int) -> list[float]:
     """The values that a message of `n` values says, as Python floats (each an exact fp32 number)."""
-    selection, quantiser, *packing = codec.split("|")
-    name, settings = _part(quantiser)
+    selection, quantizer, *packing = codec.split("|")
+    name, settings = _part(quantizer)
     if not selection.startswith("topk"):
         values, used = _values(name, settings, message, n)
         assert used == len(message)

@@ -37,7 +37,7 @@ def test_codes_of_every_width_are_packed_as_the_reference_packs_them(bits):
 
 
 WIDTHS = [pytest.param(bits, marks=[] if bits in (3, 4, 8) else [pytest.mark.slow]) for bits in range(2, 9)]
-"""No quantiser has the others yet, and each takes ten seconds to compile."""
+"""No quantizer has the others yet, and each takes ten seconds to compile."""
 
 
 @pytest.mark.parametrize("bits", WIDTHS)

@@ -6,9 +6,9 @@ import torch
 from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
 from trainingkit.kernels import codec_kernels
-from trainingkit.kernels.adamw import Coefficients, TorchAdamW
+from trainingkit.kernels.adamw import Coefficients, TorchAdamW, probe_adamw
+from trainingkit.kernels.choice import probe_codec
 from trainingkit.kernels.reference import adamw
-from trainingkit.kernels.reference.probes import probe_adamw, probe_codec
 
 
 @pytest.mark.parametrize("spec", ["all|int3", "all|bf16", "all|int4(block=512)", "topk(0.1, chunk=150)|int4"])

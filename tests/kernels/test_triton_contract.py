@@ -30,7 +30,7 @@ PAIRS = [(s, q) for s in SELECTIONS.names() if s != "lowrank" for q in QUANTIZER
 SPECS = [f"{SMALL[s]}|{q}" for s, q in PAIRS if s == "all" or q == "int4"] + EXTRA
 REST = [f"{SMALL[s]}|{q}" for s, q in PAIRS if s != "all" and q != "int4"]
 every_spec = pytest.mark.parametrize("spec", [*SPECS, *(pytest.param(spec, marks=pytest.mark.slow) for spec in REST)])
-"""Each selection, quantiser and packing; the other pairs among the slow tests."""
+"""Each selection, quantizer and packing; the other pairs among the slow tests."""
 SIZES = [1, 2, 7, 63, 64, 65, 200, 513, 1500]
 KINDS = ["normal", "denormal", "tiny", "huge", "zeros", "ties", "heavy", "sparse"]
 PAGE = Path(__file__).parents[2] / "docs" / "wire-format.md"

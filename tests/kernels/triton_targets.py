@@ -20,10 +20,9 @@ from triton.backends.compiler import GPUTarget
 from trainingkit.codec.size import runs
 from trainingkit.codec.spec import parse
 from trainingkit.kernels import new_flag
-from trainingkit.kernels.adamw import Coefficients, TritonAdamW
+from trainingkit.kernels.adamw import Coefficients, TritonAdamW, probe_adamw
 from trainingkit.kernels.codec_kernels import TritonKernel
-from trainingkit.kernels.moments import TritonMoments
-from trainingkit.kernels.reference.probes import probe_adamw, probe_moments
+from trainingkit.kernels.moments import TritonMoments, probe_moments
 
 TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (75, 80, 90, 120)}
 TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from planner_rows import GPT, write
 
+from support.planner_rows import GPT, write
 from trainingkit.bench.planner import GOALS, run
 from trainingkit.cli.bench.planner import measured_runs
 from trainingkit.planner.score.rows import read_rows

@@ -8,8 +8,8 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
-from planner_rows import GPT, write
 
+from support.planner_rows import GPT, write
 from trainingkit.cli.bench.planner import measured_runs
 from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of

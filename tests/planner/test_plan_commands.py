@@ -10,9 +10,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from planner_rows import GPT, write
 
 from ranks.cli import run_cli
+from support.planner_rows import GPT, write
 
 
 def test_table_page_and_plan(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def test_activations_are_the_papers(recompute: Recompute, sequence: bool, tp: in
         ("selective", True): 34 * s * b * h / t,
         ("full", True): 2 * s * b * h / t,
     }
-    assert layer_bytes(JOB, layout).kept == pytest.approx(wanted[recompute, sequence], rel=1e-6)
+    assert layer_bytes(JOB, layout).saved == pytest.approx(wanted[recompute, sequence], rel=1e-6)
 
 
 def test_states_by_stage_of_sharding() -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from planner_rows import GPT, write
 
+from support.planner_rows import GPT, write
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.planner.interface import MAX_COUNT, plan
 from trainingkit.planner.models.huggingface import from_config

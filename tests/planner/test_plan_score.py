@@ -6,8 +6,8 @@ import math
 from pathlib import Path
 
 import pytest
-from planner_rows import GPT, write
 
+from support.planner_rows import GPT, write
 from trainingkit.core.errors import DataError
 from trainingkit.planner.score import score_file
 from trainingkit.planner.score.configurations import list_configurations, model_of

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from planner_rows import GPT, write
 
 from ranks.cli import run_cli
+from support.planner_rows import GPT, write
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner import Stack, plan
 from trainingkit.planner.score import score_file

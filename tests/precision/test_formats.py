@@ -1,4 +1,4 @@
-"""Fake quantisation gives the values of torch's own casts, and a layer's three products are of rounded operands."""
+"""Fake quantization gives the values of torch's own casts, and a layer's three products are of rounded operands."""
 
 from __future__ import annotations
 

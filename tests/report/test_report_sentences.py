@@ -12,8 +12,8 @@ import pytest
 import report_runs as runs
 
 from trainingkit.core.records import Record
-from trainingkit.report import cards as headline
 from trainingkit.report import read_run, sentences, steptable, summary
+from trainingkit.report.cards import headline_cards
 
 
 def said(run) -> str:
@@ -102,7 +102,7 @@ def test_what_snapshots_cost_is_said_where_they_told_it(tmp_path):
     told = [runs.event(n, "snapshot", detail={"waited_s": 0.25 * n}) for n in (1, 2)]
     rows: list[Record] = [runs.step(1), runs.step(2), *told, runs.event(2, "snapshot", "The disk is full.")]
     data = read_run(runs.make_run(tmp_path, {0: rows}))
-    cards = headline.headline_cards(data, steptable.build(data.ranks), summary.compare(data))
+    cards = headline_cards(data, steptable.build(data.ranks), summary.compare(data))
     assert cards[1].sentences[-1] == "Training waited 750 ms in total for 2 snapshots to disk."
     assert sentences.snapshots_sentence(summary.SnapshotCost(0, 0.0)) == ""
 

@@ -257,7 +257,7 @@ def refused(context: Context, what: str) -> str:
             ],
         ),
         ("twice", ["DDP rejected the communication hook", "each accepts only one hook"]),
-        ("codec", ["There is no quantiser called 'int5'", "Did you mean 'int"]),
+        ("codec", ["There is no quantizer called 'int5'", "Did you mean 'int"]),
     ],
 )
 def test_what_cannot_be_squeezed_is_refused_at_the_start(pool: Pool, what: str, texts: list[str]) -> None:
@@ -305,7 +305,7 @@ def test_ranks_that_run_out_of_data_join(pool: Pool) -> None:
 
 
 def test_a_failure_of_one_rank_names_it(pool: Pool) -> None:
-    with pytest.raises(RankFailed, match="There is no quantiser"):
+    with pytest.raises(RankFailed, match="There is no quantizer"):
         pool.run(_bad_codec, 2)
 
 

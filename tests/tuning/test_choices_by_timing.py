@@ -21,7 +21,6 @@ from trainingkit.codec import Codec
 from trainingkit.kernels import KERNELS
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
 from trainingkit.tuning import cache as choice_cache
-from trainingkit.tuning import cache as surroundings
 from trainingkit.tuning.choice import max_relative_error, select_fastest, speedup
 
 INT4 = "all|int4(block=64)"
@@ -81,7 +80,7 @@ def test_a_second_start_measures_nothing(cache: ChoiceCache) -> None:
 
 
 def new_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surroundings.platform, "release", lambda: "another")
+    monkeypatch.setattr(choice_cache.platform, "release", lambda: "another")
 
 
 def new_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +106,7 @@ def tunedthing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     (about / "METADATA").write_text("Name: tunedthing\nVersion: 1.0\n")
     (tmp_path / "modules" / "tunedthing.py").write_text("STRIDE = 1\n")
     monkeypatch.syspath_prepend(str(tmp_path / "modules"))
-    monkeypatch.setattr(surroundings, "PACKAGES", ("torch", "tunedthing"))
+    monkeypatch.setattr(choice_cache, "PACKAGES", ("torch", "tunedthing"))
     machine._version.cache_clear()
     yield
     machine._version.cache_clear()
@@ -125,10 +124,10 @@ def test_a_changed_driver_version_or_source_is_measured(
 
 
 def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surroundings, "DRIVERS", (tmp_path / "version",))
-    assert surroundings.gpu_driver_version() == "unknown"
+    monkeypatch.setattr(choice_cache, "DRIVERS", (tmp_path / "version",))
+    assert choice_cache.gpu_driver_version() == "unknown"
     (tmp_path / "version").write_text("580.65.06\n")
-    assert surroundings.gpu_driver_version() == "580.65.06"
+    assert choice_cache.gpu_driver_version() == "580.65.06"
 
 
 @simulated_cost()

@@ -1,7 +1,7 @@
 """Gradient codecs, which compress a tensor into a message whose size is known in advance.
 
 A spec such as `topk(density=0.05, chunk=4096)|int4` names which values are sent (the selection) and their number format
-(the quantiser). The encoding of their indices (the packing) is chosen automatically.
+(the quantizer). The encoding of their indices (the packing) is chosen automatically.
 
 The compression error is the residual. The caller keeps it and passes it to the next `encode` (error feedback). Specs
 and sizes can be computed without torch. The kernels are in `trainingkit.kernels`.

@@ -23,7 +23,7 @@ class Codec:
     """Encodes and decodes tensors according to one spec.
 
     For every finite y = x + residual (summed in fp32), decoded + new_residual == y holds exactly, apart from the sign
-    of zero. If the quantiser is not `exact`, new_residual is y - decoded rounded to fp32, with a relative error of at
+    of zero. If the quantizer is not `exact`, new_residual is y - decoded rounded to fp32, with a relative error of at
     most 2**-24.
 
     Args:

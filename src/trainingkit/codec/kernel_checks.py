@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 from trainingkit.codec.packings import PACKINGS
@@ -16,7 +15,7 @@ from trainingkit.kernels import KERNELS, Kernel, able
 from trainingkit.kernels.adamw import adamw_check
 from trainingkit.kernels.choice import codec_check
 from trainingkit.kernels.moments import moments_check
-from trainingkit.kernels.self_check import KernelCheck, device_name
+from trainingkit.kernels.self_check import REFERENCE, KernelCheck, device_name
 
 if TYPE_CHECKING:
     import torch
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
 
 VALUES = 1 << 16
 """Size of the timed tensor. Beyond this size, all kernels scale alike."""
-REFERENCE = "torch"
 SOURCES = ("trainingkit.kernels", "trainingkit.codec")
 
 
@@ -61,11 +59,11 @@ def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
     names = able(plan, device)
     return Choice(
         f"codec {spec}",
-        {name: partial(_round_trip, spec, KERNELS.get(name), device) for name in names},
+        {name: functools.partial(_round_trip, spec, KERNELS.get(name), device) for name in names},
         usual=next(name for name in names if KERNELS.get(name) is usual),
         device=device,
         case=f"{VALUES} float32 values",
-        reference=partial(_round_trip, spec, KERNELS.get(REFERENCE), "cpu"),
+        reference=functools.partial(_round_trip, spec, KERNELS.get(REFERENCE), "cpu"),
         sources=SOURCES,
     )
 

@@ -7,14 +7,12 @@ from abc import ABC, abstractmethod
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
 
-__all__ = ["PACKINGS", "Packing", "smallest"]
-
-
-PACKINGS: Registry[type[Packing]] = Registry("index packing", "trainingkit.codec.packings")
-
 
 class Packing(Section, ABC):
-    """Settings and size calculations of a packing. Its implementation has the same name in `trainingkit.kernels`."""
+    """Settings and size calculations of a packing. Its implementation has the same name in `trainingkit.kernels`.
+
+    A row sends `count` indices, each of which refers to one of `index_range` positions.
+    """
 
     @abstractmethod
     def index_bits(self, count: int, index_range: int) -> int:
@@ -23,6 +21,9 @@ class Packing(Section, ABC):
     @abstractmethod
     def index_bytes(self, count: int, index_range: int) -> int:
         """Return the bytes needed for the `count` indices of one row."""
+
+
+PACKINGS: Registry[type[Packing]] = Registry("index packing", "trainingkit.codec.packings")
 
 
 def smallest(count: int, index_range: int) -> str:
@@ -48,7 +49,7 @@ class Bits(Packing):
 
 @PACKINGS.register("bitmap")
 class Bitmap(Packing):
-    """Uses one bit per value, regardless of the density."""
+    """Marks the sent values with one bit per value. This is the smallest packing at densities of 25 % and above."""
 
     def index_bits(self, count: int, index_range: int) -> int:
         """Return 0, since a bitmap stores no explicit indices."""
@@ -61,7 +62,12 @@ class Bitmap(Packing):
 
 @PACKINGS.register("elias_fano")
 class EliasFano(Packing):
-    """Elias-Fano coding with the smallest number of low bits that minimizes the size."""
+    """Stores the low bits of each index in binary, and the gaps between the high bits in unary.
+
+    See Elias, "Efficient storage and retrieval by content and address of static files" (1974) and Fano (1971). It takes
+    about 2 + log2(index_range / count) bits per index, regardless of which indices are stored. The number of low bits
+    is the smallest that minimizes the size.
+    """
 
     def index_bits(self, count: int, index_range: int) -> int:
         """Return the number of low bits."""

@@ -14,14 +14,9 @@ from pydantic import Field
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
 
-__all__ = ["QUANTIZERS", "Quantizer"]
-
-
-QUANTIZERS: Registry[type[Quantizer]] = Registry("quantiser", "trainingkit.codec.quantizers")
-
 
 class Quantizer(Section, ABC):
-    """Settings and size calculations of a quantiser.
+    """Settings and size calculations of a quantizer.
 
     Attributes:
         number_format: The name of the kernels' number format, or of a family of formats from which a setting chooses.
@@ -46,15 +41,18 @@ class Quantizer(Section, ABC):
         """Return the bytes needed for `n` values of one row, including scales."""
 
 
+QUANTIZERS: Registry[type[Quantizer]] = Registry("quantizer", "trainingkit.codec.quantizers")
+
+
 @QUANTIZERS.register("fp32")
 class Fp32(Quantizer):
-    """Uses 32 bits per value and no scales."""
+    """Sends every value unchanged, in 32 bits."""
 
     number_format: ClassVar[str] = "fp32"
     bits: ClassVar[int] = 32
 
     def scale_block(self) -> int:
-        """Always 1, because there are no shared scales."""
+        """Return 1, because there are no shared scales."""
         return 1
 
     def value_bytes(self, n: int) -> int:
@@ -64,13 +62,13 @@ class Fp32(Quantizer):
 
 @QUANTIZERS.register("bf16")
 class Bf16(Quantizer):
-    """Uses 16 bits per value and no scales."""
+    """Rounds each value to bfloat16 with ties to even, saturating at the largest finite value."""
 
     number_format: ClassVar[str] = "bf16"
     bits: ClassVar[int] = 16
 
     def scale_block(self) -> int:
-        """Always 1, because there are no shared scales."""
+        """Return 1, because there are no shared scales."""
         return 1
 
     def value_bytes(self, n: int) -> int:
@@ -93,7 +91,7 @@ class Blocked(Quantizer):
     block: int = Field(default=64, ge=8, le=65536, multiple_of=8)
 
     def scale_block(self) -> int:
-        """The number of values that share a scale."""
+        """Return the number of values that share a scale."""
         return self.block
 
     def value_bytes(self, n: int) -> int:
@@ -107,7 +105,7 @@ class Blocked(Quantizer):
 
 @QUANTIZERS.register("fp8")
 class Fp8(Blocked):
-    """Uses 8 bits per value and a 16-bit scale per block.
+    """Sends eight-bit floats in one of the two OCP formats, and a 16-bit scale per block.
 
     Args:
         format: "e4m3" has 3 mantissa bits. "e5m2" has 2, and a wider range within a block.
@@ -119,40 +117,45 @@ class Fp8(Blocked):
     format: Literal["e4m3", "e5m2"] = Field(default="e4m3")
 
     def kernel_format(self) -> str:
-        """The kernels' name for the selected fp8 variant."""
+        """Return the kernels' name for the selected fp8 variant."""
         return f"{self.number_format}_{self.format}"
 
 
 class Linear(Blocked):
-    """Uses levels -L .. L with L = 2**(bits - 1) - 1. The block's largest magnitude maps to level L."""
+    """Sends levels -L .. L with L = 2**(bits - 1) - 1, and a bf16 scale per block. Subclass it to add a bit width.
+
+    The block's largest magnitude maps to level L.
+    """
 
     number_format: ClassVar[str] = "linear"
 
 
 @QUANTIZERS.register("int8")
 class Int8(Linear):
-    """Uses 8 bits per value and a 16-bit scale per block."""
+    """Sends the levels -127 .. 127 in 8 bits."""
 
     bits: ClassVar[int] = 8
 
 
 @QUANTIZERS.register("int4")
 class Int4(Linear):
-    """Uses 4 bits per value and a 16-bit scale per block."""
+    """Sends the levels -7 .. 7 in 4 bits."""
 
     bits: ClassVar[int] = 4
 
 
 @QUANTIZERS.register("int3")
 class Int3(Linear):
-    """Uses 3 bits per value and a 16-bit scale per block."""
+    """Sends the levels -3 .. 3 in 3 bits."""
 
     bits: ClassVar[int] = 3
 
 
 @QUANTIZERS.register("int2")
 class Int2(Blocked):
-    """Uses 2 bits per value and an 8-bit scale per block, with 6 exponent bits and 2 mantissa bits.
+    """Sends the levels -1, 0 and 1 in 2 bits. Values above 3/4 of the block's mean magnitude are nonzero.
+
+    The scale of a block takes 8 bits, 6 for the exponent and 2 for the mantissa.
 
     Args:
         block: The number of values that share a scale. Larger blocks send fewer bytes, and trained equally well.

@@ -14,11 +14,6 @@ from pydantic import Field
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
 
-__all__ = ["Rows", "SELECTIONS", "Selection"]
-
-
-SELECTIONS: Registry[type[Selection]] = Registry("selection", "trainingkit.codec.selections")
-
 FACTOR_QUANTIZERS = ("int4", "int3")
 """The formats in which the product of two factors is exact."""
 
@@ -57,7 +52,10 @@ class Selection(Section, ABC):
 
     @abstractmethod
     def index_range(self) -> int:
-        """The exclusive upper bound of indices, or 1 if none are sent."""
+        """Return how many positions a sent index can refer to, or 1 if no indices are sent."""
+
+
+SELECTIONS: Registry[type[Selection]] = Registry("selection", "trainingkit.codec.selections")
 
 
 @SELECTIONS.register("all")
@@ -75,13 +73,13 @@ class All(Selection):
         return block
 
     def index_range(self) -> int:
-        """Always 1, because no indices are sent."""
+        """Return 1, because no indices are sent."""
         return 1
 
 
 @SELECTIONS.register("topk")
 class TopK(Selection):
-    """Selects exactly `max(1, round(density * length))` values per chunk. Ties go to the lowest index.
+    """Selects the `max(1, round(density * length))` largest magnitudes of each chunk. Ties go to the lowest index.
 
     Args:
         density: The fraction of values to send.
@@ -108,13 +106,15 @@ class TopK(Selection):
         return self.chunk
 
     def index_range(self) -> int:
-        """The chunk size, even for a shorter last chunk."""
+        """Return the chunk size, even for a shorter last chunk."""
         return self.chunk
 
 
 @SELECTIONS.register("lowrank")
 class LowRank(All):
-    """Sends a matrix as two factors if that at least halves its bytes. Other tensors are sent like `all` sends them.
+    """Sends a matrix as two thin factors (`codec.low_rank`) if that at least halves its bytes.
+
+    Other tensors are sent whole, as by `all`.
 
     Args:
         rank: Columns of each factor.

@@ -26,31 +26,31 @@ class Run(NamedTuple):
 @functools.lru_cache(maxsize=4096)
 def runs(spec: Spec, n: int) -> tuple[Run, ...]:
     """Split a tensor of `n` values into at most two runs."""
-    found: list[Run] = []
+    row_runs: list[Run] = []
     start = first_byte = 0
     for rows in spec.selection.rows(n):
         plan = row_plan(spec, rows)
         stop = start + rows.count * rows.width
         end_byte = first_byte + rows.count * plan.row_bytes
-        found.append(Run(plan, start, stop, first_byte, end_byte))
+        row_runs.append(Run(plan, start, stop, first_byte, end_byte))
         start, first_byte = stop, end_byte
     assert start == n, "a selection must cut all values into rows"
-    return tuple(found)
+    return tuple(row_runs)
 
 
 def row_plan(spec: Spec, rows: Rows) -> RowPlan:
     """Compute the kernel parameters for rows of this shape."""
-    quantiser, packing = spec.quantiser, spec.packing
-    block, index_range = quantiser.scale_block(), spec.selection.index_range()
+    quantizer, packing = spec.quantiser, spec.packing
+    block, index_range = quantizer.scale_block(), spec.selection.index_range()
     return RowPlan(
         selection=spec.selection.kernel_name or spec.names[0],
         width=rows.width,
         keep=rows.keep,
-        format=quantiser.kernel_format(),
-        bits=quantiser.bits,
+        format=quantizer.kernel_format(),
+        bits=quantizer.bits,
         block=block,
-        block_bytes=quantiser.value_bytes(block),
-        value_bytes=quantiser.value_bytes(rows.keep),
+        block_bytes=quantizer.value_bytes(block),
+        value_bytes=quantizer.value_bytes(rows.keep),
         packing=spec.names[2] if packing else "",
         index_bits=packing.index_bits(rows.keep, index_range) if packing else 0,
         index_bytes=packing.index_bytes(rows.keep, index_range) if packing else 0,
@@ -63,8 +63,8 @@ def message_bytes(spec: str | Spec, n: int) -> int:
     Raises:
         ConfigError: If the spec is invalid.
     """
-    found = runs(parse(spec), n)
-    return found[-1].end_byte if found else 0
+    row_runs = runs(parse(spec), n)
+    return row_runs[-1].end_byte if row_runs else 0
 
 
 def granule(spec: str | Spec) -> int:

@@ -28,10 +28,114 @@ from trainingkit.core.section import check
 _NORMALIZED_SUFFIX = re.compile(r"(.*?)[\s,+]+normalised\s*")
 _PART = re.compile(r"\s*([A-Za-z][A-Za-z0-9_]*)\s*(?:\(([^()]*)\))?\s*")
 
-EXPECTED = "'selection|quantiser' or 'selection|quantiser|packing', for example 'all|int4(block=64)'"
+EXPECTED = "'selection|quantizer' or 'selection|quantizer|packing', for example 'all|int4(block=64)'"
 
 FLAGS = ("embeddings", "normalise")
 _WORD = re.compile(r"[A-Za-z_]+")
+
+
+@dataclass(frozen=True)
+class Spec:
+    """A parsed codec. Parsing its string form gives an equal spec.
+
+    Args:
+        selection, quantiser, packing: The three parts. `packing` is None if no indices are sent.
+        names: Their registered names.
+    """
+
+    selection: Selection
+    quantiser: Quantizer
+    packing: Packing | None
+    names: tuple[str, ...]
+
+    def __str__(self) -> str:
+        parts = [self.selection, self.quantiser, *([self.packing] if self.packing else [])]
+        return "|".join(format_part(name, part) for name, part in zip(self.names, parts, strict=True))
+
+
+def parse(text: str | Spec, *, field: str = "codec") -> Spec:
+    """Parse a codec string. A `Spec` is returned unchanged.
+
+    Raises:
+        ConfigError: If the text is malformed, a name is unknown, a setting is unknown, missing or out of range, or a
+            packing is given for a selection that sends no indices. For an unknown name, the error suggests the closest
+            match.
+    """
+    if isinstance(text, Spec):
+        return text
+    parts = text.split("|")
+    if len(parts) not in (2, 3):
+        raise ConfigError(
+            "This is not a valid codec string.",
+            field=field,
+            found=repr(text),
+            expected=EXPECTED,
+            next_step="Put '|' between its parts; docs/recipes.md lists them.",
+        )
+    selection_name, selection = _parse_part(SELECTIONS, parts[0], field)
+    quantizer_name, quantizer = _parse_part(QUANTIZERS, parts[1], field)
+    names = (selection_name, quantizer_name)
+    if isinstance(selection, LowRank) and quantizer_name not in FACTOR_QUANTIZERS:
+        raise ConfigError(
+            "Low-rank factors cannot be sent in this format.",
+            field=field,
+            found=repr(text),
+            expected=" or ".join(FACTOR_QUANTIZERS),
+            next_step="Use int4, and raise the rank for more accuracy.",
+        )
+    if not selection.indexed:
+        _refuse_packing(text, selection_name, parts[2:], field)
+        return Spec(selection, quantizer, None, names)
+    packing_name, packing = _parse_part(PACKINGS, parts[2] if parts[2:] else _default_packing(selection), field)
+    return Spec(selection, quantizer, packing, (*names, packing_name))
+
+
+def split_flags(text: str, *, field: str = "codec") -> tuple[str, frozenset[str]]:
+    """Return a codec string without its flags, and the flags.
+
+    >>> codec, flags = split_flags("all|int2+normalise")
+    >>> codec, sorted(flags)
+    ('all|int2', ['normalise'])
+
+    Raises:
+        ConfigError: If a flag is unknown.
+    """
+    parts, flags = text.split("+"), set[str]()
+    while len(parts) > 1 and _WORD.fullmatch(flag := parts[-1].strip()):  # the plus in "1e+0" starts no flag
+        if flag not in FLAGS:
+            meant = nearest(flag, FLAGS)
+            raise ConfigError(
+                f"There is no codec flag called {flag[:40]!r}.",
+                field=field,
+                found=repr(text),
+                expected=" or ".join(f"+{name}" for name in FLAGS),
+                next_step=f"Did you mean '+{meant}'?" if meant else "Remove it.",
+            )
+        flags.add(flag)
+        parts.pop()
+    return "+".join(parts).strip(), frozenset(flags)
+
+
+def _parse_part(registry: Registry[Any], text: str, field: str) -> tuple[str, Any]:
+    name, arguments = split_part(text, field=field)
+    section = registry.get(name, field=field)
+    return name, check(section, bind_arguments(section, arguments, field=f"{field}.{name}"), field=f"{field}.{name}")
+
+
+def _default_packing(selection: Selection) -> str:
+    chunk = selection.rows(selection.granule(1))[0]
+    return smallest(chunk.keep, selection.index_range())
+
+
+def _refuse_packing(text: str, selection: str, rest: list[str], field: str) -> None:
+    if rest:
+        raise ConfigError(
+            f"The selection {selection!r} sends no indices, so there is nothing to pack.",
+            field=field,
+            found=repr(text),
+            expected="two parts, for example 'all|int4(block=64)'",
+            next_step=f"Remove '|{rest[0]}'.",
+        )
 
 
 def split_part(text: str, *, field: str) -> tuple[str, list[str]]:
@@ -117,107 +221,3 @@ def _positional_error(argument: str, names: list[str], field: str) -> ConfigErro
         expected="in this order, or by name: " + ", ".join(names) if names else "no settings",
         next_step="Pass it as key=value, or remove it.",
     )
-
-
-@dataclass(frozen=True)
-class Spec:
-    """A parsed codec. Parsing its string form gives an equal spec.
-
-    Args:
-        selection, quantiser, packing: The three parts. `packing` is None if no indices are sent.
-        names: Their registered names.
-    """
-
-    selection: Selection
-    quantiser: Quantizer
-    packing: Packing | None
-    names: tuple[str, ...]
-
-    def __str__(self) -> str:
-        parts = [self.selection, self.quantiser, *([self.packing] if self.packing else [])]
-        return "|".join(format_part(name, part) for name, part in zip(self.names, parts, strict=True))
-
-
-def parse(text: str | Spec, *, field: str = "codec") -> Spec:
-    """Parse a codec string. A `Spec` is returned unchanged.
-
-    Raises:
-        ConfigError: If the text is malformed, a name is unknown, a setting is unknown, missing or out of range, or a
-            packing is given for a selection that sends no indices. For an unknown name, the error suggests the closest
-            match.
-    """
-    if isinstance(text, Spec):
-        return text
-    parts = text.split("|")
-    if len(parts) not in (2, 3):
-        raise ConfigError(
-            "This is not a valid codec string.",
-            field=field,
-            found=repr(text),
-            expected=EXPECTED,
-            next_step="Put '|' between its parts; docs/recipes.md lists them.",
-        )
-    selection_name, selection = _parse_part(SELECTIONS, parts[0], field)
-    quantiser_name, quantiser = _parse_part(QUANTIZERS, parts[1], field)
-    names = (selection_name, quantiser_name)
-    if isinstance(selection, LowRank) and quantiser_name not in FACTOR_QUANTIZERS:
-        raise ConfigError(
-            "Low-rank factors cannot be sent in this format.",
-            field=field,
-            found=repr(text),
-            expected=" or ".join(FACTOR_QUANTIZERS),
-            next_step="Use int4, and raise the rank for more accuracy.",
-        )
-    if not selection.indexed:
-        _refuse_packing(text, selection_name, parts[2:], field)
-        return Spec(selection, quantiser, None, names)
-    packing_name, packing = _parse_part(PACKINGS, parts[2] if parts[2:] else _default_packing(selection), field)
-    return Spec(selection, quantiser, packing, (*names, packing_name))
-
-
-def _parse_part(registry: Registry[Any], text: str, field: str) -> tuple[str, Any]:
-    name, arguments = split_part(text, field=field)
-    section = registry.get(name, field=field)
-    return name, check(section, bind_arguments(section, arguments, field=f"{field}.{name}"), field=f"{field}.{name}")
-
-
-def _default_packing(selection: Selection) -> str:
-    chunk = selection.rows(selection.granule(1))[0]
-    return smallest(chunk.keep, selection.index_range())
-
-
-def _refuse_packing(text: str, selection: str, rest: list[str], field: str) -> None:
-    if rest:
-        raise ConfigError(
-            f"The selection {selection!r} sends no indices, so there is nothing to pack.",
-            field=field,
-            found=repr(text),
-            expected="two parts, for example 'all|int4(block=64)'",
-            next_step=f"Remove '|{rest[0]}'.",
-        )
-
-
-def split_flags(text: str, *, field: str = "codec") -> tuple[str, frozenset[str]]:
-    """Return a codec string without its flags, and the flags.
-
-    >>> codec, flags = split_flags("all|int2+normalise")
-    >>> codec, sorted(flags)
-    ('all|int2', ['normalise'])
-
-    Raises:
-        ConfigError: If a flag is unknown.
-    """
-    parts, flags = text.split("+"), set[str]()
-    while len(parts) > 1 and _WORD.fullmatch(flag := parts[-1].strip()):  # the plus in "1e+0" starts no flag
-        if flag not in FLAGS:
-            meant = nearest(flag, FLAGS)
-            raise ConfigError(
-                f"There is no codec flag called {flag[:40]!r}.",
-                field=field,
-                found=repr(text),
-                expected=" or ".join(f"+{name}" for name in FLAGS),
-                next_step=f"Did you mean '+{meant}'?" if meant else "Remove it.",
-            )
-        flags.add(flag)
-        parts.pop()
-    return "+".join(parts).strip(), frozenset(flags)

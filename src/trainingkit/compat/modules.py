@@ -69,6 +69,11 @@ def is_compile_wrapper(module: nn.Module) -> bool:
     return "_orig_mod" in module._modules
 
 
+def is_compiled_in_place(module: nn.Module) -> bool:
+    """Return whether `module.compile()` has been called, which leaves no public trace."""
+    return module.__dict__.get("_compiled_call_impl") is not None
+
+
 def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:
     """Return the schedulers inside a `SequentialLR` or `ChainedScheduler`, and none for any other scheduler."""
     return getattr(scheduler, "_schedulers", ())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -81,3 +82,8 @@ def default_device_is_set() -> bool:
 def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a function like `torch.compiler.disable`, but import Dynamo only when it is first called."""
     return torch._disable_dynamo(function)  # pyright: ignore[reportPrivateImportUsage]
+
+
+def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
+    """Return a context in which Dynamo keeps at least this many graphs per function. Only its config can be patched."""
+    return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))

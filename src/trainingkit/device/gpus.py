@@ -130,7 +130,10 @@ def prepare_deterministic_matmuls() -> None:
 
 @contextlib.contextmanager
 def deterministic_algorithms() -> Iterator[None]:
-    """Use deterministic kernels in this context. An operation that has none raises a RuntimeError."""
+    """Use deterministic kernels in this context. An operation that has none raises a RuntimeError.
+
+    By default some kernels, such as flash attention's backward, add in a varying order.
+    """
     enabled = torch.are_deterministic_algorithms_enabled()
     warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
     benchmark = torch.backends.cudnn.benchmark

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from trainingkit.compat.tensors import version
+
 _HOST_VALUES = "_trainingkit_host_values"
 
 
@@ -115,13 +117,13 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
 def keep_host_values(copy: Tensor, source: Tensor) -> None:
     """Note that the GPU tensor `copy` has the values of `source`, so that `host_values` need not wait for them."""
     if is_gpu(copy.device) and source.is_cpu and not copy.is_inference():
-        setattr(copy, _HOST_VALUES, (source.clone(), copy._version))
+        setattr(copy, _HOST_VALUES, (source.clone(), version(copy)))
 
 
 def host_values(tensor: Tensor) -> Tensor:
     """Return a tensor's values on the host. This waits for a GPU unless they were kept and are unchanged."""
-    values, version = getattr(tensor, _HOST_VALUES, (None, None))
-    return tensor.cpu() if values is None or version != tensor._version else values
+    values, kept_version = getattr(tensor, _HOST_VALUES, (None, None))
+    return tensor.cpu() if values is None or kept_version != version(tensor) else values
 
 
 class HostCopy:

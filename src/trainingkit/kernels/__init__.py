@@ -1,7 +1,8 @@
-"""Implementations of the codec's inner loops: a PyTorch reference, Numba for CPUs and Triton for CUDA.
+"""The inner loops of codecs, second moments and 8-bit AdamW: a PyTorch reference, Numba for CPUs and Triton for CUDA.
 
-All give bitwise equal results, and "auto" picks the fastest one available. They are imported lazily. On a GPU,
-a kernel is used only after it has matched the reference on that device (`self_check`).
+`reference`, `numba` and `triton` have the same modules, and give bitwise equal results. They are imported lazily, and
+"auto" picks the fastest one available. On a GPU, a kernel is used only after it has matched the reference on that
+device (`self_check`).
 """
 
 from trainingkit.kernels.choice import KERNELS, Kernel, able, pick, warm

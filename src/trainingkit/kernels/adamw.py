@@ -7,7 +7,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trainingkit.kernels import triton_support
-from trainingkit.kernels.self_check import SelfCheck
+from trainingkit.kernels.self_check import PROBED_ELEMENTS, SelfCheck, sample_gradient
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -48,8 +48,8 @@ class AdamWKernel(Protocol):
         Args:
             weight: [n] contiguous fp32 or bf16. The update is computed in fp32 and rounded to nearest.
             gradient: [n] contiguous fp32 or bf16, not modified.
-            mean: [room(n)] uint8, the first moment in the format of `reference.state_blocks`.
-            square: [room(n)] uint8, the second moment.
+            mean: [encoded_bytes(n)] uint8, the first moment in the format of `reference.adamw`.
+            square: [encoded_bytes(n)] uint8, the second moment.
             step: Seeds the stochastic rounding of the moments.
         """
         ...
@@ -90,8 +90,22 @@ class TorchAdamW:
 @functools.cache
 def adamw_check(device: str) -> SelfCheck[type[AdamWKernel]]:
     """Return the check that selects the AdamW kernel for a GPU, such as "cuda:0"."""
-    from trainingkit.kernels.reference.probes import probe_adamw
-
     scalars = Coefficients.at(3, lr=0.01, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1)
     kernels: dict[str, type[AdamWKernel]] = {"triton": TritonAdamW, "torch": TorchAdamW}
     return SelfCheck("8-bit AdamW", kernels, functools.partial(probe_adamw, scalars), device)
+
+
+def probe_adamw(scalars: Coefficients, kernel: type[AdamWKernel], device: str) -> dict[str, Tensor]:
+    """Take two steps on fp32 weights, and two on bf16 weights."""
+    import torch
+
+    from trainingkit.kernels.reference.adamw import encoded_bytes
+
+    mean, square = (torch.zeros(encoded_bytes(PROBED_ELEMENTS), dtype=torch.uint8, device=device) for _ in range(2))
+    fp32 = sample_gradient(PROBED_ELEMENTS, 0, device)
+    bf16 = fp32.bfloat16()
+    for step, weight in enumerate((fp32, fp32, bf16, bf16), start=1):
+        kernel.step(
+            weight, sample_gradient(PROBED_ELEMENTS, step, device).to(weight.dtype), mean, square, scalars, step
+        )
+    return {"fp32 weights": fp32, "bf16 weights": bf16, "first moment": mean, "second moment": square}

@@ -3,89 +3,26 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.core.registry import Registry
-from trainingkit.kernels.interface import RowPlan
-from trainingkit.kernels.self_check import REFERENCE, SelfCheck, device_name, warn_once
+from trainingkit.kernels.interface import KERNELS, Kernel, RowPlan, new_flag
+from trainingkit.kernels.self_check import (
+    REFERENCE,
+    SelfCheck,
+    device_name,
+    sample_gradient,
+    warn_once,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
+PROBED_ROWS = 2
 PROBED_VALUES = 4096
 """Row width at which dense codecs are checked. It fills whole tiles, as a gradient bucket does."""
-
-KERNELS: Registry[type[Kernel]] = Registry("kernel", "trainingkit.kernels")
-
-
-class Kernel(Protocol):
-    """Encode and decode whole rows. All kernels give the same bytes and the same floats, bit for bit.
-
-    Attributes:
-        speed: Approximate relative speed. "auto" takes the fastest kernel, except that on a GPU the reference is last.
-    """
-
-    speed: int
-
-    @staticmethod
-    def missing() -> str | None:
-        """Return the reason why this kernel cannot run on this machine, or None."""
-        ...
-
-    @staticmethod
-    def devices() -> tuple[str, ...]:
-        """Return the supported device types, for example ("cpu",)."""
-        ...
-
-    @staticmethod
-    def supports(plan: RowPlan) -> bool:
-        """Return whether the kernel implements the plan. Called only if `missing` returns None."""
-        ...
-
-    @staticmethod
-    def encode(plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None) -> bool:
-        """Encode y = x + residual. All tensors must be contiguous and on one of `devices`.
-
-        Args:
-            x: [rows * width] fp32, not modified.
-            residual: Same shape as `x` and not modified, or None for zeros.
-            message: [rows * row_bytes] uint8, overwritten.
-            new_residual: Optional output for y minus the decoded message. It is undefined where y is not finite.
-
-        Returns:
-            Whether all of y is finite. NaN and Inf are encoded as zero.
-        """
-        ...
-
-    @staticmethod
-    def decode(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
-        """Compute `out = weight * values` or `out += weight * values` in fp32, without fused multiply-add.
-
-        Args:
-            message: [rows * row_bytes] uint8.
-            out: [rows * width] fp32.
-
-        Returns:
-            False if the message is corrupt, in which case `out` is undefined.
-        """
-        ...
-
-    @staticmethod
-    def encode_async(
-        plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
-    ) -> None:
-        """Encode on the current stream without synchronizing, and set the [1] int32 `flag` on NaN or Inf."""
-        ...
-
-    @staticmethod
-    def decode_async(
-        plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor
-    ) -> None:
-        """Decode on the current stream without synchronizing, and set the [1] int32 `flag` on a corrupt message."""
-        ...
 
 
 def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
@@ -118,6 +55,27 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     return kernel
 
 
+def warm(name: str, plan: RowPlan, device: str | None = None) -> None:
+    """Compile and cache a kernel by running it once on zeros.
+
+    Rank 0 calls this first and the others after a barrier, so that the compiler runs once per host.
+
+    Args:
+        device: The device or its type. By default, the first one that the kernel supports.
+    """
+    import torch
+
+    kernel = pick(name, plan, device)
+    place = device or kernel.devices()[0]
+    if place.startswith("cuda"):
+        pick(name, plan, place)  # The comparison with the reference compiles the kernel.
+        return
+    zeros = torch.zeros(plan.width, dtype=torch.float32, device=place)
+    message = torch.zeros(plan.row_bytes, dtype=torch.uint8, device=place)
+    kernel.encode(plan, zeros, zeros, message, torch.empty_like(zeros))
+    kernel.decode(plan, message, zeros, 1.0, False)
+
+
 def able(plan: RowPlan, device: str) -> list[str]:
     """Return the names of the kernels that can run a plan on this device type."""
     return [name for name in KERNELS.names() if _unavailable_reason(KERNELS.get(name), plan, device) is None]
@@ -130,8 +88,6 @@ def codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
 
 @functools.cache
 def _codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
-    from trainingkit.kernels.reference.probes import probe_codec
-
     kernels: dict[str, type[Kernel]] = {}
     for name in sorted(KERNELS.names(), key=lambda name: (name == REFERENCE, -KERNELS.get(name).speed)):
         kernel = KERNELS.get(name)
@@ -139,6 +95,29 @@ def _codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
         if device.partition(":")[0] in kernel.devices() and (kernel.missing() or kernel.supports(plan)):
             kernels[name] = kernel
     return SelfCheck(plan.describe(), kernels, functools.partial(probe_codec, plan), device)
+
+
+def probe_codec(plan: RowPlan, kernel: type[Kernel], device: str) -> dict[str, Tensor]:
+    """Encode with a residual, decode with and without accumulation, and encode NaN and Inf."""
+    import torch
+
+    x, residual, total = (sample_gradient(PROBED_ROWS * plan.width, seed, device) for seed in range(3))
+    message = x.new_zeros(PROBED_ROWS * plan.row_bytes, dtype=torch.uint8)
+    new_residual, decoded, flag = torch.ones_like(x), torch.ones_like(x), new_flag(device)
+    kernel.encode_async(plan, x, residual, message, new_residual, flag)
+    kernel.decode_async(plan, message, decoded, 1.0, False, flag)
+    kernel.decode_async(plan, message, total, 0.3, True, flag)
+
+    x[:1].fill_(torch.nan)
+    x[-1:].fill_(-torch.inf)
+    nan_message, nan_flag = torch.zeros_like(message), new_flag(device)
+    kernel.encode_async(plan, x, None, nan_message, None, nan_flag)
+    return {
+        "message": torch.cat([message, nan_message]),
+        "residual": new_residual,
+        "decoded values": torch.cat([decoded, total]),
+        "flags": torch.cat([flag, nan_flag]),
+    }
 
 
 def _fastest_on_gpu(plan: RowPlan, device: str) -> type[Kernel]:
@@ -150,9 +129,9 @@ def _fastest_on_gpu(plan: RowPlan, device: str) -> type[Kernel]:
 
 def _pick_fastest_kernel(plan: RowPlan, device: str) -> type[Kernel]:
     obstacles = {name: _unavailable_reason(KERNELS.get(name), plan, device) for name in KERNELS.names()}
-    able = [KERNELS.get(name) for name, obstacle in obstacles.items() if obstacle is None]
-    if able:
-        fastest = max(able, key=lambda kernel: kernel.speed)
+    usable = [KERNELS.get(name) for name, obstacle in obstacles.items() if obstacle is None]
+    if usable:
+        fastest = max(usable, key=lambda kernel: kernel.speed)
         if fastest.speed == 1 and "not installed" in (obstacles.get("numba") or ""):
             _warn_numba_missing()
         return fastest
@@ -184,24 +163,3 @@ def _unavailable_reason(kernel: type[Kernel], plan: RowPlan, device: str | None)
 
 def _install_advice(name: str) -> str:
     return f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."
-
-
-def warm(name: str, plan: RowPlan, device: str | None = None) -> None:
-    """Compile and cache a kernel by running it once on zeros.
-
-    Rank 0 calls this first and the others after a barrier, so that the compiler runs once per host.
-
-    Args:
-        device: The device or its type. By default, the first one that the kernel supports.
-    """
-    import torch
-
-    kernel = pick(name, plan, device)
-    place = device or kernel.devices()[0]
-    if place.startswith("cuda"):
-        pick(name, plan, place)  # The comparison with the reference compiles the kernel.
-        return
-    zeros = torch.zeros(plan.width, dtype=torch.float32, device=place)
-    message = torch.zeros(plan.row_bytes, dtype=torch.uint8, device=place)
-    kernel.encode(plan, zeros, zeros, message, torch.empty_like(zeros))
-    kernel.decode(plan, message, zeros, 1.0, False)

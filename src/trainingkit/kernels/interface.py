@@ -7,7 +7,9 @@ flag that stays on the device, so that the host need not wait for them.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
+
+from trainingkit.core.registry import Registry
 
 if TYPE_CHECKING:
     import torch
@@ -59,6 +61,76 @@ class RowPlan:
         values = f"int{self.bits}" if self.format == "linear" else self.format
         values += f"(block={self.block})" if self.block > 1 else ""
         return f"{self.selection}({self.keep} of {self.width})|{values}|{self.packing}" if self.packing else values
+
+
+class Kernel(Protocol):
+    """Encode and decode whole rows. All kernels give the same bytes and the same floats, bit for bit.
+
+    Attributes:
+        speed: Approximate relative speed. "auto" takes the fastest kernel, except that on a GPU the reference is last.
+    """
+
+    speed: int
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return the reason why this kernel cannot run on this machine, or None."""
+        ...
+
+    @staticmethod
+    def devices() -> tuple[str, ...]:
+        """Return the supported device types, for example ("cpu",)."""
+        ...
+
+    @staticmethod
+    def supports(plan: RowPlan) -> bool:
+        """Return whether the kernel implements the plan. Called only if `missing` returns None."""
+        ...
+
+    @staticmethod
+    def encode(plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None) -> bool:
+        """Encode y = x + residual. All tensors must be contiguous and on one of `devices`.
+
+        Args:
+            x: [rows * width] fp32, not modified.
+            residual: Same shape as `x` and not modified, or None for zeros.
+            message: [rows * row_bytes] uint8, overwritten.
+            new_residual: Optional output for y minus the decoded message. It is undefined where y is not finite.
+
+        Returns:
+            Whether all of y is finite. NaN and Inf are encoded as zero.
+        """
+        ...
+
+    @staticmethod
+    def decode(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
+        """Compute `out = weight * values` or `out += weight * values` in fp32, without fused multiply-add.
+
+        Args:
+            message: [rows * row_bytes] uint8.
+            out: [rows * width] fp32.
+
+        Returns:
+            False if the message is corrupt, in which case `out` is undefined.
+        """
+        ...
+
+    @staticmethod
+    def encode_async(
+        plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
+    ) -> None:
+        """Encode on the current stream without synchronizing, and set the [1] int32 `flag` on NaN or Inf."""
+        ...
+
+    @staticmethod
+    def decode_async(
+        plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor
+    ) -> None:
+        """Decode on the current stream without synchronizing, and set the [1] int32 `flag` on a corrupt message."""
+        ...
+
+
+KERNELS: Registry[type[Kernel]] = Registry("kernel", "trainingkit.kernels.codec_kernels")
 
 
 def new_flag(device: torch.device | str) -> Tensor:

@@ -9,16 +9,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from trainingkit.core.registry import Registry
 from trainingkit.kernels import triton_support
-from trainingkit.kernels.self_check import SelfCheck, device_name
+from trainingkit.kernels.self_check import PROBED_ELEMENTS, SelfCheck, device_name, sample_gradient
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
-
-__all__ = ["MOMENT_KERNELS", "MomentKernel", "fastest", "warm"]
-
-
-MOMENT_KERNELS: Registry[type[MomentKernel]] = Registry("moment kernel", "trainingkit.kernels.moments")
 
 
 class MomentKernel(Protocol):
@@ -51,8 +46,6 @@ class MomentKernel(Protocol):
             The fp32 sum of the result's square roots. Each zero-padded tile of 1024 is summed by repeatedly adding its
             upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
             first.
-                upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
-                first.
         """
         ...
 
@@ -70,6 +63,9 @@ class MomentKernel(Protocol):
         ...
 
 
+MOMENT_KERNELS: Registry[type[MomentKernel]] = Registry("moment kernel", "trainingkit.kernels.moments")
+
+
 @functools.cache
 def fastest(device: torch.device | str = "cpu") -> type[MomentKernel]:
     """Return the fastest available kernel. On a GPU, the first call compares it with the reference."""
@@ -82,10 +78,20 @@ def fastest(device: torch.device | str = "cpu") -> type[MomentKernel]:
 @functools.cache
 def moments_check(device: str) -> SelfCheck[type[MomentKernel]]:
     """Return the check that selects the kernel for a GPU, such as "cuda:0"."""
-    from trainingkit.kernels.reference.probes import probe_moments
-
     kernels = {name: MOMENT_KERNELS.get(name) for name in ("triton", "torch")}
     return SelfCheck("the second moment", kernels, probe_moments, device)
+
+
+def probe_moments(kernel: type[MomentKernel], device: str) -> dict[str, Tensor]:
+    """Update a second moment, then rescale one and two residuals."""
+    import torch
+
+    square, root, one, other = (sample_gradient(PROBED_ELEMENTS, seed, device) for seed in range(4))
+    unit = torch.ones_like(square)
+    total = kernel.follow_async(square, root * root, 0.05)
+    kernel.settle(square, 1e-3, unit, (one,))
+    kernel.settle(square, 1e-5, unit, (one, other))
+    return {"second moment": square, "sum": total, "unit": unit, "residuals": torch.cat([one, other])}
 
 
 def warm(device: torch.device | str = "cpu") -> None:
@@ -99,7 +105,7 @@ def warm(device: torch.device | str = "cpu") -> None:
 
 @MOMENT_KERNELS.register("torch")
 class TorchMoments:
-    """The reference implementation of `MomentKernel`."""
+    """The reference implementation, written with plain tensor operations."""
 
     speed = 1
 
@@ -135,7 +141,7 @@ class TorchMoments:
 
 @MOMENT_KERNELS.register("numba")
 class NumbaMoments:
-    """The Numba implementation of `MomentKernel`."""
+    """The Numba implementation, which makes one single-threaded pass per operation and releases the GIL."""
 
     speed = 10
 
@@ -180,7 +186,7 @@ def _compiled(name: str) -> Callable[..., Any]:
 
 @MOMENT_KERNELS.register("triton")
 class TritonMoments:
-    """The Triton implementation of `MomentKernel`."""
+    """The Triton implementation, which makes one pass over GPU memory per operation."""
 
     speed = 0
     """On a CPU, it runs only under Triton's interpreter."""

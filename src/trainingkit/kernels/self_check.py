@@ -28,26 +28,9 @@ _pending: list[str] = []
 
 K = TypeVar("K")
 REFERENCE = "torch"
-
-
-def warn_once(text: str) -> None:
-    """Log a warning and queue it for the console, unless this process has already done so."""
-    with _lock:
-        if text in _seen:
-            return
-        _seen.add(text)
-        _pending.append(text)
-    LOG.warning("%s", text)
-
-
-def take_notices() -> list[str]:
-    """Return the warnings issued since the last call."""
-    if not _pending:  # the trainer asks at every step
-        return []
-    with _lock:
-        taken = _pending.copy()
-        _pending.clear()
-    return taken
+PROBED_ELEMENTS = 4 * 1024 + 80
+"""An odd number of tiles and a partial block. Like most parameter sizes it is a multiple of 16, for which Triton
+compiles a separate variant."""
 
 
 @dataclass(frozen=True)
@@ -135,12 +118,12 @@ class SelfCheck(Generic[K]):
             return KernelCheck(self._name, name, "unavailable", reason)
         expected = self._outputs(self._kernels[REFERENCE], "cpu")
         try:
-            found = self._outputs(kernel, self._device)
+            actual = self._outputs(kernel, self._device)
         except torch.OutOfMemoryError:
             raise  # This says nothing about the kernel.
         except Exception as error:
             return KernelCheck(self._name, name, "failed", f"it failed to compile or run ({describe_error(error)})")
-        if wrong := [output for output in expected if not torch.equal(found[output], expected[output])]:
+        if wrong := [output for output in expected if not torch.equal(actual[output], expected[output])]:
             return KernelCheck(self._name, name, "failed", f"it differs from the reference in: {', '.join(wrong)}")
         return KernelCheck(self._name, name, "ok")
 
@@ -148,6 +131,41 @@ class SelfCheck(Generic[K]):
         import torch
 
         return {name: value.cpu().reshape(-1).view(torch.uint8) for name, value in self._probe(kernel, device).items()}
+
+
+def warn_once(text: str) -> None:
+    """Log a warning and queue it for the console, unless this process has already done so."""
+    with _lock:
+        if text in _seen:
+            return
+        _seen.add(text)
+        _pending.append(text)
+    LOG.warning("%s", text)
+
+
+def take_notices() -> list[str]:
+    """Return the warnings issued since the last call."""
+    if not _pending:  # the trainer asks at every step
+        return []
+    with _lock:
+        taken = _pending.copy()
+        _pending.clear()
+    return taken
+
+
+def sample_gradient(count: int, seed: int, device: str) -> Tensor:
+    """Generate fp32 values over seven orders of magnitude, with zeros and ties.
+
+    There are no subnormals, on which the reference itself depends on `torch.set_flush_denormal`.
+    """
+    import numpy as np
+    import torch
+
+    values = np.random.default_rng(seed).standard_normal(count) * np.logspace(-6, 1, count)
+    values[96::97] = 0.0
+    values[64:192] = 0.0
+    values[256:768:2] = 0.5
+    return torch.from_numpy(values.astype(np.float32)).to(device)
 
 
 def device_name(device: object) -> str:

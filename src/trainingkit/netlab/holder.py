@@ -35,6 +35,86 @@ from trainingkit.netlab.spec import DEVICE, LabSpec, host_name, spec_from_json
 NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
 
 
+def main() -> int:
+    """Create the namespaces, fork their PID 1, and wait for it to exit."""
+    end = socket.socket(fileno=int(sys.argv[1]))
+    try:
+        creator = os.pidfd_open(int(sys.argv[2]))
+    except ProcessLookupError:
+        return 1
+    first = wire.receive(end)
+    if first is None:
+        return 0
+    try:
+        enter_namespaces()
+    except OSError as error:
+        wire.send(end, wire.pack_error(namespace_error(error)))
+        return 1
+    pid = os.fork()
+    if pid == 0:
+        _run_init_process(spec_from_json(first[0]), end, creator)
+    end.close()
+    os.waitpid(pid, 0)
+    return 0
+
+
+def enter_namespaces() -> None:
+    """Enter new namespaces, through a user namespace if privileges are lacking. Raises OSError if refused."""
+    if os.geteuid() == 0:
+        try:
+            linux.unshare(NAMESPACE_FLAGS)
+            return
+        except PermissionError:
+            pass
+    uid, gid = os.geteuid(), os.getegid()
+    linux.unshare(NAMESPACE_FLAGS | linux.CLONE_NEWUSER)
+    linux.map_to_root(uid, gid)
+
+
+def namespace_error(error: OSError) -> ClusterError:
+    """Build the error that explains why namespaces cannot be created."""
+    remedies = {
+        errno.ENOSPC: "raise the limits: sysctl user.max_user_namespaces=10000 user.max_net_namespaces=10000",
+        errno.EPERM: "run as root, or allow user namespaces (sysctl kernel.unprivileged_userns_clone=1)",
+        errno.EACCES: "run as root, or let AppArmor allow it (sysctl kernel.apparmor_restrict_unprivileged_userns=0)",
+    }
+    return ClusterError(
+        "A network lab needs namespaces of its own, and the kernel refused them.",
+        field="namespaces",
+        found=f"user {os.geteuid()}: {error.strerror}",
+        expected="root, or a user who may make user namespaces (`unshare -rnm true` works)",
+        next_step=f"Try: {remedies.get(error.errno or 0, remedies[errno.EPERM])}. In a container: add CAP_SYS_ADMIN.",
+    )
+
+
+def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
+    """Run as PID 1: build the network and serve requests. The lab is destroyed when this exits."""
+    try:
+        linux.die_with_parent()
+        _serve(spec, end, creator)
+    except (BrokenPipeError, ConnectionResetError):
+        pass
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stderr.flush()
+        os._exit(0)
+
+
+def _serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
+    try:
+        linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
+        linux.mount("proc", "/proc", "proc")
+        network = build_network(spec)
+    except OSError as error:
+        wire.send(end, wire.pack_error(namespace_error(error)))
+    except ClusterError as error:
+        wire.send(end, wire.pack_error(error))
+    else:
+        wire.send(end, {"netem": network.netem})
+        Server(network, end, creator).run()
+
+
 class Server:
     """The request loop of the lab's PID 1.
 
@@ -132,9 +212,9 @@ class Server:
         """Stop all of the host's processes first, so that none reacts to the end of another or starts a new one."""
         space = os.fstat(self._network.hosts[request["host"]].net)
         stopped: set[int] = set()
-        while found := _processes_in(space) - stopped:
-            _signal_all(found, signal.SIGSTOP)
-            stopped |= found
+        while running := _processes_in(space) - stopped:
+            _signal_all(running, signal.SIGSTOP)
+            stopped |= running
         _signal_all(stopped, request["signal"])
         if request["signal"] not in (signal.SIGSTOP, signal.SIGKILL):
             _signal_all(stopped, signal.SIGCONT)
@@ -156,8 +236,8 @@ class Server:
         return {"at_s": at_s, **read_device(table, DEVICE)}
 
     def _relay(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
-        found = {index: load_counters(relay.memory) for index, relay in self._network.relays.items()}
-        return {str(index): dataclasses.asdict(counters) for index, counters in found.items()}
+        by_link = {index: load_counters(relay.memory) for index, relay in self._network.relays.items()}
+        return {str(index): dataclasses.asdict(counters) for index, counters in by_link.items()}
 
     def _reap(self) -> None:
         """Reap all exited children: programs, relays and adopted orphans."""
@@ -216,12 +296,12 @@ def read_device(table: str, device: str) -> dict[str, Any]:
 
 def _processes_in(namespace: os.stat_result) -> set[int]:
     """Return the IDs of the lab's processes in a network namespace."""
-    found = set()
+    pids = set()
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it has ended
             if os.path.samestat((folder / "ns/net").stat(), namespace):
-                found.add(int(folder.name))
-    return found
+                pids.add(int(folder.name))
+    return pids
 
 
 def _signal_all(pids: set[int], number: int) -> None:
@@ -232,86 +312,6 @@ def _signal_all(pids: set[int], number: int) -> None:
 
 def _do_nothing(_number: int, _frame: Any) -> None:
     """Handle SIGCHLD. Without a handler, the signal would not be written to the wakeup descriptor."""
-
-
-def main() -> int:
-    """Create the namespaces, fork their PID 1, and wait for it to exit."""
-    end = socket.socket(fileno=int(sys.argv[1]))
-    try:
-        creator = os.pidfd_open(int(sys.argv[2]))
-    except ProcessLookupError:
-        return 1
-    first = wire.receive(end)
-    if first is None:
-        return 0
-    try:
-        enter_namespaces()
-    except OSError as error:
-        wire.send(end, wire.pack_error(namespace_error(error)))
-        return 1
-    pid = os.fork()
-    if pid == 0:
-        _run_init_process(spec_from_json(first[0]), end, creator)
-    end.close()
-    os.waitpid(pid, 0)
-    return 0
-
-
-def enter_namespaces() -> None:
-    """Enter new namespaces, through a user namespace if privileges are lacking. Raises OSError if refused."""
-    if os.geteuid() == 0:
-        try:
-            linux.unshare(NAMESPACE_FLAGS)
-            return
-        except PermissionError:
-            pass
-    uid, gid = os.geteuid(), os.getegid()
-    linux.unshare(NAMESPACE_FLAGS | linux.CLONE_NEWUSER)
-    linux.map_to_root(uid, gid)
-
-
-def namespace_error(error: OSError) -> ClusterError:
-    """Build the error that explains why namespaces cannot be created."""
-    remedies = {
-        errno.ENOSPC: "raise the limits: sysctl user.max_user_namespaces=10000 user.max_net_namespaces=10000",
-        errno.EPERM: "run as root, or allow user namespaces (sysctl kernel.unprivileged_userns_clone=1)",
-        errno.EACCES: "run as root, or let AppArmor allow it (sysctl kernel.apparmor_restrict_unprivileged_userns=0)",
-    }
-    return ClusterError(
-        "A network lab needs namespaces of its own, and the kernel refused them.",
-        field="namespaces",
-        found=f"user {os.geteuid()}: {error.strerror}",
-        expected="root, or a user who may make user namespaces (`unshare -rnm true` works)",
-        next_step=f"Try: {remedies.get(error.errno or 0, remedies[errno.EPERM])}. In a container: add CAP_SYS_ADMIN.",
-    )
-
-
-def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
-    """Run as PID 1: build the network and serve requests. The lab is destroyed when this exits."""
-    try:
-        linux.die_with_parent()
-        _serve(spec, end, creator)
-    except (BrokenPipeError, ConnectionResetError):
-        pass
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        sys.stderr.flush()
-        os._exit(0)
-
-
-def _serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
-    try:
-        linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
-        linux.mount("proc", "/proc", "proc")
-        network = build_network(spec)
-    except OSError as error:
-        wire.send(end, wire.pack_error(namespace_error(error)))
-    except ClusterError as error:
-        wire.send(end, wire.pack_error(error))
-    else:
-        wire.send(end, {"netem": network.netem})
-        Server(network, end, creator).run()
 
 
 if __name__ == "__main__":

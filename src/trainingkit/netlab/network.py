@@ -57,38 +57,6 @@ RELAY_NICE = -15
 """Relays get a high priority if permitted, because scheduling latency adds to their delay."""
 
 
-def burst_bytes(rate_bps: int) -> int:
-    """Return the bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
-    return max(MIN_BURST_BYTES, 1000 * round(rate_bps * BURST_S / 8000))
-
-
-def limit_bytes(rate_bps: int, round_trip_s: float, frames: int) -> int:
-    """Return the bucket's queue size, which is at least `frames` full frames."""
-    return max(frames * ETHERNET_FRAME_BYTES, round(rate_bps * (QUEUE_S + round_trip_s) / 8)) + burst_bytes(rate_bps)
-
-
-def shape_commands(device: str, rate_bps: int, *, round_trip_s: float, frames: int, parent: str = "root") -> list[str]:
-    """Return the commands that set or change a device's rate.
-
-    The bucket's handle is its burst in kB. With an unchanged burst, the bucket is updated and keeps its queue.
-    Otherwise it is replaced, because a queued segment larger than the new burst would block the queue forever.
-    """
-    burst = burst_bytes(rate_bps)
-    limits = f"burst {burst} limit {limit_bytes(rate_bps, round_trip_s, frames)}"
-    return [f"qdisc replace dev {device} {parent} handle {burst // 1000:x}: tbf rate {rate_bps}bit {limits}"]
-
-
-def unshape_commands(device: str, *, parent: str = "root") -> list[str]:
-    """Return the commands that remove a device's rate limit."""
-    return [f"qdisc replace dev {device} {parent} handle {'2' if parent == 'root' else '3'}: pfifo limit {HOST_FRAMES}"]
-
-
-def impair_commands(device: str, *, delay_s: float, loss: float) -> list[str]:
-    """Return the commands that add delay and loss with netem as the device's root queueing discipline."""
-    chance = f" loss {loss * 100:.6g}%" if loss else ""
-    return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{chance}"]
-
-
 @dataclass(frozen=True)
 class HostSpace:
     """Open files of one host's network and UTS namespaces."""
@@ -247,6 +215,38 @@ def _parent_commands(spec: LabSpec, links: Sequence[Link], *, made: dict[int, tu
 def _link_up_commands(device: str) -> tuple[str, str]:
     """Return the commands that bring a device up without IPv6 autoconfiguration, whose traffic would be counted."""
     return f"link set {device} addrgenmode none", f"link set {device} up"
+
+
+def burst_bytes(rate_bps: int) -> int:
+    """Return the bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
+    return max(MIN_BURST_BYTES, 1000 * round(rate_bps * BURST_S / 8000))
+
+
+def limit_bytes(rate_bps: int, round_trip_s: float, frames: int) -> int:
+    """Return the bucket's queue size, which is at least `frames` full frames."""
+    return max(frames * ETHERNET_FRAME_BYTES, round(rate_bps * (QUEUE_S + round_trip_s) / 8)) + burst_bytes(rate_bps)
+
+
+def shape_commands(device: str, rate_bps: int, *, round_trip_s: float, frames: int, parent: str = "root") -> list[str]:
+    """Return the commands that set or change a device's rate.
+
+    The bucket's handle is its burst in kB. With an unchanged burst, the bucket is updated and keeps its queue.
+    Otherwise it is replaced, because a queued segment larger than the new burst would block the queue forever.
+    """
+    burst = burst_bytes(rate_bps)
+    limits = f"burst {burst} limit {limit_bytes(rate_bps, round_trip_s, frames)}"
+    return [f"qdisc replace dev {device} {parent} handle {burst // 1000:x}: tbf rate {rate_bps}bit {limits}"]
+
+
+def unshape_commands(device: str, *, parent: str = "root") -> list[str]:
+    """Return the commands that remove a device's rate limit."""
+    return [f"qdisc replace dev {device} {parent} handle {'2' if parent == 'root' else '3'}: pfifo limit {HOST_FRAMES}"]
+
+
+def impair_commands(device: str, *, delay_s: float, loss: float) -> list[str]:
+    """Return the commands that add delay and loss with netem as the device's root queueing discipline."""
+    chance = f" loss {loss * 100:.6g}%" if loss else ""
+    return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{chance}"]
 
 
 def _run_batch(program: str, lines: Sequence[str], space: HostSpace | None) -> None:

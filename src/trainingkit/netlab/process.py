@@ -15,7 +15,7 @@ from typing import IO, Any
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab.spec import host_name
 
-Signaller = Callable[[int, int, bool], None]
+SendSignal = Callable[[int, int, bool], None]
 
 Stream = int | IO[Any] | None
 _INHERITED = {"stdout": 1, "stderr": 2}
@@ -33,7 +33,7 @@ class HostProcess:
             them.
     """
 
-    def __init__(self, host: int, pid: int, status: int, signaller: Signaller, pipes: dict[str, IO[bytes]]) -> None:
+    def __init__(self, host: int, pid: int, status: int, send_signal: SendSignal, pipes: dict[str, IO[bytes]]) -> None:
         self.host = host
         self.pid = pid
         self.returncode: int | None = None
@@ -41,7 +41,7 @@ class HostProcess:
         self.stdout = pipes.get("stdout")
         self.stderr = pipes.get("stderr")
         self._status: int | None = status
-        self._signaller = signaller
+        self._send = send_signal
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable when the program exits. It is closed once `poll` sees that."""
@@ -66,7 +66,7 @@ class HostProcess:
 
     def send_signal(self, number: int, *, group: bool = False) -> None:
         """Signal the program or its process group. Does nothing if it has exited."""
-        self._signaller(self.pid, number, group)
+        self._send(self.pid, number, group)
 
     def kill(self) -> None:
         """Send SIGKILL to the program's process group."""

@@ -91,11 +91,11 @@ class Relay:
     draw: random.Random
     frame_bytes: int = SEGMENT_BYTES
     counters: RelayCounters = field(default_factory=RelayCounters)
-    held: deque[tuple[float, bytes]] = field(default_factory=deque)
+    delayed: deque[tuple[float, bytes]] = field(default_factory=deque)
 
     def run_once(self) -> None:
         """Wait until a frame arrives or becomes due, then forward all due frames."""
-        wait_s = max(0.0, self.held[0][0] - time.monotonic()) if self.held else None
+        wait_s = max(0.0, self.delayed[0][0] - time.monotonic()) if self.delayed else None
         ready, _, _ = select.select((self.near, self.far), (), (), wait_s)
         if self.far in ready:
             for frame in drain(self.far, self.frame_bytes):
@@ -110,12 +110,12 @@ class Relay:
             if self.loss and self.draw.random() < self.loss:
                 self.counters.lost += 1
             else:
-                self.held.append((due, frame))
+                self.delayed.append((due, frame))
 
     def _forward_due(self) -> None:
         now = time.monotonic()
-        while self.held and self.held[0][0] <= now:
-            due, frame = self.held.popleft()
+        while self.delayed and self.delayed[0][0] <= now:
+            due, frame = self.delayed.popleft()
             late_s = now - due
             if late_s > max(LATE_FLOOR_S, LATE_SHARE * self.delay_s):
                 self.counters.late += 1

@@ -31,36 +31,6 @@ CORE = "core"
 PREFIX_LENGTH = 24
 
 
-def parse_rate(text: str, *, field: str) -> int | None:
-    """Return the rate in bits per second, or None for "unshaped".
-
-    Raises:
-        ConfigError: If the text is not a rate, has an unknown unit, or is below `LOWEST_BPS`.
-    """
-    if text.strip().lower() == UNSHAPED:
-        return None
-    rate_bps = round(units.parse_rate(text, field=field))
-    if rate_bps < LOWEST_BPS:
-        raise ConfigError(
-            "This link is too slow for TCP.",
-            field=field,
-            found=repr(text),
-            expected="10kbit or more",
-            next_step="Raise it.",
-        )
-    return rate_bps
-
-
-def format_rate(rate_bps: float | None) -> str:
-    """Format a rate, for example 25_000_000 as '25 Mbit/s' and None as 'unshaped'."""
-    if rate_bps is None:
-        return UNSHAPED
-    for unit, size in (("Gbit/s", 10**9), ("Mbit/s", 10**6), ("kbit/s", 10**3)):
-        if rate_bps >= size:
-            return f"{rate_bps / size:.4g} {unit}"
-    return f"{rate_bps:.0f} bit/s"
-
-
 @dataclass(frozen=True)
 class LabSpec:
     """The settings of one lab. Rates are strings in the format of `parse_rate`, and apply in both directions.
@@ -216,6 +186,36 @@ def parse_sizes(text: str, *, hosts: int | None = None) -> tuple[int, ...]:
     if len(sizes) == 1 and sizes[0] > 1:
         return ((2 if hosts is None else hosts // sizes[0]),) * sizes[0]
     return sizes
+
+
+def parse_rate(text: str, *, field: str) -> int | None:
+    """Return the rate in bits per second, or None for "unshaped".
+
+    Raises:
+        ConfigError: If the text is not a rate, has an unknown unit, or is below `LOWEST_BPS`.
+    """
+    if text.strip().lower() == UNSHAPED:
+        return None
+    rate_bps = round(units.parse_rate(text, field=field))
+    if rate_bps < LOWEST_BPS:
+        raise ConfigError(
+            "This link is too slow for TCP.",
+            field=field,
+            found=repr(text),
+            expected="10kbit or more",
+            next_step="Raise it.",
+        )
+    return rate_bps
+
+
+def format_rate(rate_bps: float | None) -> str:
+    """Format a rate, for example 25_000_000 as '25 Mbit/s' and None as 'unshaped'."""
+    if rate_bps is None:
+        return UNSHAPED
+    for unit, size in (("Gbit/s", 10**9), ("Mbit/s", 10**6), ("kbit/s", 10**3)):
+        if rate_bps >= size:
+            return f"{rate_bps / size:.4g} {unit}"
+    return f"{rate_bps:.0f} bit/s"
 
 
 def _check_range(field: str, value: float, low: float, high: float) -> None:

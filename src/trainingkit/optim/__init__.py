@@ -1,4 +1,4 @@
-"""Optimizers and learning rate schedules. Each is a registry entry in its own file."""
+"""Optimizers and learning rate schedules, and the implementations of Muon and of 8-bit states."""
 
 from trainingkit.optim.registry import OPTIMIZERS as OPTIMIZERS
 from trainingkit.optim.registry import SCHEDULES as SCHEDULES

@@ -5,14 +5,11 @@ from __future__ import annotations
 from torch import nn
 from torch.optim import Optimizer
 
+from trainingkit.compat.optimizers import has_step_hooks
 from trainingkit.core.errors import ConfigError
 
 SHOWN = 3
 """Maximum number of parameters named in the warning."""
-
-
-HOOKS = "_optimizer_step_post_hooks"
-"""The attribute in which torch stores step hooks. A wrapper that skips `Optimizer.__init__` does not have it."""
 
 
 def unwrap_optimizer(optimizer: object) -> Optimizer:
@@ -22,7 +19,7 @@ def unwrap_optimizer(optimizer: object) -> Optimizer:
         ConfigError: If there is no torch optimizer inside.
     """
     inner = optimizer
-    while inner is not None and HOOKS not in getattr(inner, "__dict__", {}):
+    while inner is not None and not has_step_hooks(inner):
         inner = getattr(inner, "optimizer", None)
     if isinstance(inner, Optimizer):
         return inner
@@ -58,9 +55,9 @@ def check_optimizer(optimizer: object) -> None:
 
 def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str | None:
     """Return a warning about trainable parameters that the optimizer lacks, or None if it has them all."""
-    held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-    missing = [name for name, parameter in trainable if id(parameter) not in held]
+    missing = [name for name, parameter in trainable if id(parameter) not in optimized]
     if not missing:
         return None
     more = f" and {len(missing) - SHOWN} more" if len(missing) > SHOWN else ""

@@ -18,11 +18,12 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from trainingkit.compat.tensors import version
 from trainingkit.kernels.adamw import Coefficients, adamw_check
 from trainingkit.kernels.reference.adamw import BLOCK, PER_BLOCK, ZERO, encoded_bytes, key_of, phases
 
 CPU_SETTINGS = {"amsgrad": False, "maximize": False, "differentiable": False}
-"""The parameter group settings that the kernel supports."""
+"""The parameter group settings that the Numba kernel supports."""
 TASK_ELEMENTS = 1 << 17
 """Elements per task, a multiple of the block size. One task takes a fraction of a millisecond."""
 
@@ -35,14 +36,14 @@ _host_counters = WeakIdKeyDictionary()
 def supports_cpu_step(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, state: Mapping[str, Any]
 ) -> bool:
-    """Return whether the fused kernel supports this parameter."""
+    """Return whether the Numba kernel supports this parameter."""
     assert parameter.grad is not None
     return (
         type(optimizer) is torch.optim.AdamW
         and parameter.device.type == "cpu"
         and parameter.dtype == parameter.grad.dtype == torch.float32
         and all(group[name] == value for name, value in CPU_SETTINGS.items())
-        and all(name in state and state[name].dtype == torch.uint8 for name in ("exp_avg", "exp_avg_sq"))
+        and _has_encoded_moments(state)
         and _has_numba()
     )
 
@@ -140,7 +141,7 @@ def try_gpu_step(
         weight.dtype in GPU_DTYPES
         and gradient.dtype in GPU_DTYPES
         and not any(group[name] for name in UNSUPPORTED_ON_GPU)
-        and all(name in state and state[name].dtype == torch.uint8 for name in ("exp_avg", "exp_avg_sq"))
+        and _has_encoded_moments(state)
     )
     kernel = adamw_check(str(weight.device)).fastest if supported else None
     if kernel is None:
@@ -151,10 +152,14 @@ def try_gpu_step(
     return True
 
 
+def _has_encoded_moments(state: Mapping[str, Any]) -> bool:
+    return all(name in state and state[name].dtype == torch.uint8 for name in ("exp_avg", "exp_avg_sq"))
+
+
 def _advance(counter: Tensor) -> int:
     """Increment a step counter and return its value. The GPU is read only if other code has written the counter."""
-    version, value = _host_counters.get(counter) or (None, 0)
-    value = (value if version == counter._version else int(counter)) + 1
+    last_version, value = _host_counters.get(counter) or (None, 0)
+    value = (value if last_version == version(counter) else int(counter)) + 1
     counter.fill_(value)
-    _host_counters[counter] = counter._version, value
+    _host_counters[counter] = version(counter), value
     return value

@@ -90,7 +90,7 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
     Args:
         split_qkv: Treat a fused query-key-value projection as three matrices.
     """
-    found: dict[Tensor, Layout] = {}
+    by_weight: dict[Tensor, Layout] = {}
     modules = dict(model.named_modules())
     for name, module in modules.items():
         weight, turned = getattr(module, "weight", None), _is_transposed(module)
@@ -105,8 +105,8 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
         fused = isinstance(module, nn.MultiheadAttention) or (own in FUSED and not hasattr(modules[owner], MIXED))
         layout = Layout(turned, 3 if split_qkv and fused and out == 3 * width else 1)
         if layout != PLAIN:
-            found[weight] = layout
-    return found
+            by_weight[weight] = layout
+    return by_weight
 
 
 def _is_transposed(module: nn.Module) -> bool:

@@ -29,21 +29,6 @@ from trainingkit.optim.matrix_layout import Layout
 Group = dict[str, Any]
 
 
-def has_native_bf16(device: torch.device) -> bool:
-    """Return whether the device multiplies bf16 matrices in hardware."""
-    return has_fast_bf16() if device.type == "cpu" else gpu_supports(device, torch.bfloat16)
-
-
-def form_without_communication(device: torch.device) -> str:
-    """Choose the form for an optimizer that does not know which other ranks hold its replicas.
-
-    With several ranks, only the device type counts, because their CPUs or GPUs may be of different models.
-    """
-    distributed = dist.is_initialized() and dist.get_world_size() > 1
-    native = device.type != "cpu" if distributed else has_native_bf16(device)
-    return "iterated" if native else "gram"
-
-
 class MuonAdamW(Optimizer):
     """Combines Muon and AdamW. The `algorithm` key of each parameter group selects its update.
 
@@ -116,6 +101,21 @@ class MuonAdamW(Optimizer):
             adamw = AdamW(groups)
             adamw.state = self.state
             adamw.step()
+
+
+def has_native_bf16(device: torch.device) -> bool:
+    """Return whether the device multiplies bf16 matrices in hardware."""
+    return has_fast_bf16() if device.type == "cpu" else gpu_supports(device, torch.bfloat16)
+
+
+def form_without_communication(device: torch.device) -> str:
+    """Choose the form for an optimizer that does not know which other ranks hold its replicas.
+
+    With several ranks, only the device type counts, because their CPUs or GPUs may be of different models.
+    """
+    distributed = dist.is_initialized() and dist.get_world_size() > 1
+    native = device.type != "cpu" if distributed else has_native_bf16(device)
+    return "iterated" if native else "gram"
 
 
 def _muon(group: Group) -> Muon:

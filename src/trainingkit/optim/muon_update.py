@@ -54,63 +54,6 @@ BATCH_ELEMENTS = 1 << 24
 """Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
 
 
-def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
-    """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
-
-    Args:
-        coefficients: The polynomial's coefficients a, b and c.
-        eps: Lower bound of the norm by which the matrix is divided.
-    """
-    a, b, c = coefficients
-    tall = len(matrix) > matrix.shape[1]
-    wide = matrix.to(torch.bfloat16, copy=True)
-    wide = wide.T if tall else wide
-    wide.div_(wide.norm().clamp(min=eps))
-    for _ in range(steps):
-        gram = wide @ wide.T
-        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
-    return wide.T if tall else wide
-
-
-def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, eps: float) -> Sequence[Tensor]:
-    """Normalize stacks of matrices and orthogonalize them through their Gram matrices.
-
-    Args:
-        updates: fp32 stacks of shape [matrices, r, n]. All must have the same r, but n may differ.
-        coefficients: The polynomial's coefficients a, b and c.
-        eps: Lower bound of the norm by which each matrix is divided.
-    """
-    gram = _gram(updates)
-    norm = gram.diagonal(dim1=1, dim2=2).sum(1).sqrt_().clamp_(min=eps)[:, None, None]
-    gram.div_(norm).div_(norm)
-    for done in range(0, steps, ITERATIONS_PER_GRAM):
-        gram = _gram(updates) if done else gram
-        factors = _product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
-        factors = factors if done else factors.div_(norm)
-        parts = factors.split([len(matrices) for matrices in updates])
-        updates = [torch.bmm(factor, matrices) for factor, matrices in zip(parts, updates, strict=True)]
-    return updates
-
-
-def _gram(updates: Sequence[Tensor]) -> Tensor:
-    """Return the Gram matrices of all stacks, with shape [matrices, r, r]."""
-    return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
-
-
-def _product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
-    """Return the product of the polynomials of one or more iterations."""
-    a, b, c = coefficients
-    total: Tensor | None = None
-    for step in range(steps):
-        factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
-        factor.diagonal(dim1=1, dim2=2).add_(a)
-        total = factor if total is None else torch.bmm(factor, total)
-        if step < steps - 1:
-            gram = torch.bmm(torch.bmm(factor, gram), factor)
-    assert total is not None
-    return total
-
-
 def step(
     group: Group, parameters: Sequence[Tensor], state: Mapping[Tensor, dict[str, Any]], layouts: Mapping[Tensor, Layout]
 ) -> None:
@@ -258,3 +201,60 @@ def _blocks(update: Tensor, rows: int) -> Tensor:
     missing = -len(update) % rows
     update = pad(update, (0, 0, 0, missing)) if missing else update
     return update.float().reshape(-1, rows, update.shape[1])
+
+
+def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
+    """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
+
+    Args:
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which the matrix is divided.
+    """
+    a, b, c = coefficients
+    tall = len(matrix) > matrix.shape[1]
+    wide = matrix.to(torch.bfloat16, copy=True)
+    wide = wide.T if tall else wide
+    wide.div_(wide.norm().clamp(min=eps))
+    for _ in range(steps):
+        gram = wide @ wide.T
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
+    return wide.T if tall else wide
+
+
+def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, eps: float) -> Sequence[Tensor]:
+    """Normalize stacks of matrices and orthogonalize them through their Gram matrices.
+
+    Args:
+        updates: fp32 stacks of shape [matrices, r, n]. All must have the same r, but n may differ.
+        coefficients: The polynomial's coefficients a, b and c.
+        eps: Lower bound of the norm by which each matrix is divided.
+    """
+    gram = _gram(updates)
+    norm = gram.diagonal(dim1=1, dim2=2).sum(1).sqrt_().clamp_(min=eps)[:, None, None]
+    gram.div_(norm).div_(norm)
+    for done in range(0, steps, ITERATIONS_PER_GRAM):
+        gram = _gram(updates) if done else gram
+        factors = _product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
+        factors = factors if done else factors.div_(norm)
+        parts = factors.split([len(matrices) for matrices in updates])
+        updates = [torch.bmm(factor, matrices) for factor, matrices in zip(parts, updates, strict=True)]
+    return updates
+
+
+def _gram(updates: Sequence[Tensor]) -> Tensor:
+    """Return the Gram matrices of all stacks, with shape [matrices, r, r]."""
+    return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
+
+
+def _product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
+    """Return the product of the polynomials of one or more iterations."""
+    a, b, c = coefficients
+    total: Tensor | None = None
+    for step in range(steps):
+        factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
+        factor.diagonal(dim1=1, dim2=2).add_(a)
+        total = factor if total is None else torch.bmm(factor, total)
+        if step < steps - 1:
+            gram = torch.bmm(torch.bmm(factor, gram), factor)
+    assert total is not None
+    return total

@@ -51,18 +51,9 @@ class AdamWSection(OptimizerSection):
         """Build AdamW, with weight decay only on tensors of two or more dimensions."""
         from torch.optim import AdamW
 
-        trainable = [p for p in model.parameters() if p.requires_grad]
-        groups = [
-            {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": self.weight_decay},
-            {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
-        ]
-        groups = [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
+        groups = _decay_groups(model, self.weight_decay)
         adamw = AdamW(groups, lr=self.lr, betas=(self.beta1, self.beta2), eps=self.eps, fused=True)
-        if self.states == "fp32":
-            return adamw
-        from trainingkit.optim.small_states import SmallStates
-
-        return SmallStates(adamw)
+        return _with_states(adamw, self.states)
 
 
 @OPTIMIZERS.register("sgd")
@@ -88,18 +79,26 @@ class SGDSection(OptimizerSection):
         """Build SGD, with weight decay only on tensors of two or more dimensions."""
         from torch.optim import SGD
 
-        trainable = [p for p in model.parameters() if p.requires_grad]
-        groups = [
-            {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": self.weight_decay},
-            {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
-        ]
-        groups = [group for group in groups if group["params"]] or groups[:1]
+        groups = _decay_groups(model, self.weight_decay)
         sgd = SGD(groups, lr=self.lr, momentum=self.momentum, nesterov=self.nesterov)
-        if self.states == "fp32":
-            return sgd
-        from trainingkit.optim.small_states import SmallStates
+        return _with_states(sgd, self.states)
 
-        return SmallStates(sgd)
+
+def _decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
+    trainable = [p for p in model.parameters() if p.requires_grad]
+    groups = [
+        {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": weight_decay},
+        {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
+    ]
+    return [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
+
+
+def _with_states(optimizer: Optimizer, states: str) -> Optimizer:
+    if states == "fp32":
+        return optimizer
+    from trainingkit.optim.small_states import SmallStates
+
+    return SmallStates(optimizer)
 
 
 @OPTIMIZERS.register("muon")

@@ -20,7 +20,7 @@ DECAY_CURVES: dict[Shape, Callable[[float], float]] = {
 
 @SCHEDULES.register("constant")
 class ConstantSection(ScheduleSection):
-    """Settings of the constant schedule."""
+    """Keeps the peak rate from the end of the warm-up to the end of the run."""
 
     def factor(self, update: int, total: int) -> float:
         """Return a multiplier that rises to 1 during warm-up and stays there."""
@@ -30,7 +30,7 @@ class ConstantSection(ScheduleSection):
 
 @SCHEDULES.register("cosine")
 class CosineSection(ScheduleSection):
-    """Settings of the cosine schedule."""
+    """Follows half a cosine down to `final` of the peak rate (Loshchilov & Hutter, SGDR, ICLR 2017)."""
 
     warmup_steps: int = Field(default=20, ge=0, description="number of linear warm-up steps")
     final: float = Field(default=0.1, ge=0, le=1, description="final learning rate as a fraction of the peak")
@@ -47,7 +47,12 @@ class CosineSection(ScheduleSection):
 
 @SCHEDULES.register("wsd")
 class WSDSection(ScheduleSection):
-    """Settings of the warm-up, stable, decay schedule."""
+    """Warmup-stable-decay: keeps the peak rate, and decays it over the last part of the run.
+
+    See Hu et al., "MiniCPM" (COLM 2024). The 1 - sqrt shape and the decay fraction of 0.2 follow Haegele et al.,
+    "Scaling Laws and Compute-Optimal Training Beyond Fixed Training Durations" (NeurIPS 2024). Unlike with a cosine
+    schedule, extending a run before its decay begins is equivalent to planning the longer run from the start.
+    """
 
     warmup_steps: int = Field(default=20, ge=0, description="number of linear warm-up steps")
     decay_share: float = Field(

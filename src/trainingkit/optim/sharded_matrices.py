@@ -108,12 +108,12 @@ def apply_on_owners(
     pieces = [cuts[index].pieces(whole) for index, whole in zip(local, results, strict=True)]
     shapes = [[cuts[index].part_shape(rank) for index in indexes] for indexes in owned]
     returned = _all_to_all([[each[to] for each in pieces] for to in ranks], shapes, template, group)
-    found = {
+    shards = {
         i: part
         for indexes, incoming in zip(owned, returned, strict=True)
         for i, part in zip(indexes, incoming, strict=True)
     }
-    return [found[index] for index in range(len(parts))]
+    return [shards[index] for index in range(len(parts))]
 
 
 def assign_tasks(costs: Sequence[float], ranks: int) -> list[int]:

@@ -30,30 +30,13 @@ from trainingkit.kernels.choice import Kernel, pick
 from trainingkit.kernels.interface import RowPlan, new_flag
 from trainingkit.kernels.reference.adamw import (
     BLOCK,
-    PER_BLOCK,
     SCALE_BYTES,
-    ZERO,
     encoded_bytes,
     key_of,
-    phases,
     write_roots,
 )
 from trainingkit.models.parameters import parameter_of
 from trainingkit.optim import fused_adamw
-
-__all__ = [
-    "BLOCK",
-    "PER_BLOCK",
-    "SCALE_BYTES",
-    "SQUARES",
-    "ZERO",
-    "decode_state",
-    "encode_state",
-    "encoded_bytes",
-    "key_of",
-    "phases",
-]
-
 
 SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
 """torch's names for second-moment states."""
@@ -67,48 +50,6 @@ bytes.
 ROUNDINGS = "roundings"
 """State key that counts how often the states were quantized, which seeds stochastic rounding."""
 ELEMENTWISE = ("AdamW", "Adam", "SGD", "NAdam", "RAdam", "RMSprop")
-
-
-def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:
-    """Encode [count] fp32 values into `code` [room(count)]. A block that contains NaN or Inf is written as zeros.
-
-    Args:
-        square: Whether the values are second moments, which are never negative.
-        step: Seeds the stochastic rounding. It must change every time the state is written.
-        start: The offset of the first value in its parameter, a multiple of `BLOCK`.
-    """
-    whole = len(values) // BLOCK * BLOCK
-    for first, stop in ((0, whole), (whole, len(values))):
-        if first < stop:
-            width = min(BLOCK, stop - first)
-            key = key_of(start + first, step, square=square)
-            part, part_code = values[first:stop].view(-1, width), code[encoded_bytes(first) : encoded_bytes(stop)]
-            roots = part.abs().sqrt_()
-            roots = roots.sqrt_() if square else roots
-            write_roots(roots, part, part_code.view(-1, SCALE_BYTES + width), square=square, key=key)
-
-
-def decode_state(code: Tensor, count: int, *, square: bool) -> Tensor:
-    """Decode the output of `encode_state` to fp32 values of shape [count]."""
-    plan, kernel = _kernel(count, str(code.device))
-    values = torch.empty(count, device=code.device)
-    kernel.decode_async(plan, code, values, 1.0, False, new_flag(code.device))
-    return values.square_().square_() if square else values.mul_(values.abs())
-
-
-@functools.lru_cache(4096)
-def _kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
-    plan = RowPlan(
-        selection="all",
-        width=count,
-        keep=count,
-        format="linear",
-        bits=8,
-        block=BLOCK,
-        block_bytes=BLOCK + SCALE_BYTES,
-        value_bytes=encoded_bytes(count),
-    )
-    return plan, pick("auto", plan, device)
 
 
 class SmallStates(Optimizer):
@@ -197,9 +138,8 @@ class SmallStates(Optimizer):
             state = {name: _read_chunk(name, value, count, start, stop) for name, value in stored.items()}
             for name in SQUARES & state.keys():
                 for other in state.keys() - SQUARES:
-                    if _is_elementwise_state(
-                        state[other], portion
-                    ):  # never divide by a second moment that was rounded to zero
+                    if _is_elementwise_state(state[other], portion):
+                        # Never divide by a second moment that was rounded to zero.
                         state[other].mul_(state[name].sign())
             self._update(group, {portion: state})
             if flat.dtype != portion.dtype:
@@ -217,19 +157,6 @@ class SmallStates(Optimizer):
                 code = new[name][encoded_bytes(start) : encoded_bytes(stop)]
                 encode_state(value, code, square=name in SQUARES, step=roundings, start=start)
         stored.update(new)
-
-
-def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any:
-    """Return an fp32 copy of one chunk of a state."""
-    if not isinstance(value, Tensor):
-        return value
-    if value.dtype == torch.uint8:
-        return decode_state(value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SQUARES)
-    return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
-
-
-def _is_elementwise_state(value: Any, portion: Tensor) -> bool:
-    return isinstance(value, Tensor) and value.shape == portion.shape
 
 
 def small_states(optimizer: Optimizer) -> SmallStates:
@@ -278,3 +205,59 @@ def _is_large(parameter: Tensor) -> bool:
     dense = parameter.grad is not None and parameter.grad.layout is torch.strided
     count = parameter_of(parameter).numel()  # all shards of a parameter store their states in the same format
     return dense and count >= SMALLEST and parameter.dtype in (torch.float32, torch.bfloat16, torch.float16)
+
+
+def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any:
+    """Return an fp32 copy of one chunk of a state."""
+    if not isinstance(value, Tensor):
+        return value
+    if value.dtype == torch.uint8:
+        return decode_state(value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SQUARES)
+    return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
+
+
+def _is_elementwise_state(value: Any, portion: Tensor) -> bool:
+    return isinstance(value, Tensor) and value.shape == portion.shape
+
+
+def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:
+    """Encode [count] fp32 values into `code`. A block that contains NaN or Inf is written as zeros.
+
+    Args:
+        code: [encoded_bytes(count)] uint8, overwritten.
+        square: Whether the values are second moments, which are never negative.
+        step: Seeds the stochastic rounding. It must change every time the state is written.
+        start: The offset of the first value in its parameter, a multiple of `BLOCK`.
+    """
+    whole = len(values) // BLOCK * BLOCK
+    for first, stop in ((0, whole), (whole, len(values))):
+        if first < stop:
+            width = min(BLOCK, stop - first)
+            key = key_of(start + first, step, square=square)
+            part, part_code = values[first:stop].view(-1, width), code[encoded_bytes(first) : encoded_bytes(stop)]
+            roots = part.abs().sqrt_()
+            roots = roots.sqrt_() if square else roots
+            write_roots(roots, part, part_code.view(-1, SCALE_BYTES + width), square=square, key=key)
+
+
+def decode_state(code: Tensor, count: int, *, square: bool) -> Tensor:
+    """Decode the output of `encode_state` to fp32 values of shape [count]."""
+    plan, kernel = _kernel(count, str(code.device))
+    values = torch.empty(count, device=code.device)
+    kernel.decode_async(plan, code, values, 1.0, False, new_flag(code.device))
+    return values.square_().square_() if square else values.mul_(values.abs())
+
+
+@functools.lru_cache(4096)
+def _kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
+    plan = RowPlan(
+        selection="all",
+        width=count,
+        keep=count,
+        format="linear",
+        bits=8,
+        block=BLOCK,
+        block_bytes=BLOCK + SCALE_BYTES,
+        value_bytes=encoded_bytes(count),
+    )
+    return plan, pick("auto", plan, device)

@@ -40,51 +40,6 @@ KINDS = {
 }
 
 
-class Residuals(NamedTuple):
-    """The ratios of measured to predicted for one source's runs of one kind."""
-
-    quantity: str
-    kind: str
-    source: str
-    tuned: bool
-    ratios: tuple[float, ...]
-
-    @property
-    def run_weight(self) -> float:
-        """The weight of each run. Together they weigh less than one source."""
-        return (TUNED_WEIGHT if self.tuned else 1.0) / (len(self.ratios) + HALF_WEIGHT_RUNS)
-
-
-@lru_cache(maxsize=1)
-def stored_residuals() -> tuple[Residuals, ...]:
-    """Read the residuals that ship with the package."""
-    _, *lines = csv.reader(STORED.read_text(encoding="utf-8").splitlines())
-    return tuple(
-        Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
-        for quantity, kind, source, tuned, ratios in lines
-    )
-
-
-def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
-    """Write residuals in the format that `stored_residuals` reads."""
-    with path.open("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, Residuals._fields, lineterminator="\n")
-        writer.writeheader()
-        for group in groups:
-            writer.writerow({**group._asdict(), "ratios": " ".join(f"{ratio:.3f}" for ratio in group.ratios)})
-
-
-def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:
-    """Return the range of measured / predicted for a run of this kind from a new source. It always includes 1."""
-    pooled = POOLED_SOURCES / sum(group.run_weight * len(group.ratios) for group in groups)
-    runs = sorted(
-        (ratio, group.run_weight * (pooled + (group.kind == kind))) for group in groups for ratio in group.ratios
-    )
-    cumulative = list(accumulate(weight for _, weight in runs))
-    low, high = (runs[bisect_left(cumulative, level * cumulative[-1])][0] for level in QUANTILES)
-    return min(low, 1.0), max(high, 1.0)
-
-
 class Bar(NamedTuple):
     """The range of measured / predicted that is expected to hold nine in ten runs."""
 
@@ -128,3 +83,48 @@ def memory_bar(job: Job, layout: Layout) -> Bar:
 def memory_verdict(estimate: float, high: float, capacity: float) -> Verdict:
     """Compare a memory estimate and the upper end of its error bar with a device's capacity, all in the same unit."""
     return "fits" if high <= capacity else "tight" if estimate <= capacity else "does not fit"
+
+
+class Residuals(NamedTuple):
+    """The ratios of measured to predicted for one source's runs of one kind."""
+
+    quantity: str
+    kind: str
+    source: str
+    tuned: bool
+    ratios: tuple[float, ...]
+
+    @property
+    def run_weight(self) -> float:
+        """The weight of each run. Together they weigh less than one source."""
+        return (TUNED_WEIGHT if self.tuned else 1.0) / (len(self.ratios) + HALF_WEIGHT_RUNS)
+
+
+@lru_cache(maxsize=1)
+def stored_residuals() -> tuple[Residuals, ...]:
+    """Read the residuals that ship with the package."""
+    _, *lines = csv.reader(STORED.read_text(encoding="utf-8").splitlines())
+    return tuple(
+        Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
+        for quantity, kind, source, tuned, ratios in lines
+    )
+
+
+def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
+    """Write residuals in the format that `stored_residuals` reads."""
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, Residuals._fields, lineterminator="\n")
+        writer.writeheader()
+        for group in groups:
+            writer.writerow({**group._asdict(), "ratios": " ".join(f"{ratio:.3f}" for ratio in group.ratios)})
+
+
+def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:
+    """Return the range of measured / predicted for a run of this kind from a new source. It always includes 1."""
+    pooled = POOLED_SOURCES / sum(group.run_weight * len(group.ratios) for group in groups)
+    runs = sorted(
+        (ratio, group.run_weight * (pooled + (group.kind == kind))) for group in groups for ratio in group.ratios
+    )
+    cumulative = list(accumulate(weight for _, weight in runs))
+    low, high = (runs[bisect_left(cumulative, level * cumulative[-1])][0] for level in QUANTILES)
+    return min(low, 1.0), max(high, 1.0)

@@ -52,44 +52,90 @@ class Neighbor:
     why: str
 
 
+def reasons(result: SearchResult) -> list[str]:
+    """Return sentences on why the best plan wins, what it costs, and which rules excluded other layouts."""
+    plan = result.plans[0]
+    time = plan.time
+    share = {word: getattr(time, name) / time.step_s for name, word in PARTS.items()}
+    spent = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
+    text = [f"Step time breakdown: {spent}."]
+    text += [*plan.cluster.calibration.notes, *_cautions(result)]
+    text += [alone] if (alone := one_device(plan)) else []
+    too_big = f", and at least {result.too_big:,} do not fit in memory" if result.too_big else ""
+    text.append(
+        f"{result.considered:,} layouts are legal; {result.timed:,} were simulated{too_big}. Any others were pruned "
+        "because even their lower bound is slower than the last plan shown."
+    )
+    cut = sorted(result.cut.items(), key=lambda item: -item[1])
+    text += [f"Excluded {count} times: {RULES[name]}." for name, count in cut]
+    return text
+
+
+def _cautions(result: SearchResult) -> Iterator[str]:
+    """Describe unequal hosts and tight memory."""
+    plan = result.plans[0]
+    shares, factor = batch_shares(plan.job, plan.cluster, plan.layout)
+    rates = [host.device_rate for host in plan.cluster.hosts]
+    if factor < 1:
+        yield f'With balance = "auto", the ranks take about {", ".join(map(str, shares))} samples per micro-batch.'
+    elif rates and max(rates) > 1.1 * min(rates):
+        yield "The hosts differ in speed, and this prediction assumes the pace of the slowest."
+    if plan.verdict == "tight":
+        yield "No plan is certain to fit in memory, so the tight ones are shown. Try a few steps first."
+    if tight := result.faster_tight:
+        fix = ",".join(f"{name}={getattr(tight.layout, name)}" for name in FIXABLE_SETTINGS).lower()
+        yield f"A plan with tight memory takes {format_seconds(tight.step_s)} per step: --fix {fix}"
+
+
+def one_device(plan: Plan) -> str:
+    """Return advice for the case that the model fits on a single device."""
+    layout = Layout(dp=plan.layout.devices, micro_batch=1)
+    fits = peak_memory(plan.job, plan.cluster, layout).high <= plan.cluster.gpu.memory_bytes
+    if not fits:
+        return ""
+    if plan.layout.tp == plan.layout.pp == plan.layout.cp == 1:
+        return "This model fits one device: use data parallel only."
+    return "This model fits one device; data parallel alone would work, and this is faster."
+
+
 def neighbors(plan: Plan) -> list[Neighbor]:
     """Return the layouts that differ in one setting, fastest first and infeasible ones last."""
-    found = [
+    evaluated = [
         _evaluate(plan, change, layout)
         for change, layout in _single_changes(plan)
         if layout.dp * layout.cp % layout.shard_over == 0
     ]
-    return sorted(found, key=lambda n: (n.lost is None, n.lost or 0.0))
+    return sorted(evaluated, key=lambda n: (n.lost is None, n.lost or 0.0))
 
 
 def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
-    one = plan.layout
-    yield from _other_shards(one)
-    for micro in {one.micro_batch * 2, max(1, one.micro_batch // 2)} - {one.micro_batch}:
-        yield f"micro-batch {micro}", replace(one, micro_batch=micro)
+    best = plan.layout
+    yield from _other_shards(best)
+    for micro in {best.micro_batch * 2, max(1, best.micro_batch // 2)} - {best.micro_batch}:
+        yield f"micro-batch {micro}", replace(best, micro_batch=micro)
     if plan.job.is_conv:
         return
     for name, other in (("tp", "dp"), ("pp", "dp"), ("tp", "pp"), ("cp", "dp")):
         for first, second in ((name, other), (other, name)):
-            if getattr(one, second) % 2 == 0 and not (first == "cp" and one.cp == 1):
-                values = {first: getattr(one, first) * 2, second: getattr(one, second) // 2}
-                yield f"{first} {values[first]}, {second} {values[second]}", replace(one, **values)
+            if getattr(best, second) % 2 == 0 and not (first == "cp" and best.cp == 1):
+                values = {first: getattr(best, first) * 2, second: getattr(best, second) // 2}
+                yield f"{first} {values[first]}, {second} {values[second]}", replace(best, **values)
     for mode in ("none", "selective", "full"):
-        if mode != one.recompute:
-            yield f"recompute {mode}", replace(one, recompute=mode)
-    if one.tp > 1 and plan.job.software.sequence_parallel:
+        if mode != best.recompute:
+            yield f"recompute {mode}", replace(best, recompute=mode)
+    if best.tp > 1 and plan.job.software.sequence_parallel:
         yield (
-            f"sequence parallel {not one.sequence_parallel}",
-            replace(one, sequence_parallel=not one.sequence_parallel),
+            f"sequence parallel {not best.sequence_parallel}",
+            replace(best, sequence_parallel=not best.sequence_parallel),
         )
     for schedule, virtual in (("1f1b", 1), ("zb-h1", 1), ("zb-v", 2), ("interleaved", 2)):
-        if one.pp > 1 and schedule != one.schedule:
-            yield schedule, replace(one, schedule=schedule, virtual=virtual)
+        if best.pp > 1 and schedule != best.schedule:
+            yield schedule, replace(best, schedule=schedule, virtual=virtual)
 
 
-def _other_shards(one: Layout) -> Iterator[tuple[str, Layout]]:
-    for shard in sorted({0, 1, 2, 3} - {one.shard}) if one.dp * one.cp > 1 else ():
-        yield f"shard {shard}", replace(one, shard=shard, shard_group=0)
+def _other_shards(best: Layout) -> Iterator[tuple[str, Layout]]:
+    for shard in sorted({0, 1, 2, 3} - {best.shard}) if best.dp * best.cp > 1 else ():
+        yield f"shard {shard}", replace(best, shard=shard, shard_group=0)
 
 
 def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbor:
@@ -134,52 +180,6 @@ def _describe_slowdown(best: StepTime, other: StepTime) -> str:
     return f"{format_seconds(grown[word])} more for {word}" if grown[word] > 0 else "the same or less memory"
 
 
-def reasons(found: SearchResult) -> list[str]:
-    """Return sentences on why the best plan wins, what it costs, and which rules excluded other layouts."""
-    plan = found.plans[0]
-    time = plan.time
-    share = {word: getattr(time, name) / time.step_s for name, word in PARTS.items()}
-    spent = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
-    text = [f"Step time breakdown: {spent}."]
-    text += [*plan.cluster.calibration.notes, *_cautions(found)]
-    text += [alone] if (alone := one_device(plan)) else []
-    too_big = f", and at least {found.too_big:,} do not fit in memory" if found.too_big else ""
-    text.append(
-        f"{found.considered:,} layouts are legal; {found.timed:,} were simulated{too_big}. Any others were pruned "
-        "because even their lower bound is slower than the last plan shown."
-    )
-    cut = sorted(found.cut.items(), key=lambda item: -item[1])
-    text += [f"Excluded {count} times: {RULES[name]}." for name, count in cut]
-    return text
-
-
-def _cautions(found: SearchResult) -> Iterator[str]:
-    """Describe unequal hosts and tight memory."""
-    plan = found.plans[0]
-    shares, factor = batch_shares(plan.job, plan.cluster, plan.layout)
-    rates = [host.device_rate for host in plan.cluster.hosts]
-    if factor < 1:
-        yield f'With balance = "auto", the ranks take about {", ".join(map(str, shares))} samples per micro-batch.'
-    elif rates and max(rates) > 1.1 * min(rates):
-        yield "The hosts differ in speed, and this prediction assumes the pace of the slowest."
-    if plan.verdict == "tight":
-        yield "No plan is certain to fit in memory, so the tight ones are shown. Try a few steps first."
-    if tight := found.faster_tight:
-        fix = ",".join(f"{name}={getattr(tight.layout, name)}" for name in FIXABLE_SETTINGS).lower()
-        yield f"A plan with tight memory takes {format_seconds(tight.step_s)} per step: --fix {fix}"
-
-
-def one_device(plan: Plan) -> str:
-    """Return advice for the case that the model fits on a single device."""
-    layout = Layout(dp=plan.layout.devices, micro_batch=1)
-    fits = peak_memory(plan.job, plan.cluster, layout).high <= plan.cluster.gpu.memory_bytes
-    if not fits:
-        return ""
-    if plan.layout.tp == plan.layout.pp == plan.layout.cp == 1:
-        return "This model fits one device: use data parallel only."
-    return "This model fits one device; data parallel alone would work, and this is faster."
-
-
 @dataclass(frozen=True)
 class Alternative:
     """Another way to train.
@@ -194,6 +194,29 @@ class Alternative:
     note: str
 
 
+def alternatives(best: Plan, space: Space) -> list[Alternative]:
+    """Return the alternatives to a plan on several hosts. On a slow link, `trainingkit train` can run all of them."""
+    job, cluster = best.job, best.cluster
+    if cluster.host_count == 1:
+        return []
+    options: list[Alternative] = []
+    if is_link_slow(best):
+        baseline = best
+        if job.trainer is None:
+            job, space = replace(job, trainer=TrainerSettings()), _space_without_recipe(job, space)
+            options.append(
+                _search_alternative("all hosts", job, cluster, space, "the best layout that `train` runs as predicted")
+            )
+            baseline = options[0].plan
+        options += _low_traffic_alternatives(job, cluster, space, baseline)
+    for name, count in ((FASTEST_ALONE, 1), (WITHOUT_SLOWEST, cluster.host_count - 1)):
+        fewer = fastest_hosts(cluster, count)
+        note = ", ".join(host.name for host in fewer.hosts) or f"{count} of {cluster.host_count} equal hosts"
+        fixed = (("tp", str(best.layout.tp)),) if fewer.devices > MANY_DEVICES and job is best.job else ()
+        options.append(_search_alternative(name, job, fewer, space, f"uses {note}", fixed))
+    return options
+
+
 def is_link_slow(best: Plan) -> bool:
     """Return whether the network noticeably delays the plan, or would delay plain data parallelism."""
     cluster = best.cluster
@@ -204,29 +227,6 @@ def is_link_slow(best: Plan) -> bool:
         timed_plan(best.job, cluster, layout).step_s > MIN_SPEEDUP * timed_plan(best.job, ideal, layout).step_s
         for layout in (best.layout, Layout(dp=cluster.devices))
     )
-
-
-def alternatives(best: Plan, space: Space) -> list[Alternative]:
-    """Return the alternatives to a plan on several hosts. On a slow link, `trainingkit train` can run all of them."""
-    job, cluster = best.job, best.cluster
-    if cluster.host_count == 1:
-        return []
-    found: list[Alternative] = []
-    if is_link_slow(best):
-        baseline = best
-        if job.trainer is None:
-            job, space = replace(job, trainer=TrainerSettings()), _space_without_recipe(job, space)
-            found.append(
-                _search_alternative("all hosts", job, cluster, space, "the best layout that `train` runs as predicted")
-            )
-            baseline = found[0].plan
-        found += _low_traffic_alternatives(job, cluster, space, baseline)
-    for name, count in ((FASTEST_ALONE, 1), (WITHOUT_SLOWEST, cluster.host_count - 1)):
-        fewer = fastest_hosts(cluster, count)
-        note = ", ".join(host.name for host in fewer.hosts) or f"{count} of {cluster.host_count} equal hosts"
-        fixed = (("tp", str(best.layout.tp)),) if fewer.devices > MANY_DEVICES and job is best.job else ()
-        found.append(_search_alternative(name, job, fewer, space, f"uses {note}", fixed))
-    return found
 
 
 def _space_without_recipe(job: Job, space: Space) -> Space:
@@ -261,12 +261,12 @@ def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline
     for group in groups:
         to_beat = baseline.tokens_per_s if baseline else 0.0
         for name, changed, options, note in group:
-            found = _search_alternative(name, changed, cluster, options, note)
-            if found.plan is None or (found.plan.layout.replicas == 1 and changed.trainable == job.trainable):
+            option = _search_alternative(name, changed, cluster, options, note)
+            if option.plan is None or (option.plan.layout.replicas == 1 and changed.trainable == job.trainable):
                 continue  # one replica has no exchange to compress
-            if found.plan.tokens_per_s > MIN_SPEEDUP * to_beat:
-                to_beat = found.plan.tokens_per_s
-                yield found
+            if option.plan.tokens_per_s > MIN_SPEEDUP * to_beat:
+                to_beat = option.plan.tokens_per_s
+                yield option
 
 
 def _search_alternative(
@@ -282,7 +282,7 @@ def _search_alternative(
     if batch != job.global_batch:
         note += f"; {batch:,} samples per step"
     try:
-        found = search(replace(job, global_batch=batch), cluster, space, top=1, fixed=fixed, advise=False)
+        result = search(replace(job, global_batch=batch), cluster, space, top=1, fixed=fixed, advise=False)
     except ConfigError as error:
         return Alternative(name, None, error.problem)
-    return Alternative(name, found.plans[0], note)
+    return Alternative(name, result.plans[0], note)

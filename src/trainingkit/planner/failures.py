@@ -145,7 +145,7 @@ def _estimates(plan: Plan, hosts: int, rate: float) -> list[FailureEstimate]:
     state_bytes = STATE_BYTES * job.model.params() * job.trained_share / (1 if whole_replicas else cluster.host_count)
     connect_s = PEER_S * max(0, hosts * cluster.per_node - MEASURED_HOSTS)
     copy_s = state_bytes / COPY_BYTES_S
-    found = []
+    estimates = []
     if whole_replicas and hosts > 1:
         regroup_s = REGROUP_S + connect_s + copy_s
         transfer_s = state_bytes / (LINK_SHARE * cluster.far_bytes_s * cluster.per_node)
@@ -154,10 +154,10 @@ def _estimates(plan: Plan, hosts: int, rate: float) -> list[FailureEstimate]:
             model = Recovery(detect_s + regroup_s, plan.step_s, join_s=join_s)
             figures = (model.recovery_s, model.goodput(rate))
             rejoin_s = START_S + transfer_s + regroup_s
-            found.append(FailureEstimate(hosts, "in process", failure, 1 / rate, *figures, rejoin_s=rejoin_s))
+            estimates.append(FailureEstimate(hosts, "in process", failure, 1 / rate, *figures, rejoin_s=rejoin_s))
     for failure, detect_s in (("exit", 0.0), ("silence", TIMEOUT_S)):
         downtime_s = detect_s + RESTART_S + connect_s + state_bytes / READ_BYTES_S
         model = with_best_interval(downtime_s, plan.step_s, copy_s, rate)
         figures = (model.recovery_s, model.goodput(rate))
-        found.append(FailureEstimate(hosts, "restart", failure, 1 / rate, *figures, snapshot_every_s=model.work_s))
-    return found
+        estimates.append(FailureEstimate(hosts, "restart", failure, 1 / rate, *figures, snapshot_every_s=model.work_s))
+    return estimates

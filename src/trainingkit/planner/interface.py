@@ -157,8 +157,8 @@ def find_cluster(source: str | Path | Mapping[str, Any] | Cluster) -> Cluster:
     if isinstance(source, Mapping):
         return cluster_of(source)
     path = user_path(source)
-    found = None if path.is_file() else from_shorthand(str(source))
-    if found is None and not path.exists() and not (path.suffix or len(path.parts) > 1):
+    cluster = None if path.is_file() else from_shorthand(str(source))
+    if cluster is None and not path.exists() and not (path.suffix or len(path.parts) > 1):
         raise ConfigError(
             "This is neither a cluster file nor a cluster shorthand.",
             field="--cluster",
@@ -167,7 +167,7 @@ def find_cluster(source: str | Path | Mapping[str, Any] | Cluster) -> Cluster:
             next_step="Write the number of hosts and of GPUs per host after the GPU name. docs/planner.md "
             "describes cluster files.",
         )
-    return found or load_cluster(path)
+    return cluster or load_cluster(path)
 
 
 def default_batch(model: Model, seq: int, devices: int) -> int:

@@ -30,7 +30,7 @@ class Software:
         blocking_p2p: A pipeline stage blocks until its send completes.
         host_us: Launch overhead per kernel, in microseconds.
         fp32_grads: Gradients are accumulated and sent in fp32.
-        gemm_share: Fraction of the best matmul throughput that a long run sustains; see `cost.gemm`.
+        gemm_share: Fraction of the best matmul throughput that a long run sustains; see `cost.chip`.
         attention_share: Speed of its fused attention relative to the best kernels.
         accumulate_passes: Memory passes needed to accumulate one micro-batch's gradients.
         scatter_sends: Each tensor-parallel rank sends only its slice of the activations to the next stage.
@@ -41,7 +41,7 @@ class Software:
         double_grads: fp32 accumulators are kept in addition to the 16-bit gradients.
         flat_gathers: Sharded parameters are gathered one tensor at a time over one NIC, with little overlap.
         sequence_parallel: Layouts may use sequence parallelism.
-        fp8_scaling: The scaling recipe of fp8 matmuls; see `cost.fp8`.
+        fp8_scaling: The scaling recipe of fp8 matmuls; see `cost.chip.FP8_COSTS`.
         fused_loss: The loss runs as few fused kernels. If None, this follows `fused` and `flash`.
         fsdp2: The framework is built on FSDP2, even in a pipeline that keeps its parameters gathered.
     """

@@ -21,9 +21,6 @@ from trainingkit.planner.models import ConvNet, Transformer
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.schedule.registry import Shape
 
-__all__ = ["Memory", "peak_memory", "stage_memory"]
-
-
 SELECTIVE_SHARE = 0.5
 """The fraction of activations saved if every second matmul is recomputed, as in torchtitan."""
 
@@ -46,62 +43,6 @@ BUCKET_BYTES = 2.0 * GIB
 """The size of a sharded optimizer's communication buffers."""
 CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
 """Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
-
-
-@dataclass(frozen=True)
-class LayerBytes:
-    """A layer's bytes per micro-batch that are saved for backward (`kept`) or temporary (`working`)."""
-
-    kept: float
-    working: float
-
-
-def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
-    """Estimate one layer's activations on one rank. `dense` selects a layer without experts."""
-    model = job.model
-    assert isinstance(model, Transformer)
-    tokens = layout.micro_batch * job.seq / layout.cp
-    whole = tokens * _replicated_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
-    split = tokens * _split_bytes(job, model, dense) / layout.tp
-    scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
-    wide = tokens * _fp32_norm_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
-    full = whole + wide + split + scores
-    gathered = GATHERED * tokens * model.hidden * job.width if layout.sequence_parallel and layout.tp > 1 else 0.0
-    if layout.recompute == "full":
-        return LayerBytes(
-            tokens * job.width * model.hidden / (layout.tp if layout.sequence_parallel else 1), full + gathered
-        )
-    if layout.recompute == "selective":
-        kept = SELECTIVE_SHARE * (full - wide) if job.software.flash else whole + split
-        return LayerBytes(kept, full - kept + gathered)
-    return LayerBytes(full, 0.1 * full + gathered)
-
-
-def _replicated_bytes(job: Job, model: Transformer) -> float:
-    """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
-    return model.hidden * (4 * job.width + (2 if job.drops else 0))
-
-
-def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
-    """Return the bytes per token that unfused norms save in fp32. Selective checkpointing recomputes them."""
-    return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
-
-
-def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
-    """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
-    wide, narrow = model.heads * model.head_size, model.kv_heads * model.head_size
-    eager = 0 if not job.software.wide_norms or not model.rms else wide + narrow + model.ffn // 2
-    used = model.experts_per_token if model.experts and not dense else 1
-    inside = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * used + model.shared_ffn)
-    sent = 2 * model.hidden * used if model.experts and not dense else 0
-    return job.width * (2 * wide + 2 * narrow + inside + sent + eager)
-
-
-def conv_bytes(job: Job, layout: Layout) -> float:
-    """Estimate the activation bytes of a convolutional network."""
-    model = job.model
-    assert isinstance(model, ConvNet)
-    return float(layout.micro_batch * model.activation_values * job.width)
 
 
 @dataclass(frozen=True)
@@ -156,13 +97,13 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
     """Estimate the memory of one rank in a stage."""
     params, largest = _stage_params(job, layout, stage)
     owned = _owned_params(job, layout, stage, params)
-    held = owned if layout.shard >= 3 else params
+    resident = owned if layout.shard >= 3 else params
     trained = job.trained_share
-    weights = held * (trained * job.width + (1 - trained) * job.frozen_bytes)
+    weights = resident * (trained * job.width + (1 - trained) * job.frozen_bytes)
     grads = trained * (owned if layout.shard >= 2 else params) * job.kept_grad_bytes
     own_copy = 4 if job.grad_bytes < 4 else 0
     states = trained * owned * (job.state_bytes + own_copy)
-    kept, working = _activations(job, layout, stage)
+    saved, working = _activations(job, layout, stage)
     logits = _logits(job, layout, stage)
     era = "classic" if job.software.double_grads else "plain" if job.software.wide_norms else "modern"
     temporary_overhead, persistent_overhead = FRAGMENTATION[era]
@@ -171,16 +112,16 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
     degrees = (layout.tp, layout.pp, layout.dp * layout.cp, layout.cp, layout.ep, layout.devices)
     groups = sum(degree > 1 for degree in degrees)
     persistent = weights + grads + states
-    temporary = kept + working + logits
+    temporary = saved + working + logits
     return Memory(
         weights=weights,
         gradients=grads,
         states=states,
-        activations=kept + working,
+        activations=saved + working,
         logits=logits,
         buffers=gathered
-        + trained * held * _exchange_bytes(cluster, layout)
-        + min(buckets, 2 * held)
+        + trained * resident * _exchange_bytes(cluster, layout)
+        + min(buckets, 2 * resident)
         + temporary_overhead * temporary
         + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
@@ -230,13 +171,13 @@ def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     one = layer_bytes(job, layout)
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     micros = layout.micro_batches(job.global_batch)
-    held = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
-    kept = held * layers * one.kept
+    in_flight = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
+    saved = in_flight * layers * one.saved
     if dense:
-        kept += held * dense * (layer_bytes(job, layout, dense=True).kept - one.kept)
+        saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - one.saved)
     if stage == 0:
-        kept += held * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
-    return kept, one.working
+        saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
+    return saved, one.working
 
 
 def _logits(job: Job, layout: Layout, stage: int) -> float:
@@ -245,3 +186,59 @@ def _logits(job: Job, layout: Layout, stage: int) -> float:
         return 0.0
     rows = model.outputs / layout.tp * (0.15 if model.family == "encoder" else 1.0)
     return job.software.logit_bytes * layout.micro_batch * job.seq / layout.cp * rows
+
+
+@dataclass(frozen=True)
+class LayerBytes:
+    """A layer's bytes per micro-batch that are saved for backward, and that are temporary (`working`)."""
+
+    saved: float
+    working: float
+
+
+def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
+    """Estimate one layer's activations on one rank. `dense` selects a layer without experts."""
+    model = job.model
+    assert isinstance(model, Transformer)
+    tokens = layout.micro_batch * job.seq / layout.cp
+    whole = tokens * _replicated_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    split = tokens * _split_bytes(job, model, dense) / layout.tp
+    scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
+    wide = tokens * _fp32_norm_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    full = whole + wide + split + scores
+    gathered = GATHERED * tokens * model.hidden * job.width if layout.sequence_parallel and layout.tp > 1 else 0.0
+    if layout.recompute == "full":
+        return LayerBytes(
+            tokens * job.width * model.hidden / (layout.tp if layout.sequence_parallel else 1), full + gathered
+        )
+    if layout.recompute == "selective":
+        saved = SELECTIVE_SHARE * (full - wide) if job.software.flash else whole + split
+        return LayerBytes(saved, full - saved + gathered)
+    return LayerBytes(full, 0.1 * full + gathered)
+
+
+def _replicated_bytes(job: Job, model: Transformer) -> float:
+    """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
+    return model.hidden * (4 * job.width + (2 if job.drops else 0))
+
+
+def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
+    """Return the bytes per token that unfused norms save in fp32. Selective checkpointing recomputes them."""
+    return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
+
+
+def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
+    """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
+    wide, narrow = model.heads * model.head_size, model.kv_heads * model.head_size
+    eager = 0 if not job.software.wide_norms or not model.rms else wide + narrow + model.ffn // 2
+    used = model.experts_per_token if model.experts and not dense else 1
+    inside = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * used + model.shared_ffn)
+    sent = 2 * model.hidden * used if model.experts and not dense else 0
+    return job.width * (2 * wide + 2 * narrow + inside + sent + eager)
+
+
+def conv_bytes(job: Job, layout: Layout) -> float:
+    """Estimate the activation bytes of a convolutional network."""
+    model = job.model
+    assert isinstance(model, ConvNet)
+    return float(layout.micro_batch * model.activation_values * job.width)

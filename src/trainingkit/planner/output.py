@@ -119,6 +119,30 @@ def train_sentence(plan: Plan) -> str:
     return f"`trainingkit train` cannot run this layout: {why}."
 
 
+def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:
+    """Return the ranked plans, the alternatives to the best one, the explanations and the cluster's limits."""
+    table: dict[str, Any] = {
+        "plans": [plan_table(plan) for plan in answer.plans],
+        "reasons": answer.reasons(),
+        "neighbours": [asdict(neighbor) for neighbor in answer.neighbours()],
+        "alternatives": [
+            {"name": each.name, "note": each.note, "plan": each.plan and plan_table(each.plan)}
+            for each in answer.alternatives()
+        ],
+        "limits": limits(answer, target_tokens),
+    }
+    if target_tokens:
+        table["target"] = {
+            "tokens": target_tokens,
+            "days": [plan.days_to(target_tokens) for plan in answer.plans],
+            "price": [plan.price_to(target_tokens) for plan in answer.plans],
+        }
+    if mtbf_s is not None:
+        estimates = [asdict(each) for each in answer.failures(mtbf_s)]
+        table["failure_model"] = {"note": MODEL_NOTE, "mtbf_s": mtbf_s, "estimates": estimates}
+    return table
+
+
 @dataclass(frozen=True)
 class PeakThroughput:
     """A cluster's theoretical peak throughput for one model."""
@@ -147,30 +171,6 @@ def ceiling(job: Job, cluster: Cluster) -> PeakThroughput:
         (4 + 2 * job.trained_share) * params if isinstance(job.model, Transformer) else 3.0 * job.model.forward_flops(1)
     )
     return PeakThroughput(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)
-
-
-def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:
-    """Return the ranked plans, the alternatives to the best one, the explanations and the cluster's limits."""
-    table: dict[str, Any] = {
-        "plans": [plan_table(plan) for plan in answer.plans],
-        "reasons": answer.reasons(),
-        "neighbours": [asdict(neighbour) for neighbour in answer.neighbours()],
-        "alternatives": [
-            {"name": each.name, "note": each.note, "plan": each.plan and plan_table(each.plan)}
-            for each in answer.alternatives()
-        ],
-        "limits": limits(answer, target_tokens),
-    }
-    if target_tokens:
-        table["target"] = {
-            "tokens": target_tokens,
-            "days": [plan.days_to(target_tokens) for plan in answer.plans],
-            "price": [plan.price_to(target_tokens) for plan in answer.plans],
-        }
-    if mtbf_s is not None:
-        estimates = [asdict(each) for each in answer.failures(mtbf_s)]
-        table["failure_model"] = {"note": MODEL_NOTE, "mtbf_s": mtbf_s, "estimates": estimates}
-    return table
 
 
 def limits(answer: Answer, target_tokens: float | None) -> list[str]:

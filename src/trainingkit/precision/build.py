@@ -29,45 +29,6 @@ WITHOUT_BF16 = ["fp16", "fp32"]
 """The formats of GPUs such as the T4 and V100."""
 
 
-def write_formats(path: Path, formats: Mapping[str, str]) -> None:
-    """Write the formats by layer name."""
-    write_atomic(
-        path, json.dumps({"version": POLICY_FILE_VERSION, "formats": dict(sorted(formats.items()))}, indent=1) + "\n"
-    )
-
-
-def read_formats(path: Path) -> dict[str, str]:
-    """Read the formats by layer name.
-
-    Raises:
-        ConfigError: If the file is missing or is not a policy file.
-    """
-    expected = "the precision.json of a run whose precision.compute was 'auto'"
-    try:
-        found = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else f"invalid JSON: {error}"
-        raise _policy_file_error(f"{path} ({reason})", expected) from error
-    if not isinstance(found, dict) or not isinstance(found.get("formats"), dict):
-        raise _policy_file_error(f"{path}, without formats", expected)
-    if found.get("version") != POLICY_FILE_VERSION:
-        raise _policy_file_error(f"{path} of version {found.get('version')!r}", f"version {POLICY_FILE_VERSION}")
-    wrong = next((f"{name} = {each!r}" for name, each in found["formats"].items() if each not in FORMATS), None)
-    if wrong is not None:
-        raise _policy_file_error(f"{path}, with {wrong}", "one of " + ", ".join(FORMATS))
-    return found["formats"]
-
-
-def _policy_file_error(found: str, expected: str) -> ConfigError:
-    return ConfigError(
-        "The precision policy file cannot be read.",
-        field="precision.policy",
-        found=found,
-        expected=expected,
-        next_step="Name a valid policy file, or remove the setting to measure the formats from scratch.",
-    )
-
-
 def build_compute(
     section: PrecisionSection,
     usual: str,
@@ -139,13 +100,52 @@ def _frozen_heads(model: Any) -> dict[str, nn.Module]:
 
 def _initial_formats(path: Path, gather: Callable[[Any], list[Any]], *, resumed: bool) -> dict[str, str]:
     """Return the formats in rank 0's policy file. Other hosts may lack the file or have a different one."""
-    found: dict[str, str] | ConfigError = {}
+    formats: dict[str, str] | ConfigError = {}
     if path.exists() or not resumed:
         try:
-            found = read_formats(path)
+            formats = read_formats(path)
         except ConfigError as error:
-            found = error
-    first = gather(found)[0]
+            formats = error
+    first = gather(formats)[0]
     if isinstance(first, ConfigError):
         raise first
     return first
+
+
+def write_formats(path: Path, formats: Mapping[str, str]) -> None:
+    """Write the formats by layer name."""
+    write_atomic(
+        path, json.dumps({"version": POLICY_FILE_VERSION, "formats": dict(sorted(formats.items()))}, indent=1) + "\n"
+    )
+
+
+def read_formats(path: Path) -> dict[str, str]:
+    """Read the formats by layer name.
+
+    Raises:
+        ConfigError: If the file is missing or is not a policy file.
+    """
+    expected = "the precision.json of a run whose precision.compute was 'auto'"
+    try:
+        content = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else f"invalid JSON: {error}"
+        raise _policy_file_error(f"{path} ({reason})", expected) from error
+    if not isinstance(content, dict) or not isinstance(content.get("formats"), dict):
+        raise _policy_file_error(f"{path}, without formats", expected)
+    if content.get("version") != POLICY_FILE_VERSION:
+        raise _policy_file_error(f"{path} of version {content.get('version')!r}", f"version {POLICY_FILE_VERSION}")
+    wrong = next((f"{name} = {each!r}" for name, each in content["formats"].items() if each not in FORMATS), None)
+    if wrong is not None:
+        raise _policy_file_error(f"{path}, with {wrong}", "one of " + ", ".join(FORMATS))
+    return content["formats"]
+
+
+def _policy_file_error(found: str, expected: str) -> ConfigError:
+    return ConfigError(
+        "The precision policy file cannot be read.",
+        field="precision.policy",
+        found=found,
+        expected=expected,
+        next_step="Name a valid policy file, or remove the setting to measure the formats from scratch.",
+    )

@@ -6,7 +6,6 @@ Parameters, gradients and optimizer state keep their dtypes.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -14,6 +13,7 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
+from trainingkit.compat.grouped_matmul import register_grouped_mm_autocast
 from trainingkit.device import gpu_supports
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward
 from trainingkit.precision.frozen_base import has_bf16_base
@@ -21,29 +21,7 @@ from trainingkit.precision.override import FormatOverride, upcast_learned_tokens
 from trainingkit.precision.policies import FormatChange, Policy
 from trainingkit.precision.section import PrecisionSection
 
-GROUPED_MM_ALIGNMENT = 8
-"""The kernels need rows of a multiple of 16 bytes, which is this many 16-bit values."""
-
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
-
-
-@functools.cache
-def register_grouped_mm_autocast() -> torch.library.Library:
-    """Register the rule for this process, unless PyTorch has one. The cache keeps the registration alive."""
-    library = torch.library.Library("aten", "IMPL")
-    for key in ("AutocastCPU", "AutocastCUDA"):
-        if not torch._C._dispatch_has_kernel_for_dispatch_key("aten::_grouped_mm", key):
-            library.impl("_grouped_mm", _autocast_grouped_mm, key)
-    return library
-
-
-def _autocast_grouped_mm(inputs: torch.Tensor, weights: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-    device = inputs.device.type
-    if weights.dim() == 3 and all(size % GROUPED_MM_ALIGNMENT == 0 for size in weights.shape[1:]):
-        dtype = torch.get_autocast_dtype(device)
-        inputs, weights = inputs.to(dtype), weights.to(dtype)
-    with torch.autocast(device, enabled=False):
-        return torch.ops.aten._grouped_mm.default(inputs, weights, *args, **kwargs)
 
 
 def choose_compute(section: PrecisionSection, device: torch.device, *, cpu_has_bf16: bool) -> tuple[str, str]:
@@ -144,7 +122,7 @@ class ComputePrecision:
 
         Enclose the backward pass too, because activation checkpointing must recompute in the same format.
         """
-        kind, kept = self._kind, [(each, each.pinned) for each in self._overrides.values()]
+        kind, previous = self._kind, [(each, each.pinned) for each in self._overrides.values()]
         self._kind = "fp32"
         for each in self._overrides.values():
             each.pinned = True
@@ -153,7 +131,7 @@ class ComputePrecision:
                 yield
         finally:
             self._kind = kind
-            for each, before in kept:
+            for each, before in previous:
                 each.pinned = before
 
     def pin_to_fp32(self, modules: Iterable[str]) -> None:

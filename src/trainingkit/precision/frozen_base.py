@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.modules import forward_hooks, parameter_table
 from trainingkit.models.freezing import stored_dtypes
 from trainingkit.precision.section import PrecisionSection
 
@@ -21,7 +22,7 @@ def bf16_base(model: nn.Module) -> Iterator[tuple[nn.Module, nn.Parameter]]:
     """Yield each frozen parameter that the checkpoint stores in bf16, with its module."""
     for module in model.modules():
         for name, dtype in stored_dtypes(module).items():
-            parameter = module._parameters.get(name)
+            parameter = parameter_table(module).get(name)
             if dtype == torch.bfloat16 and parameter is not None and not parameter.requires_grad:
                 yield module, parameter
 
@@ -58,7 +59,7 @@ def cast_frozen_base(model: nn.Module, section: PrecisionSection, computes: Coll
     for module in model.modules():
         layer = module.get_submodule("base_layer") if module in token_layers else module
         is_cast = isinstance(layer, nn.Embedding) and layer.weight.dtype == torch.bfloat16 and stored_dtypes(layer)
-        if is_cast and _upcast_output not in module._forward_hooks.values():
+        if is_cast and _upcast_output not in forward_hooks(module):
             module.register_forward_hook(_upcast_output)
 
 

@@ -23,6 +23,8 @@ import torch
 from torch import nn
 from torch.nn.functional import linear
 
+from trainingkit.compat.modules import parameter_table
+from trainingkit.compat.tensors import raised_recompile_limit
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, gpu_supports
 
@@ -97,7 +99,7 @@ class Autocast:
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
         with torch.autocast(self.device, dtype=self.dtype):
-            stored: Any = layer._parameters
+            stored = parameter_table(layer)
             is_linear = issubclass(type(layer), nn.Linear)
             if is_linear and not any(each.requires_grad for each in layer.parameters()):
                 output: Any = _FrozenLinear.apply(x.to(self.dtype), stored["weight"], stored["bias"])
@@ -128,9 +130,9 @@ class FakeQuantized:
         """Compute the layer's output."""
         assert isinstance(layer, nn.Linear)
         with torch.autocast(x.device.type, enabled=False):
-            found: Any = _FakeQuantizedLinear.apply(x, layer.weight, self.format)
-            found = found.to(x.dtype)
-            return found if layer.bias is None else found + layer.bias.to(x.dtype)
+            output: Any = _FakeQuantizedLinear.apply(x, layer.weight, self.format)
+            output = output.to(x.dtype)
+            return output if layer.bias is None else output + layer.bias.to(x.dtype)
 
 
 class _FakeQuantizedLinear(torch.autograd.Function):
@@ -190,7 +192,7 @@ def shared_graph_limit() -> AbstractContextManager[Any]:
 
     All layers share one `forward`, which needs a graph for each weight shape, gradient mode and kind of batch.
     """
-    return torch._dynamo.config.patch(recompile_limit=max(MAX_GRAPHS, torch._dynamo.config.recompile_limit))
+    return raised_recompile_limit(MAX_GRAPHS)
 
 
 class TorchaoFloat8:
@@ -273,17 +275,17 @@ def available_formats(device: torch.device, usual: str, *, emulate: bool, fp8: b
     Raises:
         ConfigError: If fp8 is enabled and torchao is not installed.
     """
-    found = [FormatOption(usual)] if usual == "fp32" else [FormatOption(usual), FormatOption("fp32")]
+    options = [FormatOption(usual)] if usual == "fp32" else [FormatOption(usual), FormatOption("fp32")]
     if emulate:
         missing = [name for name in FORMATS if name not in ("fp16", "fp32", usual)]
-        return [*(FormatOption(name, FakeQuantized(FORMATS[name])) for name in missing), *found]
+        return [*(FormatOption(name, FakeQuantized(FORMATS[name])) for name in missing), *options]
     if device.type != "cuda":
-        return found
+        return options
     if fp8 and usual == "bf16" and gpu_supports(device, torch.float8_e4m3fn):
-        return [FormatOption("fp8", TorchaoFloat8(), is_faster_in_float8), *found]
+        return [FormatOption("fp8", TorchaoFloat8(), is_faster_in_float8), *options]
     if usual == "fp32" and gpu_supports(device, torch.float16):
-        return [FormatOption("fp16", Autocast(device.type, torch.float16)), *found]
-    return found
+        return [FormatOption("fp16", Autocast(device.type, torch.float16)), *options]
+    return options
 
 
 def fp8_option(device: torch.device, *, emulate: bool) -> FormatOption:

@@ -100,7 +100,7 @@ class OperandSamples:
         """Return the rounding statistics of each layer in each format."""
         calls = [(number, call) for number, layer in enumerate(layers) for call in self._calls.get(layer, ())]
         calls = [(number, call) for number, call in calls if len(call.samples) == 3]
-        found: list[list[RoundingStats]] = [[] for _ in layers]
+        by_layer: list[list[RoundingStats]] = [[] for _ in layers]
         if not calls:
             return [[UNKNOWN for _ in formats] for _ in layers]
         operands = {name: torch.stack([call.samples[name] for _, call in calls]) for name in ("x", "w", "g")}
@@ -110,9 +110,9 @@ class OperandSamples:
             rows = _rounding_stats(operands, largest, kind).tolist()
             for (number, _), row in zip(calls, rows, strict=True):
                 worst[number] = RoundingStats(*map(max, worst[number], row))
-            for each, figures in zip(found, worst, strict=True):
+            for each, figures in zip(by_layer, worst, strict=True):
                 each.append(figures)
-        return found
+        return by_layer
 
 
 def _rounding_stats(operands: dict[str, torch.Tensor], largest: dict[str, torch.Tensor], kind: Format) -> torch.Tensor:

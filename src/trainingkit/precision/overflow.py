@@ -10,7 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_leaves
+
+from trainingkit.compat.tensors import tree_leaves
 
 ModulePeak = tuple[str, float]
 """A module's name and its largest value or gradient. NaN is reported as Inf."""
@@ -50,10 +51,10 @@ class OverflowSearch:
         for handle in self._handles:
             handle.remove()
 
-    def innermost(self, found: Mapping[str, float]) -> list[ModulePeak]:
-        """Return the leaf modules in `found`, or its first module if there is no leaf."""
-        leaves = [(name, peak) for name, peak in found.items() if not any(self._model.get_submodule(name).children())]
-        return leaves or list(found.items())[:1]
+    def innermost(self, peaks: Mapping[str, float]) -> list[ModulePeak]:
+        """Return the leaf modules in `peaks`, or its first module if there is no leaf."""
+        leaves = [(name, peak) for name, peak in peaks.items() if not any(self._model.get_submodule(name).children())]
+        return leaves or list(peaks.items())[:1]
 
     def _after_forward(self, name: str, _module: nn.Module, args: Any, output: Any) -> None:
         for value in _float_tensors(args):
@@ -73,9 +74,9 @@ def _float_tensors(values: Any) -> Iterator[torch.Tensor]:
     return (value for value in tree_leaves(values) if isinstance(value, torch.Tensor) and value.is_floating_point())
 
 
-def _record_overflow(found: dict[str, float], name: str, peak: float, most: float) -> None:
+def _record_overflow(peaks: dict[str, float], name: str, peak: float, most: float) -> None:
     if peak > most:
-        found[name] = max(peak, found.get(name, 0.0))
+        peaks[name] = max(peak, peaks.get(name, 0.0))
 
 
 def _abs_max_ignoring_masks(values: torch.Tensor) -> float:
@@ -83,8 +84,8 @@ def _abs_max_ignoring_masks(values: torch.Tensor) -> float:
     values = _local(values)
     if not values.numel() or bool(values.isnan().any()) or float(values.amax()) == math.inf:
         return math.inf if values.numel() else 0.0
-    found = values.abs()
-    return float(found.masked_fill(found > MASK_THRESHOLD, 0.0).amax())
+    magnitudes = values.abs()
+    return float(magnitudes.masked_fill(magnitudes > MASK_THRESHOLD, 0.0).amax())
 
 
 def _local(values: torch.Tensor) -> torch.Tensor:
@@ -94,5 +95,5 @@ def _local(values: torch.Tensor) -> torch.Tensor:
 
 def _abs_max(values: torch.Tensor) -> float:
     values = _local(values)
-    found = float(values.abs().amax()) if values.numel() else 0.0
-    return math.inf if math.isnan(found) else found
+    peak = float(values.abs().amax()) if values.numel() else 0.0
+    return math.inf if math.isnan(peak) else peak

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_map_only
 
+from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place, parameter_table
+from trainingkit.compat.tensors import tree_map_only
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward, Slot, is_wrapped, unwrap_forward, wrap_forward
 from trainingkit.precision.matmuls import LinearFn
@@ -100,8 +101,8 @@ def weights_in_fp32(model: nn.Module | None, *, skip: Iterable[nn.Module] = ()) 
             for name, parameter in list(module.named_parameters(recurse=False)):
                 if parameter.dtype not in (torch.bfloat16, torch.float16) or name in module.__dict__:
                     continue
-                if isinstance(parameter, DTensor):  # tensor-parallel layers unwrap their entries in `_parameters`
-                    registered: dict[str, Any] = module._parameters
+                if isinstance(parameter, DTensor):  # tensor-parallel layers unwrap their registered parameters
+                    registered = parameter_table(module)
                     registered[name] = parameter.float()
                     undo.callback(registered.update, {name: parameter})
                 else:
@@ -113,8 +114,7 @@ def weights_in_fp32(model: nn.Module | None, *, skip: Iterable[nn.Module] = ()) 
 
 
 def _is_compiled(module: nn.Module) -> bool:
-    in_place = module.__dict__.get("_compiled_call_impl") is not None
-    return in_place or "_orig_mod" in module._modules or is_wrapped(module, Slot.COMPILE)
+    return is_compiled_in_place(module) or is_compile_wrapper(module) or is_wrapped(module, Slot.COMPILE)
 
 
 def _only_reads_weight(module: nn.Module) -> bool:

@@ -58,6 +58,41 @@ class FormatChange:
     reason: str
 
 
+class Policy(Protocol):
+    """Chooses formats during a run. Choices depend only on all-reduced values, so all ranks agree.
+
+    Attributes:
+        kind: The value of `precision.compute` that selects this policy.
+    """
+
+    kind: ClassVar[str]
+
+    @property
+    def may_use_fp16(self) -> bool:
+        """Whether fp16 is among the formats that it can choose."""
+        ...
+
+    def formats(self) -> dict[str, str]:
+        """Return the current format of each layer. The name "" stands for the whole model."""
+        ...
+
+    def micro_batch(self) -> None:
+        """Prepare for the forward pass of a micro-batch."""
+        ...
+
+    def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
+        """Return the format changes for the next step. Called on all ranks after every step."""
+        ...
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state as JSON-serializable values."""
+        ...
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Restore the saved state."""
+        ...
+
+
 @dataclass
 class LayerFormatState:
     """One layer's current format and its recent measurement history.
@@ -116,44 +151,9 @@ def rejection_reason(figures: RoundingStats, least_db: float) -> str | None:
     return None
 
 
-class Policy(Protocol):
-    """Chooses formats during a run. Choices depend only on all-reduced values, so all ranks agree.
-
-    Attributes:
-        kind: The value of `precision.compute` that selects this policy.
-    """
-
-    kind: ClassVar[str]
-
-    @property
-    def may_use_fp16(self) -> bool:
-        """Whether fp16 is among the formats that it can choose."""
-        ...
-
-    def formats(self) -> dict[str, str]:
-        """Return the current format of each layer. The name "" stands for the whole model."""
-        ...
-
-    def micro_batch(self) -> None:
-        """Prepare for the forward pass of a micro-batch."""
-        ...
-
-    def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
-        """Return the format changes for the next step. Called on all ranks after every step."""
-        ...
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state as JSON-serializable values."""
-        ...
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore the saved state."""
-        ...
-
-
 def hidden_linear_layers(model: nn.Module) -> dict[str, nn.Linear]:
     """Return the hidden linear layers by name, excluding routers and subclasses that override `forward`."""
-    found = {
+    layers = {
         name: module
         for name, module in model.named_modules()
         if isinstance(module, nn.Linear) and type(module).forward is nn.Linear.forward
@@ -161,14 +161,14 @@ def hidden_linear_layers(model: nn.Module) -> dict[str, nn.Linear]:
     of_full_model = getattr(model, "hidden_layers_of_full_model", None)
     if of_full_model is not None:  # the first and last layers of a pipeline stage are not those of the model
         hidden = set(of_full_model())
-        return {name: module for name, module in found.items() if module in hidden}
+        return {name: module for name, module in layers.items() if module in hidden}
     convolutions = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
     outer = {id(module) for module in head(model)}
     if not (embeddings(model) or any(isinstance(module, convolutions) for module in model.modules())):
-        outer |= {id(module) for module in list(found.values())[:1]}
+        outer |= {id(module) for module in list(layers.values())[:1]}
     return {
         name: module
-        for name, module in found.items()
+        for name, module in layers.items()
         if id(module) not in outer and name.rpartition(".")[2] not in ROUTERS
     }
 

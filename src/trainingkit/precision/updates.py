@@ -18,6 +18,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from trainingkit.compat.optimizers import step_without_hooks
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.models.parameters import mark_proxy, parameter_of
@@ -164,7 +165,7 @@ class StochasticRoundingUpdates(OptimizerStepper):
         try:
             for group, parameters in zip(optimizer.param_groups, groups, strict=True):
                 group["params"] = [fp32_copies[each] for each in parameters if each in fp32_copies]
-            _without_hooks(optimizer)()
+            step_without_hooks(optimizer)()
         finally:
             for group, parameters in zip(optimizer.param_groups, groups, strict=True):
                 group["params"] = parameters
@@ -191,8 +192,8 @@ def round_stochastically(values: torch.Tensor, key: int) -> torch.Tensor:
 
 def _bf16_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the bf16 parameters that have a gradient."""
-    held = (parameter for group in optimizer.param_groups for parameter in group["params"])
-    return [each for each in held if each.dtype == torch.bfloat16 and each.grad is not None]
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    return [each for each in parameters if each.dtype == torch.bfloat16 and each.grad is not None]
 
 
 def _fp32_copy(parameter: nn.Parameter) -> torch.Tensor:
@@ -215,12 +216,6 @@ def _chunks(parameters: Iterable[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
         chunk.append(parameter)
     if chunk:
         yield chunk
-
-
-def _without_hooks(optimizer: Optimizer) -> Callable[[], Any]:
-    """Return the optimizer's `step` without the wrapper that calls its hooks."""
-    step = type(optimizer).step
-    return (step.__wrapped__ if getattr(step, "hooked", False) else step).__get__(optimizer)  # pyright: ignore
 
 
 def _sample_indices(parameters: list[nn.Parameter]) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:

@@ -30,7 +30,7 @@ class Strip:
 
     name: str
     percent: float
-    colour: str
+    color: str
 
 
 @dataclass(frozen=True)
@@ -123,8 +123,10 @@ def state_card(run: RunData, table: StepTable) -> Card:
     question, start = "Who is training?", run.last_start
     if start is None:
         return Card(question, "starting", ("No worker has reported yet.",))
-    told = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
-    names = told[-1] if told and isinstance(told[-1], list) else []  # other disks' records arrive only later
+    announced = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
+    names = (
+        announced[-1] if announced and isinstance(announced[-1], list) else []
+    )  # other disks' records arrive only later
     hosts = sorted({*map(str, names), *(each.host for each in run.starts if each.attempt == start.attempt)})
     levels = [event.text for event in run.events if event.event == "rung" and event.attempt == start.attempt]
     level = levels[-1] if levels else f"Codec: {start.sync.get('name', 'none')}."

@@ -19,9 +19,8 @@ from trainingkit.core import timeline
 from trainingkit.core.errors import RunFolderError, TrainingKitError
 from trainingkit.core.files import short_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.report import cards as headline
 from trainingkit.report import figures, sentences, steptable, summary, tables
-from trainingkit.report.cards import cost_card, state_card
+from trainingkit.report.cards import cost_card, headline_cards, state_card
 from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.steptable import StepTable
@@ -29,26 +28,48 @@ from trainingkit.report.steptable import StepTable
 ONE_STEP = "One step"
 
 
-def asset(name: str) -> str:
-    """Return the text of a file in `templates/`."""
-    return resources.files("trainingkit.report").joinpath("templates", name).read_text(encoding="utf-8")
+def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None) -> Path:
+    """Write the report to `output`, by default `report.html` in the run folder, and return its path.
+
+    Raises:
+        RunFolderError: If the file cannot be written. An existing report is left unchanged.
+    """
+    path = run.report if output is None else Path(output)
+    content = render(read_run(run), price_per_hour=price_per_hour)
+    try:
+        write_atomic(path, content)
+    except OSError as error:
+        raise RunFolderError(
+            f"The report cannot be written: {error.strerror}.",
+            field="output" if output is not None else "run.folder",
+            found=str(path),
+            expected="a file name in a folder that can be written",
+            next_step=_write_error_advice(run, output),
+        ) from error
+    return path
 
 
-@lru_cache(maxsize=4)
-def template(name: str) -> jinja2.Template:
-    """Load a template with autoescaping, in which an undefined name is an error."""
-    environment = jinja2.Environment(
-        loader=jinja2.FunctionLoader(asset), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
-    )
-    return environment.get_template(name)
+def _write_error_advice(run: RunFolder, output: Path | None) -> str:
+    """Return advice for a report that cannot be written."""
+    if output is not None:
+        return "Choose another file with --output FILE.html."
+    folder = shlex.quote(str(run.root))
+    return f"Fix that, or write it elsewhere: trainingkit report {folder} --output FILE.html"
 
 
-@lru_cache(maxsize=1)
-def plotly() -> Markup:
-    """Return Plotly's JavaScript for inlining."""
-    from plotly.offline import get_plotlyjs
+def print_where(run: RunFolder) -> None:
+    """Print the run folder's path, then write the report and print its path."""
+    sys.stdout.write(f"Run:  {short_path(run.root)}\n")
+    print_page(run)
 
-    return Markup(get_plotlyjs())
+
+def print_page(run: RunFolder) -> None:
+    """Write the report and print its path. A write error is only a warning."""
+    try:
+        sys.stdout.write(f"Page: {short_path(write(run))}\n")
+    except (TrainingKitError, OSError) as error:
+        sys.stderr.write(f"warning: {error}\n")
+    sys.stdout.flush()
 
 
 def render(run: RunData, *, price_per_hour: float | None = None, live: bool = False) -> str:
@@ -63,7 +84,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
     plots = plots_of(run, table, comparison)
     start = run.last_start
     end = summary.ending(run)
-    cards = headline.headline_cards(run, table, comparison)
+    cards = headline_cards(run, table, comparison)
     if live:
         cards.append(state_card(run, table))
     if price_per_hour is not None:
@@ -117,8 +138,8 @@ def _throughput_unit(run: RunData) -> str:
 def _ddp_bytes(run: RunData) -> dict[str, float]:
     """Return the bytes per step that plain DDP would send, by dtype, if the run recorded them."""
     sync = run.last_start.sync if run.last_start else {}
-    found = {wire: sync.get(f"{wire}_bytes") for wire in ("fp32", "bf16")}
-    return {wire: float(value) for wire, value in found.items() if isinstance(value, (int, float))}
+    recorded = {wire: sync.get(f"{wire}_bytes") for wire in ("fp32", "bf16")}
+    return {wire: float(value) for wire, value in recorded.items() if isinstance(value, (int, float))}
 
 
 def sections_of(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
@@ -131,7 +152,7 @@ def sections_of(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
         ("Ranks", [ranks]),
         (ONE_STEP, one_step),
     ]
-    return [(heading, found) for heading, found in sections if found]
+    return [(heading, members) for heading, members in sections if members]
 
 
 def tables_of(run: RunData) -> list[tables.Table]:
@@ -155,19 +176,19 @@ def tables_of(run: RunData) -> list[tables.Table]:
 
 def warnings_of(run: RunData, table: StepTable) -> list[str]:
     """Return the warnings shown at the top of the report."""
-    found = list(run.warnings)
+    warnings = list(run.warnings)
     aborted = int((~table.committed).sum())
     if not run.evals and run.ranks and run.ranks[0].rank != 0:
-        found.append("Evaluations are missing: rank 0 records them, and its records are not in this folder yet.")
+        warnings.append("Evaluations are missing: rank 0 records them, and its records are not in this folder yet.")
     elif not run.evals:
-        found.append(
+        warnings.append(
             "Nothing was evaluated on held-out data: the training loss alone does not show that the model generalizes."
         )
     if aborted:
-        found.append(f"{aborted} of {sentences.plural(len(table), 'step')} aborted without updating the model.")
+        warnings.append(f"{aborted} of {sentences.plural(len(table), 'step')} aborted without updating the model.")
     if run.repeated_steps:
-        found.append(f"{sentences.plural(run.repeated_steps, 'step')} had to be repeated after a resume.")
-    return found
+        warnings.append(f"{sentences.plural(run.repeated_steps, 'step')} had to be repeated after a resume.")
+    return warnings
 
 
 def script_json(value: Any) -> str:
@@ -191,45 +212,23 @@ def _bytes_sentence(run: RunData, table: StepTable) -> str:
     return sentences.bytes_sentence(float(table.wire_bytes.mean()), sync)
 
 
-def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None) -> Path:
-    """Write the report to `output`, by default `report.html` in the run folder, and return its path.
-
-    Raises:
-        RunFolderError: If the file cannot be written. An existing report is left unchanged.
-    """
-    path = run.report if output is None else Path(output)
-    content = render(read_run(run), price_per_hour=price_per_hour)
-    try:
-        write_atomic(path, content)
-    except OSError as error:
-        raise RunFolderError(
-            f"The report cannot be written: {error.strerror}.",
-            field="output" if output is not None else "run.folder",
-            found=str(path),
-            expected="a file name in a folder that can be written",
-            next_step=_write_error_advice(run, output),
-        ) from error
-    return path
+def asset(name: str) -> str:
+    """Return the text of a file in `templates/`."""
+    return resources.files("trainingkit.report").joinpath("templates", name).read_text(encoding="utf-8")
 
 
-def _write_error_advice(run: RunFolder, output: Path | None) -> str:
-    """Return advice for a report that cannot be written."""
-    if output is not None:
-        return "Choose another file with --output FILE.html."
-    folder = shlex.quote(str(run.root))
-    return f"Fix that, or write it elsewhere: trainingkit report {folder} --output FILE.html"
+@lru_cache(maxsize=4)
+def template(name: str) -> jinja2.Template:
+    """Load a template with autoescaping, in which an undefined name is an error."""
+    environment = jinja2.Environment(
+        loader=jinja2.FunctionLoader(asset), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
+    )
+    return environment.get_template(name)
 
 
-def print_where(run: RunFolder) -> None:
-    """Print the run folder's path, then write the report and print its path."""
-    sys.stdout.write(f"Run:  {short_path(run.root)}\n")
-    print_page(run)
+@lru_cache(maxsize=1)
+def plotly() -> Markup:
+    """Return Plotly's JavaScript for inlining."""
+    from plotly.offline import get_plotlyjs
 
-
-def print_page(run: RunFolder) -> None:
-    """Write the report and print its path. A write error is only a warning."""
-    try:
-        sys.stdout.write(f"Page: {short_path(write(run))}\n")
-    except (TrainingKitError, OSError) as error:
-        sys.stderr.write(f"warning: {error}\n")
-    sys.stdout.flush()
+    return Markup(get_plotlyjs())

@@ -52,112 +52,6 @@ TIME_COLORS = {
 MAX_MICRO_BATCHES, MAX_STAGES = 16, 16
 
 
-def timeline(plan: Plan) -> Figure:
-    """Plot one step's pipeline schedule. With many micro-batches, show only its start and end."""
-    layout = plan.layout
-    title = "Pipeline schedule"
-    if layout.pp == 1:
-        empty = "There is no pipeline: every device works on whole samples all the time."
-        return Figure("timeline", title, "One stage.", [], empty=empty, height=120)
-    all_micros = layout.micro_batches(plan.job.global_batch)
-    micros = min(all_micros, max(layout.pp, MAX_MICRO_BATCHES - MAX_MICRO_BATCHES % layout.pp))
-    costs = sharded_costs(plan.job, plan.cluster, layout)
-    events = [e for e in simulate(layout.schedule, costs, micros) if e.stage < MAX_STAGES]
-    data = []
-    for kind, name in WORK_NAMES.items():
-        of_kind = [e for e in events if e.work.kind == kind]
-        if of_kind:
-            data.append(_bars(kind, name, of_kind))
-    plot_layout = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
-    plot_layout["yaxis"] |= {"autorange": "reversed", "dtick": 1}
-    few = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
-    cut = "" if layout.pp <= MAX_STAGES else f" Only {MAX_STAGES} of {layout.pp} stages are drawn."
-    caption = f"Each bar is one micro-batch in one chunk of layers; gaps are idle time.{few}{cut}"
-    return Figure("timeline", title, caption, data, plot_layout, height=min(620, 120 + 34 * min(layout.pp, MAX_STAGES)))
-
-
-def _bars(kind: str, name: str, events: list[Any]) -> dict[str, Any]:
-    return {
-        "type": "bar",
-        "orientation": "h",
-        "name": name,
-        "y": [e.stage for e in events],
-        "base": numbers(e.start_s for e in events),
-        "x": numbers(e.end_s - e.start_s for e in events),
-        "marker": {"color": WORK_COLORS[kind], "line": {"width": 0.5, "color": "#ffffff"}},
-        "text": [label(f"micro-batch {e.work.micro}, chunk {e.work.chunk}") for e in events],
-        "textposition": "none",
-        "hovertemplate": "%{text}<br>%{x:.3g} s<extra>" + name + "</extra>",
-    }
-
-
-def memory_by_stage(plan: Plan) -> Figure:
-    """Plot the memory of one rank per stage against the device's capacity."""
-    stages = list(range(plan.layout.pp))
-    memories = [stage_memory(plan.job, plan.cluster, plan.layout, stage) for stage in stages]
-    data: list[dict[str, Any]] = [
-        {
-            "type": "bar",
-            "name": part,
-            "x": stages,
-            "y": numbers(getattr(memory, part) / 1e9 for memory in memories),
-            "marker": {"color": colour, "line": {"width": 0}},
-        }
-        for part, colour in MEMORY_COLORS.items()
-    ]
-    high = {
-        "mode": "markers",
-        "type": "scatter",
-        "name": "upper bound",
-        "marker": {"symbol": "line-ew-open", "size": 14},
-    }
-    data.append({**high, "x": stages, "y": numbers(memory.high / 1e9 for memory in memories)})
-    capacity_gb = plan.cluster.gpu.memory_bytes / 1e9
-    line = {"dash": "dash", "color": "#d55e00"}
-    edge = {"type": "scatter", "mode": "lines", "name": "device capacity", "line": line}
-    data.append({**edge, "x": [-0.5, len(stages) - 0.5], "y": [capacity_gb, capacity_gb]})
-    plot_layout = axes("stage", "GB per rank", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
-    plot_layout["xaxis"] |= {"tickformat": "d", "range": [-0.5, len(stages) - 0.5]}
-    plot_layout["xaxis"] |= {"dtick": 1} if len(stages) <= MAX_STAGES else {}
-    caption = (
-        "Early stages hold more micro-batches, and the last holds the logits. A plan fits if its upper bound does."
-    )
-    return Figure("memory", "Memory by stage", caption, data, plot_layout, height=360)
-
-
-def parts_of_plans(plans: list[Plan]) -> Figure:
-    """Plot the step time breakdown of the best plans."""
-    names = [str(place) for place in range(1, len(plans) + 1)]
-    data = [
-        {
-            "type": "bar",
-            "name": word,
-            "x": names,
-            "y": numbers(getattr(plan.time, part) for plan in plans),
-            "marker": {"color": colour, "line": {"width": 0}},
-            "text": [label(describe(plan)) for plan in plans],
-            "textposition": "none",
-            "hovertemplate": "%{text}<br>%{y:.3g} s<extra>" + word + "</extra>",
-        }
-        for part, (word, colour) in TIME_COLORS.items()
-    ]
-    plot_layout = axes("plan", "seconds per step", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
-    plot_layout["xaxis"]["type"] = "category"
-    caption = f"The best plan takes {format_seconds(plans[0].step_s)}; hover for the layout."
-    return Figure("parts", "Step time breakdown of the best plans", caption, data, plot_layout, height=340)
-
-
-def describe(plan: Plan) -> str:
-    """Summarize a plan as in 'tp 4, pp 8, dp 32, micro-batch 2, interleaved x12, recompute none, shard 1'."""
-    layout = plan.layout
-    virtual = f" x{layout.virtual}" if layout.virtual > 1 else ""
-    schedule = f"{layout.schedule}{virtual}, " if layout.pp > 1 else ""
-    return (
-        f"tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, micro-batch {layout.micro_batch}, {schedule}"
-        f"recompute {layout.recompute}, shard {layout.shard}"
-    )
-
-
 def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> str:
     """Return the plan's report as HTML that loads no external resources."""
     plan = answer.best
@@ -220,3 +114,109 @@ def cards_of(answer: Answer, target_tokens: float | None) -> list[Card]:
             Card("How long does training take?", f"{plan.days_to(target_tokens):.3g}", (sentence, *more), unit="days")
         )
     return cards
+
+
+def timeline(plan: Plan) -> Figure:
+    """Plot one step's pipeline schedule. With many micro-batches, show only its start and end."""
+    layout = plan.layout
+    title = "Pipeline schedule"
+    if layout.pp == 1:
+        empty = "There is no pipeline: every device works on whole samples all the time."
+        return Figure("timeline", title, "One stage.", [], empty=empty, height=120)
+    all_micros = layout.micro_batches(plan.job.global_batch)
+    micros = min(all_micros, max(layout.pp, MAX_MICRO_BATCHES - MAX_MICRO_BATCHES % layout.pp))
+    costs = sharded_costs(plan.job, plan.cluster, layout)
+    events = [e for e in simulate(layout.schedule, costs, micros) if e.stage < MAX_STAGES]
+    data = []
+    for kind, name in WORK_NAMES.items():
+        of_kind = [e for e in events if e.work.kind == kind]
+        if of_kind:
+            data.append(_bars(kind, name, of_kind))
+    plot_layout = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
+    plot_layout["yaxis"] |= {"autorange": "reversed", "dtick": 1}
+    few = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
+    cut = "" if layout.pp <= MAX_STAGES else f" Only {MAX_STAGES} of {layout.pp} stages are drawn."
+    caption = f"Each bar is one micro-batch in one chunk of layers; gaps are idle time.{few}{cut}"
+    return Figure("timeline", title, caption, data, plot_layout, height=min(620, 120 + 34 * min(layout.pp, MAX_STAGES)))
+
+
+def _bars(kind: str, name: str, events: list[Any]) -> dict[str, Any]:
+    return {
+        "type": "bar",
+        "orientation": "h",
+        "name": name,
+        "y": [e.stage for e in events],
+        "base": numbers(e.start_s for e in events),
+        "x": numbers(e.end_s - e.start_s for e in events),
+        "marker": {"color": WORK_COLORS[kind], "line": {"width": 0.5, "color": "#ffffff"}},
+        "text": [label(f"micro-batch {e.work.micro}, chunk {e.work.chunk}") for e in events],
+        "textposition": "none",
+        "hovertemplate": "%{text}<br>%{x:.3g} s<extra>" + name + "</extra>",
+    }
+
+
+def memory_by_stage(plan: Plan) -> Figure:
+    """Plot the memory of one rank per stage against the device's capacity."""
+    stages = list(range(plan.layout.pp))
+    memories = [stage_memory(plan.job, plan.cluster, plan.layout, stage) for stage in stages]
+    data: list[dict[str, Any]] = [
+        {
+            "type": "bar",
+            "name": part,
+            "x": stages,
+            "y": numbers(getattr(memory, part) / 1e9 for memory in memories),
+            "marker": {"color": color, "line": {"width": 0}},
+        }
+        for part, color in MEMORY_COLORS.items()
+    ]
+    high = {
+        "mode": "markers",
+        "type": "scatter",
+        "name": "upper bound",
+        "marker": {"symbol": "line-ew-open", "size": 14},
+    }
+    data.append({**high, "x": stages, "y": numbers(memory.high / 1e9 for memory in memories)})
+    capacity_gb = plan.cluster.gpu.memory_bytes / 1e9
+    line = {"dash": "dash", "color": "#d55e00"}
+    edge = {"type": "scatter", "mode": "lines", "name": "device capacity", "line": line}
+    data.append({**edge, "x": [-0.5, len(stages) - 0.5], "y": [capacity_gb, capacity_gb]})
+    plot_layout = axes("stage", "GB per rank", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
+    plot_layout["xaxis"] |= {"tickformat": "d", "range": [-0.5, len(stages) - 0.5]}
+    plot_layout["xaxis"] |= {"dtick": 1} if len(stages) <= MAX_STAGES else {}
+    caption = (
+        "Early stages hold more micro-batches, and the last holds the logits. A plan fits if its upper bound does."
+    )
+    return Figure("memory", "Memory by stage", caption, data, plot_layout, height=360)
+
+
+def parts_of_plans(plans: list[Plan]) -> Figure:
+    """Plot the step time breakdown of the best plans."""
+    names = [str(place) for place in range(1, len(plans) + 1)]
+    data = [
+        {
+            "type": "bar",
+            "name": word,
+            "x": names,
+            "y": numbers(getattr(plan.time, part) for plan in plans),
+            "marker": {"color": color, "line": {"width": 0}},
+            "text": [label(describe(plan)) for plan in plans],
+            "textposition": "none",
+            "hovertemplate": "%{text}<br>%{y:.3g} s<extra>" + word + "</extra>",
+        }
+        for part, (word, color) in TIME_COLORS.items()
+    ]
+    plot_layout = axes("plan", "seconds per step", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
+    plot_layout["xaxis"]["type"] = "category"
+    caption = f"The best plan takes {format_seconds(plans[0].step_s)}; hover for the layout."
+    return Figure("parts", "Step time breakdown of the best plans", caption, data, plot_layout, height=340)
+
+
+def describe(plan: Plan) -> str:
+    """Summarize a plan as in 'tp 4, pp 8, dp 32, micro-batch 2, interleaved x12, recompute none, shard 1'."""
+    layout = plan.layout
+    virtual = f" x{layout.virtual}" if layout.virtual > 1 else ""
+    schedule = f"{layout.schedule}{virtual}, " if layout.pp > 1 else ""
+    return (
+        f"tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, micro-batch {layout.micro_batch}, {schedule}"
+        f"recompute {layout.recompute}, shard {layout.shard}"
+    )

@@ -65,8 +65,8 @@ class RunData:
     @property
     def member_changes(self) -> list[EventRecord]:
         """The events of workers leaving and joining without a restart, once each, in order."""
-        found = {(e.attempt, e.event): e for e in reversed(self.events) if e.event in ("leave", "join", "regroup")}
-        return sorted(found.values(), key=lambda event: (event.attempt, event.event != "leave"))
+        changes = {(e.attempt, e.event): e for e in reversed(self.events) if e.event in ("leave", "join", "regroup")}
+        return sorted(changes.values(), key=lambda event: (event.attempt, event.event != "leave"))
 
     @property
     def attempts(self) -> int:
@@ -209,15 +209,15 @@ def _read_decisions(run: RunFolder, warnings: list[str]) -> tuple[dict[str, Any]
 
 
 def _read_timelines(run: RunFolder, warnings: list[str]) -> tuple[Timeline, ...]:
-    found: list[Timeline] = []
+    timelines: list[Timeline] = []
     for path in run.timeline_folder.glob("rank-*.json"):
         read = timeline.read(path)
         if read is None:
             warnings.append(f"timeline/{path.name} could not be read and is left out.")
         else:
-            found.append(read)
-    newest = max((each.step for each in found), default=0)
-    return tuple(sorted((each for each in found if each.step == newest), key=lambda each: each.rank))
+            timelines.append(read)
+    newest = max((each.step for each in timelines), default=0)
+    return tuple(sorted((each for each in timelines if each.step == newest), key=lambda each: each.rank))
 
 
 def _missing_rank_warnings(starts: Sequence[StartRecord], by_rank: dict[int, list[Record]]) -> list[str]:

@@ -23,10 +23,10 @@ def score_tables(score: Score, *, rows: bool) -> list[Table]:
 
 def sources_table(score: Score) -> Table:
     """List each source's mean absolute percentage error and worst row, worst source first."""
-    found = []
+    rows = []
     for row in sorted(score.sources, key=lambda r: -r["stock"]):
         worst = max((p for p in score.predictions if p.row.source == row["source"]), key=lambda p: abs(p.error))
-        found.append(
+        rows.append(
             (
                 row["source"],
                 str(row["rows"]),
@@ -57,7 +57,7 @@ def sources_table(score: Score) -> Table:
         "this source; held out: factors fitted on all other sources; one MFU: a single rate per GPU, precision and "
         "recompute setting, fitted in-sample."
     )
-    return Table("Step time by source", columns, tuple(found), note)
+    return Table("Step time by source", columns, tuple(rows), note)
 
 
 def kinds_table(score: Score) -> Table:

@@ -51,8 +51,8 @@ class SlowMachine:
     def text(self) -> str:
         """The finding and the estimated gains, as text for the report."""
         who = f"rank {self.rank} on {self.host}" if self.host else f"rank {self.rank}"
-        now_s, found = self.step_s, f"{self.times:.1f}x the time of the others, most of it in {self.phase}"
-        lines = [f"The machine of {who} holds the others back: for the same {self.same} it needs {found}."]
+        now_s, slowdown = self.step_s, f"{self.times:.1f}x the time of the others, most of it in {self.phase}"
+        lines = [f"The machine of {who} holds the others back: for the same {self.same} it needs {slowdown}."]
         if now_s > MIN_SPEED_RATIO * self.balanced_s:
             gain = f"{format_seconds(self.balanced_s)} instead of {format_seconds(now_s)}"
             lines.append(f'With {self.shares} (balance = "auto") a step would take about {gain}.')

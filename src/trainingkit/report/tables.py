@@ -62,16 +62,16 @@ def machine_table(run: RunData) -> Table:
 def memory_table(run: RunData) -> Table:
     """List each rank's persistent memory and its mesh coordinates."""
     axes = list(dict.fromkeys(axis for each in run.timelines for axis in each.place))
-    held = list(dict.fromkeys(name for each in run.timelines for name in each.memory))
+    parts = list(dict.fromkeys(name for each in run.timelines for name in each.memory))
     rows = (
         (
             str(each.rank),
             *(str(each.place.get(axis, "")) for axis in axes),
-            *(format_bytes(each.memory[name]) if name in each.memory else "" for name in held),
+            *(format_bytes(each.memory[name]) if name in each.memory else "" for name in parts),
         )
         for each in run.timelines
     )
-    return _truncated_table("Memory by rank", ("rank", *axes, *held), rows, "No memory usage was recorded.")
+    return _truncated_table("Memory by rank", ("rank", *axes, *parts), rows, "No memory usage was recorded.")
 
 
 def _machine(starts: list[StartRecord]) -> dict[str, str]:
@@ -106,8 +106,8 @@ def decisions_table(run: RunData) -> Table:
 def tuning_table(rows: Iterable[Mapping[str, Any]]) -> Table | None:
     """List the autotuning results and their speedups, or return None if there are none."""
     last = {str(d.get("choice", "")): d.get("value") for d in rows}
-    found = [value for name, value in last.items() if name.startswith(TUNED) and isinstance(value, dict)]
-    if not found:
+    winners = [value for name, value in last.items() if name.startswith(TUNED) and isinstance(value, dict)]
+    if not winners:
         return None
     cells = tuple(
         (
@@ -116,7 +116,7 @@ def tuning_table(rows: Iterable[Mapping[str, Any]]) -> Table | None:
             str(value.get("instead_of") or "-"),
             _format_speedup(value),
         )
-        for value in found
+        for value in winners
     )
     return _truncated_table("Chosen by timing", ("choice", "selected", "instead of", "speedup"), cells, "")
 

@@ -66,10 +66,10 @@ class ChoiceCache:
     @contextlib.contextmanager
     def measurement_lock(self) -> Iterator[None]:
         """Hold a lock that keeps other processes from measuring, if the folder supports locks."""
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as stack:
             with contextlib.suppress(RunFolderError, OSError):
                 self.path.parent.mkdir(parents=True, exist_ok=True)
-                held.enter_context(hold(self.path.with_suffix(".lock"), wait_s=WAIT_S))
+                stack.enter_context(hold(self.path.with_suffix(".lock"), wait_s=WAIT_S))
             yield
 
     def _read(self) -> dict[str, Any]:
@@ -106,8 +106,8 @@ def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[s
 
 def gpu_driver_version() -> str:
     """Return the GPU driver's version, or "unknown"."""
-    found = [path.read_text(encoding="ascii", errors="replace").strip() for path in DRIVERS if path.is_file()]
-    return ", ".join(found) or "unknown"
+    versions = [path.read_text(encoding="ascii", errors="replace").strip() for path in DRIVERS if path.is_file()]
+    return ", ".join(versions) or "unknown"
 
 
 def source_digest(names: Iterable[str]) -> str:

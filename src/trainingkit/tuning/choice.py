@@ -17,8 +17,8 @@ from statistics import median
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_flatten
 
+from trainingkit.compat.tensors import tree_flatten
 from trainingkit.core.logging import LOG
 from trainingkit.device import synchronize
 
@@ -37,64 +37,6 @@ Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
 
 NORM_FLOOR_FRACTION = 0.01
-
-
-def time_interleaved(
-    candidates: Mapping[str, Callable[[], Any]], *, wait: Callable[[], object], budget_s: float = BUDGET_S
-) -> dict[str, list[float]]:
-    """Return each candidate's seconds per call in every trial. The candidates must be warmed up.
-
-    Args:
-        wait: Synchronizes with the device.
-    """
-
-    def run_trial(name: str, calls: int) -> float:
-        begin = time.perf_counter()
-        for _ in range(calls):
-            candidates[name]()
-        wait()
-        return (time.perf_counter() - begin) / calls
-
-    wait()
-    first: dict[str, list[float]] = {name: [] for name in candidates}
-    for _ in range(SCREENING_TRIALS):
-        for name in candidates:
-            first[name].append(run_trial(name, 1))
-    quickest = min(min(seconds) for seconds in first.values())
-    contenders = [name for name in candidates if min(first[name]) <= DROP_RATIO * quickest]
-    if len(contenders) < 2:
-        return first
-    calls = max(1, round(MIN_TRIAL_S / max(quickest, 1e-9)))
-    seconds: dict[str, list[float]] = {name: [] if name in contenders else first[name] for name in candidates}
-    end_s = time.perf_counter() + budget_s
-    for number in range(MAX_ROUNDS):
-        if number >= MIN_ROUNDS and time.perf_counter() > end_s:
-            break
-        shift = number % len(contenders)  # rotate the starting candidate
-        for name in (*contenders[shift:], *contenders[:shift]):
-            seconds[name].append(run_trial(name, calls))
-    return seconds
-
-
-def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str, min_gain: float = MIN_GAIN) -> str:
-    """Return the fastest candidate that beats `usual` by `min_gain` in 75% of the rounds, otherwise `usual`."""
-    ranking = sorted(seconds, key=lambda name: median(seconds[name]))
-    if usual not in seconds:
-        return ranking[0]
-    return next(
-        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual], min_gain)),
-        usual,
-    )
-
-
-def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: float) -> bool:
-    ratios = sorted(before / now for now, before in zip(own, usual, strict=False))
-    return ratios[len(ratios) // 4] > 1.0 + min_gain
-
-
-def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:
-    """Return the median speedup of `taken` over `other` across their common rounds."""
-    return median(before / now for now, before in zip(seconds[taken], seconds[other], strict=False))
 
 
 @dataclass(frozen=True)
@@ -168,44 +110,6 @@ class Winner:
         )
 
 
-def max_relative_error(found: Any, reference: Any) -> float:
-    """Return the largest relative error of a tensor in `found` against `reference`, or 0 if they are bitwise equal.
-
-    The error is infinite if the structures differ, or if only one of two values is finite.
-    """
-    (values, structure), (expected, expected_structure) = tree_flatten(found), tree_flatten(reference)
-    if structure != expected_structure:
-        return math.inf
-    floats = [each.double().norm().item() for each in expected if _is_float(each)]
-    min_norm = NORM_FLOOR_FRACTION * math.hypot(*floats)
-    return max((_relative_error(*pair, min_norm) for pair in zip(values, expected, strict=True)), default=0.0)
-
-
-def _is_float(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and value.is_floating_point()
-
-
-def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
-    if not (isinstance(value, torch.Tensor) and isinstance(expected_value, torch.Tensor)):
-        return 0.0 if type(value) is type(expected_value) and value == expected_value else math.inf
-    value, expected_value = value.detach().cpu(), expected_value.detach().cpu()
-    if value.shape != expected_value.shape or value.dtype != expected_value.dtype:
-        return math.inf
-    if torch.equal(_bits(value), _bits(expected_value)):
-        return 0.0
-    if not expected_value.is_floating_point():
-        return math.inf
-    distance = (value.double() - expected_value.double()).norm().item()
-    norm = max(expected_value.double().norm().item(), min_norm)
-    if not math.isfinite(distance):
-        return math.inf
-    return max(distance / norm, math.ulp(0.0)) if norm else math.inf
-
-
-def _bits(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.contiguous().reshape(-1).view(torch.uint8)
-
-
 def measure(choice: Choice) -> Winner | None:
     """Return the winner, or None if no candidate produces the correct result."""
     begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
@@ -253,3 +157,99 @@ def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[
         else:
             first[name] = seconds
     return refused, first
+
+
+def time_interleaved(
+    candidates: Mapping[str, Callable[[], Any]], *, wait: Callable[[], object], budget_s: float = BUDGET_S
+) -> dict[str, list[float]]:
+    """Return each candidate's seconds per call in every trial. The candidates must be warmed up.
+
+    Args:
+        wait: Synchronizes with the device.
+    """
+
+    def run_trial(name: str, calls: int) -> float:
+        begin = time.perf_counter()
+        for _ in range(calls):
+            candidates[name]()
+        wait()
+        return (time.perf_counter() - begin) / calls
+
+    wait()
+    first: dict[str, list[float]] = {name: [] for name in candidates}
+    for _ in range(SCREENING_TRIALS):
+        for name in candidates:
+            first[name].append(run_trial(name, 1))
+    quickest = min(min(seconds) for seconds in first.values())
+    contenders = [name for name in candidates if min(first[name]) <= DROP_RATIO * quickest]
+    if len(contenders) < 2:
+        return first
+    calls = max(1, round(MIN_TRIAL_S / max(quickest, 1e-9)))
+    seconds: dict[str, list[float]] = {name: [] if name in contenders else first[name] for name in candidates}
+    end_s = time.perf_counter() + budget_s
+    for number in range(MAX_ROUNDS):
+        if number >= MIN_ROUNDS and time.perf_counter() > end_s:
+            break
+        shift = number % len(contenders)  # rotate the starting candidate
+        for name in (*contenders[shift:], *contenders[:shift]):
+            seconds[name].append(run_trial(name, calls))
+    return seconds
+
+
+def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str, min_gain: float = MIN_GAIN) -> str:
+    """Return the fastest candidate that beats `usual` by `min_gain` in 75% of the rounds, otherwise `usual`."""
+    ranking = sorted(seconds, key=lambda name: median(seconds[name]))
+    if usual not in seconds:
+        return ranking[0]
+    return next(
+        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual], min_gain)),
+        usual,
+    )
+
+
+def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: float) -> bool:
+    ratios = sorted(before / now for now, before in zip(own, usual, strict=False))
+    return ratios[len(ratios) // 4] > 1.0 + min_gain
+
+
+def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:
+    """Return the median speedup of `taken` over `other` across their common rounds."""
+    return median(before / now for now, before in zip(seconds[taken], seconds[other], strict=False))
+
+
+def max_relative_error(result: Any, reference: Any) -> float:
+    """Return the largest relative error of a tensor in `result` against `reference`, or 0 if they are bitwise equal.
+
+    The error is infinite if the structures differ, or if only one of two values is finite.
+    """
+    (values, structure), (expected, expected_structure) = tree_flatten(result), tree_flatten(reference)
+    if structure != expected_structure:
+        return math.inf
+    floats = [each.double().norm().item() for each in expected if _is_float(each)]
+    min_norm = NORM_FLOOR_FRACTION * math.hypot(*floats)
+    return max((_relative_error(*pair, min_norm) for pair in zip(values, expected, strict=True)), default=0.0)
+
+
+def _is_float(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.is_floating_point()
+
+
+def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
+    if not (isinstance(value, torch.Tensor) and isinstance(expected_value, torch.Tensor)):
+        return 0.0 if type(value) is type(expected_value) and value == expected_value else math.inf
+    value, expected_value = value.detach().cpu(), expected_value.detach().cpu()
+    if value.shape != expected_value.shape or value.dtype != expected_value.dtype:
+        return math.inf
+    if torch.equal(_bits(value), _bits(expected_value)):
+        return 0.0
+    if not expected_value.is_floating_point():
+        return math.inf
+    distance = (value.double() - expected_value.double()).norm().item()
+    norm = max(expected_value.double().norm().item(), min_norm)
+    if not math.isfinite(distance):
+        return math.inf
+    return max(distance / norm, math.ulp(0.0)) if norm else math.inf
+
+
+def _bits(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.contiguous().reshape(-1).view(torch.uint8)

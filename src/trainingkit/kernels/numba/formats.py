@@ -18,8 +18,6 @@ from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, RUN, add, bf16_
 from trainingkit.kernels.numba.intrinsics import bits_of, float_of, load_2, load_4, store_2, store_4
 from trainingkit.kernels.numba.options import inlined, piece, specialize
 
-__all__ = ["FORMATS", "Format"]
-
 
 @dataclass(frozen=True)
 class Format:
@@ -41,12 +39,13 @@ class Format:
 FORMATS: Registry[Format] = Registry("compiled number format", "trainingkit.kernels.numba.formats")
 """The formats by name. A format with several bit widths has the width appended, as in "linear4"."""
 
+# fp32 and bf16
 LARGEST_BF16 = np.int32(0x7F7F)
 BF16_BELOW_HALF, LOWEST_BIT, BF16_SIGN = np.int32(0x7FFF), np.int32(1), np.int32(0x8000)
 
 
 def no_scratch(capacity, block):
-    """Return no scratch memory, since these formats need none."""
+    """Return no scratch memory, since formats without scales need none."""
     return ()
 
 
@@ -79,7 +78,7 @@ put = put_fp32
 
 
 def encode_unscaled(x, residual, values, block, message, offset, memory):
-    """See `Format.encode`."""
+    """Implement `Format.encode`. The next run is summed before the current one is written, to hide memory latency."""
     n = values.size
     ahead = min(n, RUN)
     top = add(x, residual, values, 0, ahead)
@@ -111,6 +110,7 @@ encode_fp32, encode_bf16 = (
 FORMATS.register("fp32")(Format(no_scratch, encode_fp32, decode_fp32))
 FORMATS.register("bf16")(Format(no_scratch, encode_bf16, decode_bf16))
 
+# linear: `_register_linear` replaces the levels and the offset for each width.
 WIDTHS = range(2, 9)
 LEVELS, OFFSET = np.float32(7), np.int32(8)
 
@@ -142,6 +142,7 @@ def _register_linear(bits: int) -> None:
 for _bits in WIDTHS:
     _register_linear(_bits)
 
+# fp8: `_register_fp8` replaces the constants that differ between the two variants.
 LARGEST, NORMAL, TO_UNITS, FROM_BITS = np.float32(448), np.float32(2**-6), np.float32(2**9), np.float32(2**120)
 ROUND = np.float32(1.5 * 2**14)
 """Adding and subtracting this rounds to a multiple of the format's smallest subnormal."""
@@ -191,6 +192,7 @@ def _register_fp8(name: str, fraction: int, bias: int, largest: float) -> None:
 _register_fp8("fp8_e4m3", fraction=3, bias=7, largest=448.0)
 _register_fp8("fp8_e5m2", fraction=2, bias=15, largest=57344.0)
 
+# ternary
 FIXED_POINT_BITS, SCALE_OFFSET, LARGEST_SCALE_BYTE = 12, 316, 255
 SCALE_HALF, SCALE_SHIFT = np.int32(1 << 20), np.int32(21)
 LEAST_EXPONENT = 127 - 64

@@ -97,7 +97,7 @@ def join_64(width: int) -> Any:
 
     The eight codes in each 64-bit lane are merged in three steps, into groups of two, four and eight.
     """
-    kept = [8 * lane + part for lane in range(8) for part in range(width)]
+    used_bytes = [8 * lane + part for lane in range(8) for part in range(width)]
 
     @intrinsic
     def join(typing_context: Any, codes: Any, start: Any, target: Any, at: Any) -> Any:
@@ -109,7 +109,7 @@ def join_64(width: int) -> Any:
                     builder.and_(lanes, _repeated_mask(room, used, 2 * room)), _broadcast(room - used)
                 )
                 lanes = builder.or_(builder.and_(lanes, _repeated_mask(0, used, 2 * room)), nearer)
-            joined = _shuffle(builder, builder.bitcast(lanes, BYTES), kept)
+            joined = _shuffle(builder, builder.bitcast(lanes, BYTES), used_bytes)
             place = _address(context, builder, signature, arguments, 2, 3, joined.type)
             builder.store(joined, place, align=1)
             return context.get_dummy_value()

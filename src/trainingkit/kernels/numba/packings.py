@@ -15,11 +15,6 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.numba.intrinsics import load_8, set_bits, store_8, trailing_zeros
 from trainingkit.kernels.numba.options import inlined, piece
 
-__all__ = ["PACKINGS", "Packing"]
-
-
-PACKINGS: Registry[Packing] = Registry("compiled packing", "trainingkit.kernels.numba.packings")
-
 BYTE, WORD, ONE = np.uint64(8), np.uint64(32), np.uint64(1)
 AT_ONCE = 64
 
@@ -39,25 +34,28 @@ class Packing:
     unpack: Callable[..., Any]
 
 
+PACKINGS: Registry[Packing] = Registry("compiled packing", "trainingkit.kernels.numba.packings")
+
+
 @piece
 def write_numbers(numbers, count, width, message, offset):
     """Write the low `width` bits of `count` numbers; the last byte is filled with zero bits."""
     mask = (ONE << np.uint64(width)) - ONE
-    pending, held = np.uint64(0), np.uint64(0)
+    pending, pending_bits = np.uint64(0), np.uint64(0)
     for j in range(count):
-        pending |= (np.uint64(numbers[j]) & mask) << held
-        held += np.uint64(width)
-        if held >= WORD:
+        pending |= (np.uint64(numbers[j]) & mask) << pending_bits
+        pending_bits += np.uint64(width)
+        if pending_bits >= WORD:
             for part in range(4):
                 message[offset + part] = np.uint8(pending >> np.uint64(8 * part))
             offset += 4
             pending >>= WORD
-            held -= WORD
-    while held > np.uint64(0):
+            pending_bits -= WORD
+    while pending_bits > np.uint64(0):
         message[offset] = np.uint8(pending)
         offset += 1
         pending >>= BYTE
-        held -= min(held, BYTE)
+        pending_bits -= min(pending_bits, BYTE)
 
 
 @piece
@@ -115,17 +113,17 @@ def write_bitmap(indices, count, shift, step, message, at, end):
 @piece
 def read_bitmap(message, at, end, count, places):
     """Read the positions of the set bits in bytes `at` to `end`. Returns whether there are exactly `count`."""
-    found, base = 0, 0
+    written, base = 0, 0
     while at < end:
         word = word_at(message, at, end)
-        total = found + np.int64(set_bits(word))
+        total = written + np.int64(set_bits(word))
         if total > count:
             return False
-        for j in range(found, total):
+        for j in range(written, total):
             places[j] = np.uint32(np.uint64(base) + trailing_zeros(word))
             word &= word - ONE
-        found, at, base = total, at + 8, base + AT_ONCE
-    return found == count
+        written, at, base = total, at + 8, base + AT_ONCE
+    return written == count
 
 
 @piece

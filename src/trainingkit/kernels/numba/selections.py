@@ -24,13 +24,8 @@ from trainingkit.kernels.numba.intrinsics import add_64, reaching_mask, set_bits
 from trainingkit.kernels.numba.options import START, piece
 from trainingkit.kernels.numba.packings import pack_bits, unpack_bits
 
-__all__ = ["Drivers", "SELECTIONS"]
-
-
 NOTHING = np.empty(0, np.float32)
 """An empty array that represents a missing residual."""
-
-SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
 
 TILE = 4096
 FORMAT_ENCODE, FORMAT_DECODE = encode_fp32, decode_fp32
@@ -63,6 +58,9 @@ class Drivers:
     capacity: Callable[[RowPlan], int]
     scratch: Callable[[RowPlan], tuple[Any, ...]]
     numbers: Callable[[RowPlan], tuple[Any, ...]]
+
+
+SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
 
 
 def encode_all(x, residual, message, new_residual, memory, own, block, tile, tile_bytes):
@@ -177,18 +175,18 @@ def gather_indices(masks, size, indices):
 
     Six are written at a time unconditionally, which avoids an unpredictable branch for typical masks.
     """
-    found = np.uint64(0)
+    written = np.uint64(0)
     for base in range(0, size, LANES):
         mask = masks[base // LANES]
-        end = found + set_bits(mask)
+        end = written + set_bits(mask)
         while True:
             for j in range(AT_ONCE):
-                indices[found + np.uint64(j)] = np.uint32(np.uint64(base) + trailing_zeros(mask))
+                indices[written + np.uint64(j)] = np.uint32(np.uint64(base) + trailing_zeros(mask))
                 mask &= mask - ONE
-            found += np.uint64(AT_ONCE)
-            if found >= end:
+            written += np.uint64(AT_ONCE)
+            if written >= end:
                 break
-        found = end
+        written = end
 
 
 @piece
@@ -212,44 +210,44 @@ def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
     Returns:
         The k-th largest magnitude, or a lower threshold that exactly `keep` magnitudes reach.
     """
-    found = count_low
-    padded = (found + LANES - 1) // LANES * LANES
-    for j in range(found):
+    candidates = count_low
+    padded = (candidates + LANES - 1) // LANES * LANES
+    for j in range(candidates):
         kept_bits[j] = bits[np.uint64(indices[j])]
-    for j in range(found, padded):
+    for j in range(candidates, padded):
         kept_bits[j] = 0
-    if found > keep and high - low > 1:
+    if candidates > keep and high - low > 1:
         guess = min(low + margin, high - 1)
         count = count_reaching(kept_bits[:padded], np.int32(guess))
         low, count_low, _ = narrow(kept_bits[:padded], keep, NO_SLACK, low, count_low, high, guess, count, FINE_STEP)
     if count_low == keep:
-        _keep_reaching(low, found, indices, kept_bits)
+        _keep_reaching(low, candidates, indices, kept_bits)
     else:
-        _keep_first_equals(low, count_low - keep, found, indices, kept_bits)
+        _keep_first_equals(low, count_low - keep, candidates, indices, kept_bits)
     return low
 
 
 @piece
-def _keep_reaching(low, found, indices, kept_bits):
-    kept = np.uint64(0)
-    for j in range(found):
+def _keep_reaching(low, candidates, indices, kept_bits):
+    slot = np.uint64(0)
+    for j in range(candidates):
         value = kept_bits[j]
-        indices[kept], kept_bits[kept] = indices[j], value
-        kept += np.uint64((value & ABSOLUTE) >= low)
+        indices[slot], kept_bits[slot] = indices[j], value
+        slot += np.uint64((value & ABSOLUTE) >= low)
 
 
 @piece
-def _keep_first_equals(low, spare, found, indices, kept_bits):
+def _keep_first_equals(low, spare, candidates, indices, kept_bits):
     """Keep the candidates that reach `low`, except the last `spare` that equal it."""
     equals = 0
-    for j in range(found):
+    for j in range(candidates):
         equals += np.int64((kept_bits[j] & ABSOLUTE) == low)
-    room, kept = equals - spare, np.uint64(0)
-    for j in range(found):
+    room, slot = equals - spare, np.uint64(0)
+    for j in range(candidates):
         value = kept_bits[j]
         equal = np.int64((value & ABSOLUTE) == low)
-        indices[kept], kept_bits[kept] = indices[j], value
-        kept += np.uint64(np.int64((value & ABSOLUTE) > low) | (equal & np.int64(room > 0)))
+        indices[slot], kept_bits[slot] = indices[j], value
+        slot += np.uint64(np.int64((value & ABSOLUTE) > low) | (equal & np.int64(room > 0)))
         room -= equal
 
 
@@ -268,7 +266,7 @@ def encode_topk(
     An eighth of the next row is prefetched between phases. Prefetching more at once was measured to be slower.
     """
     values, indices, masks, kept_bits, ranked, row = own
-    kept, ahead = kept_bits[:keep].view(np.float32), width // 8
+    selected, ahead = kept_bits[:keep].view(np.float32), width // 8
     finite, offset, guess = True, START, FIRST_GUESS
     for start in range(0, x.size, width):
         y = new_residual[start : start + width] if new_residual.size else row
@@ -289,7 +287,7 @@ def encode_topk(
         prefetch_range(x, residual, new_residual, next_row + 2 * ahead, next_row + 3 * ahead)
         PACK(indices, keep, index_bits, index_bytes, message, offset)
         prefetch_range(x, residual, new_residual, next_row + 3 * ahead, next_row + 4 * ahead)
-        finite &= FORMAT_ENCODE(kept, residual[:0], values, block, message, offset + index_bytes, memory)
+        finite &= FORMAT_ENCODE(selected, residual[:0], values, block, message, offset + index_bytes, memory)
         prefetch_range(x, residual, new_residual, next_row + 4 * ahead, next_row + 5 * ahead)
         for j in range(keep):
             y[np.uint64(indices[j])] = values[j]

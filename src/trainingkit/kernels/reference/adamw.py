@@ -78,7 +78,7 @@ def _rounding_draws(blocks: int, width: int, key: int, device: torch.device) -> 
     Args:
         key: The random key of the first block.
     """
-    offsets = _to_fraction(random_bits(blocks, key, device, apart=PER_BLOCK))
+    offsets = _to_fraction(random_bits(blocks, key, device, stride=PER_BLOCK))
     return (offsets[:, None] + phases(device)[:width]).frac_()
 
 

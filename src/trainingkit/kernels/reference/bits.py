@@ -53,17 +53,17 @@ def from_bitmap(code: Tensor, count: int) -> Tensor:
     return torch.where(bits.sum(1, keepdim=True) == count, positions, -1)
 
 
-def random_bits(count: int, key: int, device: torch.device, *, apart: int = 1) -> Tensor:
+def random_bits(count: int, key: int, device: torch.device, *, stride: int = 1) -> Tensor:
     """Return `count` uniform int32 values, using the `lowbias32` hash from C. Wellons' hash prospector.
 
     Args:
         key: The 32-bit counter of the first value.
-        apart: The 32-bit increment between counters.
+        stride: The 32-bit increment between counters.
     """
-    found = torch.arange(count, dtype=torch.int32, device=device).mul_(as_int32(apart)).add_(as_int32(key))
+    bits = torch.arange(count, dtype=torch.int32, device=device).mul_(as_int32(stride)).add_(as_int32(key))
     for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B)):
-        found.bitwise_xor_((found >> shift).bitwise_and_((1 << (32 - shift)) - 1)).mul_(as_int32(factor))
-    return found.bitwise_xor_((found >> 16).bitwise_and_(0xFFFF))
+        bits.bitwise_xor_((bits >> shift).bitwise_and_((1 << (32 - shift)) - 1)).mul_(as_int32(factor))
+    return bits.bitwise_xor_((bits >> 16).bitwise_and_(0xFFFF))
 
 
 def as_int32(bits: int) -> int:

@@ -1,8 +1,8 @@
 """Reference number formats, which encode the selected values as bytes.
 
-`fp32` and `bf16` store each value on its own, little-endian. The other formats split a row into blocks that share a
-scale, of which the last may be shorter. The blocks are stored consecutively, each as its scale followed by its codes.
-Each class states its arithmetic, and proves that fp32 holds its quantization error.
+`fp32` and `bf16` store each value on its own. The other formats split a row into blocks that share a scale, of which
+the last may be shorter. The blocks are stored consecutively, each as its scale followed by its codes. Bytes are
+little-endian, and codes are packed least significant bit first. Each class states its arithmetic and its error.
 """
 
 from __future__ import annotations
@@ -18,7 +18,18 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.reference.bits import from_bits, from_bytes, to_bits, to_bytes
 
-__all__ = ["FORMATS", "Format"]
+LARGEST_BF16 = torch.finfo(torch.bfloat16).max
+
+HUGE = 2.0**127
+SMALLEST_NORMAL_BITS = 0x00800000
+
+FIXED_POINT_BITS = 12
+"""`ternary` converts magnitudes to fixed point so that a block's largest is at least 2 to this power."""
+LEAST_EXPONENT = -64
+SCALE_SHIFT = 21
+"""Number of fp32 mantissa bits that a `ternary` scale discards."""
+SCALE_OFFSET = 316
+"""Scale byte 1 is the float whose upper bits are `1 + SCALE_OFFSET`."""
 
 
 class Format(Protocol):
@@ -39,8 +50,6 @@ class Format(Protocol):
 
 
 FORMATS: Registry[type[Format]] = Registry("reference number format", "trainingkit.kernels.reference.formats")
-
-LARGEST_BF16 = torch.finfo(torch.bfloat16).max
 
 
 @FORMATS.register("fp32")
@@ -80,35 +89,31 @@ class Bf16:
         return (from_bytes(code, 2) << 16).to(torch.int32).view(torch.float32)
 
 
-HUGE = 2.0**127
-SMALLEST_NORMAL_BITS = 0x00800000
-
-
 def encode_blocks(
-    values: Tensor, plan: RowPlan, one: Callable[[Tensor], tuple[Tensor, Tensor]]
+    values: Tensor, plan: RowPlan, encode: Callable[[Tensor], tuple[Tensor, Tensor]]
 ) -> tuple[Tensor, Tensor]:
     """Encode [rows, keep] fp32 block by block, and return the bytes and the decoded values.
 
     Args:
-        one: Encodes blocks of equal length. It maps [rows, blocks, n] fp32 to [rows, blocks, bytes] uint8 and the
+        encode: Encodes blocks of equal length. It maps [rows, blocks, n] fp32 to [rows, blocks, bytes] uint8 and the
             decoded [rows, blocks, n] fp32 values.
     """
-    coded = [one(part) for part in _split_blocks(values, plan.block)]
+    coded = [encode(part) for part in _split_blocks(values, plan.block)]
     code, decoded = (torch.cat([part.flatten(1) for part in parts], dim=1) for parts in zip(*coded, strict=True))
     return code, decoded
 
 
-def decode_blocks(code: Tensor, plan: RowPlan, one: Callable[[Tensor, int], Tensor]) -> Tensor:
+def decode_blocks(code: Tensor, plan: RowPlan, decode: Callable[[Tensor, int], Tensor]) -> Tensor:
     """Decode [rows, value_bytes] uint8 block by block into [rows, keep] fp32.
 
     Args:
-        one: Decodes blocks of equal length. It maps [rows, blocks, bytes] uint8 and n to [rows, blocks, n] fp32.
+        decode: Decodes blocks of equal length. It maps [rows, blocks, bytes] uint8 and n to [rows, blocks, n] fp32.
     """
     whole, tail = divmod(plan.keep, plan.block)
     cut = whole * plan.block_bytes
-    parts = [one(code[:, :cut].unflatten(1, (whole, plan.block_bytes)), plan.block)]
+    parts = [decode(code[:, :cut].unflatten(1, (whole, plan.block_bytes)), plan.block)]
     if tail:
-        parts.append(one(code[:, cut:].unsqueeze(1), tail))
+        parts.append(decode(code[:, cut:].unsqueeze(1), tail))
     return torch.cat([part.flatten(1) for part in parts], dim=1)
 
 
@@ -152,7 +157,32 @@ def _split_blocks(values: Tensor, block: int) -> list[Tensor]:
 
 @FORMATS.register("linear")
 class Linear:
-    """Signed levels of `plan.bits` bits in blocks of `plan.block`."""
+    """Blocks of signed levels times one bf16 scale, with an error that fp32 holds exactly.
+
+    For a block with largest magnitude m, and L = 2**(bits - 1) - 1 levels to each side (2 <= bits <= 8):
+
+        scale = bf16(m / L), rounded up      (down where m >= 2**127, so that L * scale stays finite)
+        scale = 0, level = 0                 where the scale would not be a normal number, or m is not finite
+        level = round_half_even(y * fl(1 / scale)), within -L .. L
+        code  = level + L + 1, in `bits` bits
+
+    Because the scale is rounded up, values are clipped only in blocks with m >= 2**127. The cost per value is `bits`
+    bits plus 2 / block bytes.
+
+    Why y - level * scale is exact, and with it (y - level * scale) + level * scale == y:
+
+    - level * scale has at most 7 + 8 significant bits and is not below the scale, which is normal: the product is
+      exact.
+    - level 0: the error is y.
+    - level q >= 1 (by symmetry): fl(y * fl(1 / scale)) > 1/2. If y were below scale / 2, y * fl(1 / scale) would be
+      below 1/2 + 2**-25, which rounds to at most 1/2, which rounds to level 0. So y >= scale / 2; and in general y is
+      within a half level (and a relative 2**-23) of q * scale, hence q * scale / 2 <= y <= 2 * q * scale: Sterbenz'
+      lemma says that the difference of two such numbers is exact, gradual underflow included. A clamped level only
+      brings q * scale nearer to y / 2, never below it: L * scale >= m / (1 + 2**-7).
+
+    The sum of the product and the exact difference is y, which is representable, so it is not rounded either. The sign
+    of a zero is not kept.
+    """
 
     @staticmethod
     def encode(values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
@@ -180,6 +210,30 @@ def _decode_linear(code: Tensor, count: int, bits: int) -> Tensor:
 
 
 class _Fp8:
+    """Blocks of eight-bit floating point numbers times one bf16 scale, with an exact error.
+
+    The formats are those of the OCP 8-bit Floating Point Specification (2023), without its infinities and NaNs. For a
+    block with largest magnitude m, and F the largest finite number of the format (448 or 57344):
+
+        scale = bf16(m / F), rounded up      (down where m >= 2**127, so that F * scale stays finite)
+        scale = 0, all codes 0               where the scale would not be a normal number, or m is not finite
+        f     = y * fl(1 / scale), saturated to -F .. F, rounded to the format, ties to even
+        code  = f's bits; 0 for a zero of either sign
+
+    The cost per value is 8 bits plus 2 / block bytes.
+
+    Why y - f * scale is exact, and with it (y - f * scale) + f * scale == y:
+
+    - f * scale has at most 4 + 8 significant bits, and its last place is worth at least 2**-16 (the smallest e5m2
+      value) times 2**-133 (the last place of the smallest normal bf16): the product is exact, gradual underflow
+      included.
+    - If f is 0, the error is y.
+    - Otherwise f is a multiple of the smallest subnormal, or has 3 or 4 significant bits. In the first case, the proof
+      for `Linear` holds with that number times the scale as the scale. In the second, rounding moved y / scale by at
+      most a relative 2**-3 (and 2**-23), and saturation by 2**-7: y and f * scale are within a factor of two of each
+      other, and Sterbenz' lemma applies.
+    """
+
     dtype: torch.dtype
 
     @classmethod
@@ -222,18 +276,36 @@ def _decode_fp8(code: Tensor, count: int, dtype: torch.dtype) -> Tensor:
     return number * bf16_from_bytes(code[..., :2])
 
 
-FIXED_POINT_BITS = 12
-"""Magnitudes are converted to fixed point so that a block's largest is at least `2**STEPS`."""
-LEAST_EXPONENT = -64
-SCALE_SHIFT = 21
-"""Number of fp32 mantissa bits that a scale discards."""
-SCALE_OFFSET = 316
-"""Scale byte 1 is the float whose upper bits are `1 + OFFSET`."""
-
-
 @FORMATS.register("ternary")
 class Ternary:
-    """Levels -1, 0, 1 in blocks of `plan.block`."""
+    """Blocks of levels -1, 0, 1 times one scale, by the threshold of Ternary Weight Networks.
+
+    Following Li, Zhang and Liu (2016, arXiv:1605.04711), magnitudes above 3/4 of the mean magnitude are replaced by
+    their own mean, and the rest by zero. The decoded block is then orthogonal to its error, up to the rounding of the
+    scale. Rounding to the nearest level with the same scale would drop everything below half the scale. That sends too
+    little in every round, and harms training several times as much. The part of a value that exceeds the scale stays in
+    the residual and is sent in later rounds.
+
+    The sums use integers, so their order does not matter. For a block of n values with largest magnitude m, where
+    2**e <= m < 2**(e + 1):
+
+        u_i   = floor(|y_i| * 2**(12 - e))                  0 .. 8191
+        t     = floor(3 * sum(u) / (4 * n))
+        level = the sign of y_i where u_i > t, else 0
+        mean  = fl(fl(S) / fl(c)),  S, c: sum and number of the u_i above t
+        scale = mean * 2**(e - 12), rounded to 1, 1.25, 1.5 or 1.75 times a power of two, halves up;
+                at most 1.75 * 2**15
+        scale = 0, level = 0        where that is not above 2**-48, e < -64, or m is not finite
+        code  = level + 2, in 2 bits
+
+    The scale takes one byte, with the exponent (starting at -48) in the upper six bits and the mantissa in the lower
+    two. Byte 0 means zero. Finer scales did not train better. The cost per value is 2 bits plus 1 / block bytes.
+
+    The error y - level * scale is exact if level is 0 or |y| is at least half the scale. The proof is as for `Linear`:
+    the mean is at least 1, so the scale's lowest bit is worth at least 2**(e - 14), a multiple of y's last place. If a
+    sent magnitude is below half the scale, or above 2**37 and thus beyond all scales, the error needs more bits than
+    fp32 has. It is then rounded, with a relative error of at most 2**-24.
+    """
 
     @staticmethod
     def encode(values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:

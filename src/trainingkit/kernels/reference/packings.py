@@ -11,11 +11,6 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.reference.bits import from_bitmap, from_bits, to_bitmap, to_bits
 
-__all__ = ["PACKINGS", "Packing"]
-
-
-PACKINGS: Registry[type[Packing]] = Registry("reference packing", "trainingkit.kernels.reference.packings")
-
 
 class Packing(Protocol):
     """Converts sorted indices to bytes and back."""
@@ -31,9 +26,12 @@ class Packing(Protocol):
         ...
 
 
+PACKINGS: Registry[type[Packing]] = Registry("reference packing", "trainingkit.kernels.reference.packings")
+
+
 @PACKINGS.register("bits")
 class Bits:
-    """Indices of a fixed width."""
+    """Stores every index in the same number of bits."""
 
     @staticmethod
     def pack(indices: Tensor, plan: RowPlan) -> Tensor:
@@ -48,7 +46,7 @@ class Bits:
 
 @PACKINGS.register("bitmap")
 class Bitmap:
-    """A bit for each value of the chunk."""
+    """Sets bit i where value i of the chunk is sent."""
 
     @staticmethod
     def pack(indices: Tensor, plan: RowPlan) -> Tensor:
@@ -63,7 +61,11 @@ class Bitmap:
 
 @PACKINGS.register("elias_fano")
 class EliasFano:
-    """Stores the low `plan.index_bits` bits of each index directly, and the high bits in unary."""
+    """Stores the low `plan.index_bits` bits of each index as a number, and then the high bits in unary.
+
+    With l low bits, the row's zero-based index j sets bit `(index >> l) + j` of the second part. That part thus has a 1
+    for each index and a 0 for each increment of the high bits. `trainingkit.codec.packings` has references and sizes.
+    """
 
     @staticmethod
     def pack(indices: Tensor, plan: RowPlan) -> Tensor:

@@ -15,9 +15,6 @@ from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.reference.formats import FORMATS
 from trainingkit.kernels.reference.packings import PACKINGS
 
-__all__ = ["SELECTIONS"]
-
-
 SELECTIONS: Registry[Callable[[Tensor, int], Tensor]] = Registry(
     "reference selection", "trainingkit.kernels.reference.selections"
 )
@@ -31,7 +28,11 @@ def select_all(y: Tensor, keep: int) -> Tensor:
 
 @SELECTIONS.register("topk")
 def select_topk(y: Tensor, keep: int) -> Tensor:
-    """Return the selected indices in ascending order, as [rows, keep] int64. A stable sort breaks ties."""
+    """Return the indices of each row's largest magnitudes. Ties go to the lowest index, and NaN ranks like Inf.
+
+    Deep Gradient Compression (Lin et al., ICLR 2018, arXiv:1712.01887) selects from the whole tensor. Here every row
+    (chunk) keeps the same number of values, so that sizes are known in advance and any chunk can be addressed directly.
+    """
     magnitude = torch.where(y.isfinite(), y.abs(), torch.inf)
     order = magnitude.argsort(dim=1, descending=True, stable=True)
     return order[:, :keep].sort(dim=1).values
@@ -40,7 +41,7 @@ def select_topk(y: Tensor, keep: int) -> Tensor:
 def encode(
     plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
 ) -> None:
-    """See `trainingkit.kernels.choice.Kernel.encode_async`."""
+    """See `Kernel.encode_async`."""
     y = (x if residual is None else x + residual).view(-1, plan.width)
     indices = SELECTIONS.get(plan.selection)(y, plan.keep)
     code, sent = FORMATS.get(plan.format).encode(y.gather(1, indices), plan)
@@ -53,7 +54,7 @@ def encode(
 
 
 def decode(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
-    """See `trainingkit.kernels.choice.Kernel.decode_async`."""
+    """See `Kernel.decode_async`."""
     rows, dense = message.view(-1, plan.row_bytes), out.view(-1, plan.width)
     code = rows[:, plan.index_bytes :]
     values = FORMATS.get(plan.format).decode(code, plan) * torch.tensor(weight, dtype=torch.float32, device="cpu")

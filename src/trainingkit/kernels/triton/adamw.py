@@ -59,7 +59,7 @@ def fraction_of(bits):
 
 @piece
 def block_draws(key, block, lane):
-    """Return the [blocks, BLOCK] random draws of `state_blocks.write_roots`."""
+    """Return the [blocks, BLOCK] random draws of `reference.adamw.write_roots`."""
     bits = block.to(tl.uint32) * PER_BLOCK + key.to(tl.uint32)
     bits = (bits ^ (bits >> 16)) * 0x7FEB352D
     bits = (bits ^ (bits >> 15)) * 0x846CA68B
@@ -69,14 +69,14 @@ def block_draws(key, block, lane):
 
 @piece
 def read_roots(place, lane, used, valid):
-    """See `state_blocks.read_roots`. `used` masks blocks, and `valid` masks elements."""
+    """See `reference.adamw.read_roots`. `used` masks blocks, and `valid` masks elements."""
     levels = tl.load(place + SCALE_BYTES + lane, mask=valid, other=ZERO).to(tl.int32) - ZERO
     return levels.to(tl.float32) * read_bf16(place, used)
 
 
 @piece
 def write_roots(roots, signs, draws, place, lane, used, valid, SQUARE: tl.constexpr):
-    """See `state_blocks.write_roots`."""
+    """See `reference.adamw.write_roots`."""
     roots, top = finite_blocks(roots)
     scale = bf16_scale(top, LEVELS)
     size = roots * inverse_of(scale)

@@ -28,7 +28,16 @@ from trainingkit.kernels.triton.bits import (
 )
 from trainingkit.kernels.triton.options import piece
 
-__all__ = ["FORMATS", "Format"]
+LARGEST_BF16 = tl.constexpr(0x7F7F0000)
+
+NOT_A_NUMBER = tl.constexpr(0x7FC00000)
+
+# The constants of `ternary`
+FIXED_POINT_BITS = tl.constexpr(12)
+LEAST_EXPONENT = tl.constexpr(-64)
+SCALE_SHIFT = tl.constexpr(21)
+SCALE_HALF = tl.constexpr(1 << 20)
+SCALE_OFFSET = tl.constexpr(316)
 
 
 @dataclass(frozen=True)
@@ -47,8 +56,6 @@ class Format:
 
 
 FORMATS: Registry[Format] = Registry("Triton number format", "trainingkit.kernels.triton.formats")
-
-LARGEST_BF16 = tl.constexpr(0x7F7F0000)
 
 
 @piece
@@ -134,8 +141,6 @@ def decode_linear(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
 
 FORMATS.register("linear")(Format(encode_linear, decode_linear))
 
-NOT_A_NUMBER = tl.constexpr(0x7FC00000)
-
 
 @piece
 def to_fp8(values, FRACTION: tl.constexpr, BIAS: tl.constexpr):
@@ -167,7 +172,7 @@ def from_fp8(code, FRACTION: tl.constexpr, BIAS: tl.constexpr):
 
 @piece
 def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
-    """See `Format.encode`."""
+    """Implement `Format.encode` for the variant with this maximum, number of mantissa bits and exponent bias."""
     values, top = finite_blocks(values)
     scale = bf16_scale(top, LARGEST)
     wanted = tl.minimum(tl.maximum(values * inverse_of(scale), -LARGEST), LARGEST)
@@ -181,7 +186,7 @@ def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.conste
 
 @piece
 def decode_fp8(place, length, LANES: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
-    """See `Format.decode`."""
+    """Implement `Format.decode` for the variant with this number of mantissa bits and exponent bias."""
     lane = tl.arange(0, LANES)[None, :]
     code = read_bits(place + 2, lane, lane < length, 8)
     return from_fp8(code, FRACTION, BIAS) * read_bf16(place, length > 0)
@@ -213,12 +218,6 @@ def decode_e5m2(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
 
 FORMATS.register("fp8_e4m3")(Format(encode_e4m3, decode_e4m3))
 FORMATS.register("fp8_e5m2")(Format(encode_e5m2, decode_e5m2))
-
-FIXED_POINT_BITS = tl.constexpr(12)
-LEAST_EXPONENT = tl.constexpr(-64)
-SCALE_SHIFT = tl.constexpr(21)
-SCALE_HALF = tl.constexpr(1 << 20)
-SCALE_OFFSET = tl.constexpr(316)
 
 
 @piece

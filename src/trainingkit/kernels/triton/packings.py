@@ -16,11 +16,6 @@ from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.triton.bits import read_bits, write_bits
 from trainingkit.kernels.triton.options import piece
 
-__all__ = ["PACKINGS", "Packing"]
-
-
-PACKINGS: Registry[Packing] = Registry("Triton packing", "trainingkit.kernels.triton.packings")
-
 
 @dataclass(frozen=True)
 class Packing:
@@ -31,13 +26,16 @@ class Packing:
         pack: `(index, slot, keep, place, flags, n_bytes, BITS, FLAGS)`. `index` is [lanes] int32, zero beyond `keep`.
             `place` points to the row's first byte, and `flags` to scratch memory for FLAGS int32 values. `n_bytes` is
             the size of the packed indices.
-        unpack: `(slot, keep, place, indices, n_bytes, BITS, FLAGS) -> found`. Writes the indices to the int32 buffer
-            `indices`, which other threads can read after a barrier. The row is corrupt unless `found` equals `keep`.
+        unpack: `(slot, keep, place, indices, n_bytes, BITS, FLAGS) -> count`. Writes the indices to the int32 buffer
+            `indices`, which other threads can read after a barrier. The row is corrupt unless `count` equals `keep`.
     """
 
     flags: Callable[[RowPlan], int]
     pack: Any
     unpack: Any
+
+
+PACKINGS: Registry[Packing] = Registry("Triton packing", "trainingkit.kernels.triton.packings")
 
 
 @piece
@@ -65,7 +63,7 @@ def read_bitmap(place, n_bytes, FLAGS: tl.constexpr):
 
 
 def no_bitmap(plan: RowPlan) -> int:
-    """Return 0, because this packing needs no bitmap."""
+    """Return 0, because `bits` needs no bitmap."""
     return 0
 
 

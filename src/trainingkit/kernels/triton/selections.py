@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+import torch
 import triton.language as tl
+from torch import Tensor
 
 from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
@@ -23,14 +25,6 @@ from trainingkit.kernels.triton.bits import INFINITE, magnitude_of
 from trainingkit.kernels.triton.formats import FORMATS
 from trainingkit.kernels.triton.options import LARGEST_TILE, lanes, launch, piece
 from trainingkit.kernels.triton.packings import PACKINGS
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-__all__ = ["SELECTIONS", "Selection"]
-
-
-SELECTIONS: Registry[Selection] = Registry("Triton selection", "trainingkit.kernels.triton.selections")
 
 STRETCH = 1024
 """Values per tile row for formats that have no blocks."""
@@ -52,6 +46,9 @@ class Selection:
     fits: Callable[[RowPlan], bool]
     encode: Callable[[RowPlan, Tensor, Tensor | None, Tensor, Tensor | None, Tensor], None]
     decode: Callable[[RowPlan, Tensor, Tensor, float, bool, Tensor], None]
+
+
+SELECTIONS: Registry[Selection] = Registry("Triton selection", "trainingkit.kernels.triton.selections")
 
 
 class Tiling(NamedTuple):
@@ -183,12 +180,12 @@ SELECTIONS.register("all")(Selection(fits_blocks, encode_all, decode_all))
 @piece
 def kth_largest(magnitude, keep):
     """Return the `keep`-th largest of [lanes] int32 magnitudes. Unused lanes must hold -1."""
-    found = keep * 0
+    threshold = keep * 0
     for step in range(31):
-        candidate = found | (1 << (30 - step))
+        candidate = threshold | (1 << (30 - step))
         count = tl.sum((magnitude >= candidate).to(tl.int32), axis=0)
-        found = tl.where(count >= keep, candidate, found)
-    return found
+        threshold = tl.where(count >= keep, candidate, threshold)
+    return threshold
 
 
 @piece
@@ -258,11 +255,11 @@ def encode_row(
     tl.debug_barrier()
     place = message + row * row_bytes
     number, length, position, valid = blocks_of_slots(keep, block, BLOCKS, LANES)
-    kept = tl.load(values + row * keep + position, mask=valid, other=0.0)
-    sent = FORMAT(kept, place + index_bytes + number * block_bytes, length, BITS)
+    selected = tl.load(values + row * keep + position, mask=valid, other=0.0)
+    sent = FORMAT(selected, place + index_bytes + number * block_bytes, length, BITS)
     if HAS_NEW:
         home = tl.load(indices + row * keep + position, mask=valid, other=0)
-        tl.store(new_residual + row * width + home, kept - sent, mask=valid)
+        tl.store(new_residual + row * width + home, selected - sent, mask=valid)
     slots = tl.arange(0, SLOTS)
     index = tl.load(indices + row * keep + slots, mask=slots < keep, other=0)
     PACK(index, slots, keep, place, marks + row * FLAGS, index_bytes, INDEX_BITS, FLAGS)
@@ -295,13 +292,13 @@ def decode_row(
     """See `Kernel.decode`, for one row."""
     row = tl.program_id(0).to(tl.int64)
     place, room = message + row * row_bytes, indices + row * keep
-    found = UNPACK(tl.arange(0, SLOTS), keep, place, room, index_bytes, INDEX_BITS, FLAGS)
+    unpacked = UNPACK(tl.arange(0, SLOTS), keep, place, room, index_bytes, INDEX_BITS, FLAGS)
     if not ACCUMULATE:
         lane = tl.arange(0, WIDTH)
         tl.store(out + row * width + lane, 0.0, mask=lane < width)
     tl.debug_barrier()
     number, length, position, valid = blocks_of_slots(keep, block, BLOCKS, LANES)
-    readable = valid & (position * 0 + found == keep)
+    readable = valid & (position * 0 + unpacked == keep)
     index = tl.load(room + position, mask=readable, other=0)
     before = tl.load(room + position - 1, mask=readable & (position > 0), other=-1)
     sound = readable & (index > before) & (index < width)
@@ -339,8 +336,6 @@ def encode_topk(
     plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
 ) -> None:
     """See `Selection.encode`."""
-    import torch
-
     tiles, rows = _row_tiling(plan), x.numel() // plan.width
     constants = _constants(plan, tiles)
     values = x.new_empty(rows * plan.keep)
@@ -356,8 +351,6 @@ def encode_topk(
 
 def decode_topk(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
     """See `Selection.decode`."""
-    import torch
-
     tiles, rows = _row_tiling(plan), out.numel() // plan.width
     constants = _constants(plan, tiles)
     indices = out.new_empty(rows * plan.keep, dtype=torch.int32)

@@ -1,6 +1,6 @@
 """Cluster descriptions: devices, links, islands (devices that share a faster link) and prices.
 
-`load_cluster` reads a cluster file, and `gpu_named` looks up a GPU in the catalogue.
+`load_cluster` reads a cluster file, and `gpu_named` looks up a GPU in the catalog.
 """
 
 from trainingkit.planner.cluster.catalog import gpu_named, gpu_names

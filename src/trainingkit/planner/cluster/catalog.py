@@ -67,6 +67,91 @@ class ParsedName:
     count: int = 0
 
 
+@dataclass(frozen=True)
+class CatalogEntry:
+    """A catalog entry, with the attributes parsed from its names."""
+
+    gpu: Gpu
+    families: frozenset[str]
+    arch: str
+    form: str
+    sizes: tuple[float, ...]
+    names: tuple[str, ...]
+    clouds: tuple[str, ...]
+
+    def distance(self, parsed: ParsedName) -> float | None:
+        """Return the relative difference from the memory size in `parsed`, or None if they describe another GPU."""
+        plain = parsed.family in self.families and parsed.arch in ("", self.arch)
+        if not plain and parsed.family + parsed.arch not in self.families:
+            return None
+        if parsed.form and self.form and parsed.form != self.form:
+            return None
+        difference = min(abs(parsed.gb / size - 1) for size in self.sizes) if parsed.gb else 0.0
+        return difference if difference <= SIZE_SLACK else None
+
+
+def gpu_names() -> list[str]:
+    """Return the sorted names in the catalog."""
+    return sorted(_entries())
+
+
+def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
+    """Look up a GPU by any common spelling of its name.
+
+    If the name omits the memory size or form factor, the first matching entry is used.
+
+    Raises:
+        ConfigError: If the GPU is unknown or `name` describes several devices.
+    """
+    gpu = find_gpu(name)
+    if gpu is None:
+        raise _unknown_gpu_error(name, field)
+    count = parse_gpu_name(name).count
+    if count > 1 and name.strip().lower() not in _entries()[gpu.name].names:
+        raise ConfigError(
+            f"{name!r} describes {count} devices, but this setting takes only the GPU model.",
+            field=field,
+            found=repr(name),
+            expected="the name of a GPU",
+            next_step=f"Write {gpu.name!r} here, and give the counts as nodes and per_node.",
+        )
+    if name.strip().lower() != gpu.name:
+        report_reading(name, gpu.name)
+    return gpu
+
+
+def find_gpu(name: str) -> Gpu | None:
+    """Look up a GPU, ignoring any device count in `name`. Return None if it is unknown."""
+    text = " ".join(name.lower().split())
+    entries = _entries().values()
+    for entry in entries:
+        if text in entry.names or any(fnmatchcase(text.removeprefix("ml."), cloud) for cloud in entry.clouds):
+            return entry.gpu
+    return _find_nearest_gpu(parse_gpu_name(name))
+
+
+def _find_nearest_gpu(parsed: ParsedName) -> Gpu | None:
+    fits = [(difference, place, entry.gpu) for place, entry in enumerate(_entries().values())
+            if (difference := entry.distance(parsed)) is not None]  # fmt: skip
+    return min(fits, key=lambda fit: fit[:2])[2] if fits else None
+
+
+def _unknown_gpu_error(name: str, field: str) -> ConfigError:
+    parsed = parse_gpu_name(name)
+    close = correct_spelling(parsed.family, (family for entry in _entries().values() for family in entry.families))
+    meant = _find_nearest_gpu(ParsedName(close, parsed.arch, parsed.form, parsed.gb)) if close else None
+    return ConfigError(
+        f"There is no GPU called {name!r} in the catalog.",
+        field=field,
+        found=repr(name),
+        expected="one of " + ", ".join(gpu_names()),
+        next_step=f"Did you mean {meant.name!r}?"
+        if meant
+        else "Name the most similar GPU in a cluster file and override its figures in a [device] table; see "
+        "docs/planner.md.",
+    )
+
+
 def parse_gpu_name(name: str) -> ParsedName:
     """Parse a GPU name. If an attribute occurs twice, the second occurrence stays part of the family."""
     form, arch, gb, count = "", "", 0.0, 0
@@ -76,12 +161,12 @@ def parse_gpu_name(name: str) -> ParsedName:
             continue
         if word in ARCHITECTURES and not arch:
             arch = "ada" if word == "lovelace" else word
-        elif (found := _FORM.fullmatch(word)) and form in ("", FORMS[found[1]]):
-            form = FORMS[found[1]]
-        elif (found := _GB.fullmatch(word)) and not gb:
-            gb = float(found[1]) / PER_GB[found[2]]
-        elif (found := _COUNT.fullmatch(word)) and not count:
-            count = int(found[1] or found[2])
+        elif (match := _FORM.fullmatch(word)) and form in ("", FORMS[match[1]]):
+            form = FORMS[match[1]]
+        elif (match := _GB.fullmatch(word)) and not gb:
+            gb = float(match[1]) / PER_GB[match[2]]
+        elif (match := _COUNT.fullmatch(word)) and not count:
+            count = int(match[1] or match[2])
         elif word not in ARCHITECTURES:
             family.append(word)
     return ParsedName("".join(family), arch, form, gb, count)
@@ -92,29 +177,6 @@ def _words(name: str) -> list[str]:
     for pattern, written in _SPELLINGS:
         text = re.sub(pattern, written, text)
     return [word for word in re.split(r"[^a-z0-9.]+", text) if word]
-
-
-@dataclass(frozen=True)
-class CatalogEntry:
-    """A catalogue entry, with the attributes parsed from its names."""
-
-    gpu: Gpu
-    families: frozenset[str]
-    arch: str
-    form: str
-    sizes: tuple[float, ...]
-    names: tuple[str, ...]
-    clouds: tuple[str, ...]
-
-    def distance(self, facts: ParsedName) -> float | None:
-        """Return the relative difference from the memory size in `facts`, or None if they describe another GPU."""
-        plain = facts.family in self.families and facts.arch in ("", self.arch)
-        if not plain and facts.family + facts.arch not in self.families:
-            return None
-        if facts.form and self.form and facts.form != self.form:
-            return None
-        difference = min(abs(facts.gb / size - 1) for size in self.sizes) if facts.gb else 0.0
-        return difference if difference <= SIZE_SLACK else None
 
 
 @lru_cache(maxsize=1)
@@ -129,12 +191,12 @@ def _entries() -> dict[str, CatalogEntry]:
 def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Fill an entry's missing values from the entry that it inherits from."""
     relative = table.get(values.pop("like", ""), {})
-    kept = {key: value for key, value in relative.items() if key not in ("also", "clouds", "sizes")}
+    inherited = {key: value for key, value in relative.items() if key not in ("also", "clouds", "sizes")}
     if "peak" in values and relative and "achievable" not in values:
         share = {key: relative["achievable"][key] / peak for key, peak in relative["peak"].items()}
         usual = share.get("bf16", share.get("fp16", share["fp32"]))
         values["achievable"] = {key: peak * share.get(key, usual) for key, peak in values["peak"].items()}
-    return kept | values
+    return inherited | values
 
 
 def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
@@ -153,65 +215,3 @@ def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
 
 def _floats(values: dict[str, object]) -> dict[str, object]:
     return {k: {n: float(v) for n, v in x.items()} if isinstance(x, dict) else x for k, x in values.items()}
-
-
-def gpu_names() -> list[str]:
-    """Return the sorted names in the catalogue."""
-    return sorted(_entries())
-
-
-def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
-    """Look up a GPU by any common spelling of its name.
-
-    If the name omits the memory size or form factor, the first matching entry is used.
-
-    Raises:
-        ConfigError: If the GPU is unknown or `name` describes several devices.
-    """
-    found = find_gpu(name)
-    if found is None:
-        raise _unknown_gpu_error(name, field)
-    count = parse_gpu_name(name).count
-    if count > 1 and name.strip().lower() not in _entries()[found.name].names:
-        raise ConfigError(
-            f"{name!r} describes {count} devices, but this setting takes only the GPU model.",
-            field=field,
-            found=repr(name),
-            expected="the name of a GPU",
-            next_step=f"Write {found.name!r} here, and give the counts as nodes and per_node.",
-        )
-    if name.strip().lower() != found.name:
-        report_reading(name, found.name)
-    return found
-
-
-def find_gpu(name: str) -> Gpu | None:
-    """Look up a GPU, ignoring any device count in `name`. Return None if it is unknown."""
-    text = " ".join(name.lower().split())
-    cards = _entries().values()
-    for card in cards:
-        if text in card.names or any(fnmatchcase(text.removeprefix("ml."), cloud) for cloud in card.clouds):
-            return card.gpu
-    return _find_nearest_gpu(parse_gpu_name(name))
-
-
-def _find_nearest_gpu(facts: ParsedName) -> Gpu | None:
-    fits = [(difference, place, card.gpu) for place, card in enumerate(_entries().values())
-            if (difference := card.distance(facts)) is not None]  # fmt: skip
-    return min(fits, key=lambda fit: fit[:2])[2] if fits else None
-
-
-def _unknown_gpu_error(name: str, field: str) -> ConfigError:
-    facts = parse_gpu_name(name)
-    close = correct_spelling(facts.family, (family for card in _entries().values() for family in card.families))
-    meant = _find_nearest_gpu(ParsedName(close, facts.arch, facts.form, facts.gb)) if close else None
-    return ConfigError(
-        f"There is no GPU called {name!r} in the catalogue.",
-        field=field,
-        found=repr(name),
-        expected="one of " + ", ".join(gpu_names()),
-        next_step=f"Did you mean {meant.name!r}?"
-        if meant
-        else "Name the most similar GPU in a cluster file and override its figures in a [device] table; see "
-        "docs/planner.md.",
-    )

@@ -89,64 +89,6 @@ READERS: dict[str, Reader] = {
 """For each key, a parser that converts a quantity with a unit to the key's own unit."""
 
 
-def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
-    """Return the table with canonical keys and with quantities converted to numbers.
-
-    Raises:
-        ConfigError: If a quantity cannot be parsed or a key is given twice.
-    """
-    found: dict[str, Any] = {}
-    for typed, value in table.items():
-        plain = re.sub(r"[\s-]", "_", typed.strip().lower())
-        key = SAME_KEY.get(plain, plain)
-        if key in found:
-            raise ConfigError(
-                "A setting is given twice.",
-                field=f"{field}.{key}",
-                found=repr(typed),
-                expected="each setting once",
-                next_step="Remove one of them.",
-            )
-        if key != plain:
-            report_reading(typed, key)
-        found[key] = _value(key, value, f"{field}.{typed}")
-    return found
-
-
-def _value(key: str, value: Any, field: str) -> Any:
-    if isinstance(value, str) and key in READERS:
-        number = parse_number(value)
-        read = float(number) if number is not None else READERS[key](value, field)
-        if number is None:
-            report_reading(f'{key} = "{value}"', f"{read:g}")
-        return int(read) if read == int(read) and key in ("nodes", "per_node", "island", "units") else read
-    if isinstance(value, Mapping) and key in ("peak", "achievable"):
-        return {_precision(name, field): _teraflops(rate, f"{field}.{name}") for name, rate in value.items()}
-    return value
-
-
-def _precision(name: str, field: str) -> str:
-    """Normalize a precision name. Unknown names are rejected because they would otherwise be ignored."""
-    found = match_choice(name, PRECISIONS)
-    if found is None:
-        close = nearest(name.lower(), PRECISIONS)
-        raise ConfigError(
-            f"There is no precision called {name!r}.",
-            field=field,
-            found=repr(name),
-            expected="one of " + ", ".join(PRECISIONS),
-            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-        )
-    return found
-
-
-def _teraflops(rate: Any, field: str) -> Any:
-    """Parse a TFLOP/s value given as a number or a string."""
-    if not isinstance(rate, str):
-        return rate
-    return parse_count(re.sub(r"(?i)\s*t(?:era)?flops?(?:/s)?$", "", rate), field=field)
-
-
 class ClusterFile(Section):
     """The schema of a hand-written cluster.toml."""
 
@@ -159,7 +101,7 @@ class ClusterFile(Section):
         default=None, gt=0, description="number of devices connected by fast links such as NVLink"
     )
     price_per_gpu_hour: float | None = Field(default=None, ge=0, description="price per device and hour")
-    device: dict[str, Any] = Field(default={}, description="overrides for the device's catalogue entry")
+    device: dict[str, Any] = Field(default={}, description="overrides for the device's catalog entry")
 
 
 class HostEntry(Section):
@@ -170,8 +112,8 @@ class HostEntry(Section):
     per_node: int = Field(default=1, gt=0, le=64, description="number of devices")
     node_gbit: float = Field(gt=0, description="network rate of the host, Gbit/s")
     memory_gib: float | None = Field(default=None, gt=0, description="usable memory of one device")
-    speed: float = Field(default=1.0, gt=0, description="speed relative to the catalogue's figure")
-    device: dict[str, Any] = Field(default={}, description="overrides for the device's catalogue entry")
+    speed: float = Field(default=1.0, gt=0, description="speed relative to the catalog's figure")
+    device: dict[str, Any] = Field(default={}, description="overrides for the device's catalog entry")
 
 
 def load_cluster(path: Path) -> Cluster:
@@ -204,7 +146,7 @@ def cluster_of(table: Mapping[str, Any]) -> Cluster:
         for k, v in plain_values(table, "cluster").items()
     }
     if "gpu" not in values:
-        _validate(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelt key is the likely cause
+        _validate(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelled key is the likely cause
     written = _validate(ClusterFile, values, "cluster")
     gpu = _with_overrides(gpu_named(written.gpu, field="cluster.gpu"), written.device)
     far = written.node_gbit / written.per_node if written.node_gbit is not None else gpu.far_gbit
@@ -254,6 +196,64 @@ def _with_overrides(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
         else:
             values[key] = float(value) if isinstance(value, int) and isinstance(known, float) else value
     return _validate(Gpu, values, "cluster.device")
+
+
+def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
+    """Return the table with canonical keys and with quantities converted to numbers.
+
+    Raises:
+        ConfigError: If a quantity cannot be parsed or a key is given twice.
+    """
+    values: dict[str, Any] = {}
+    for typed, value in table.items():
+        plain = re.sub(r"[\s-]", "_", typed.strip().lower())
+        key = SAME_KEY.get(plain, plain)
+        if key in values:
+            raise ConfigError(
+                "A setting is given twice.",
+                field=f"{field}.{key}",
+                found=repr(typed),
+                expected="each setting once",
+                next_step="Remove one of them.",
+            )
+        if key != plain:
+            report_reading(typed, key)
+        values[key] = _value(key, value, f"{field}.{typed}")
+    return values
+
+
+def _value(key: str, value: Any, field: str) -> Any:
+    if isinstance(value, str) and key in READERS:
+        number = parse_number(value)
+        read = float(number) if number is not None else READERS[key](value, field)
+        if number is None:
+            report_reading(f'{key} = "{value}"', f"{read:g}")
+        return int(read) if read == int(read) and key in ("nodes", "per_node", "island", "units") else read
+    if isinstance(value, Mapping) and key in ("peak", "achievable"):
+        return {_precision(name, field): _teraflops(rate, f"{field}.{name}") for name, rate in value.items()}
+    return value
+
+
+def _precision(name: str, field: str) -> str:
+    """Normalize a precision name. Unknown names are rejected because they would otherwise be ignored."""
+    precision = match_choice(name, PRECISIONS)
+    if precision is None:
+        close = nearest(name.lower(), PRECISIONS)
+        raise ConfigError(
+            f"There is no precision called {name!r}.",
+            field=field,
+            found=repr(name),
+            expected="one of " + ", ".join(PRECISIONS),
+            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
+        )
+    return precision
+
+
+def _teraflops(rate: Any, field: str) -> Any:
+    """Parse a TFLOP/s value given as a number or a string."""
+    if not isinstance(rate, str):
+        return rate
+    return parse_count(re.sub(r"(?i)\s*t(?:era)?flops?(?:/s)?$", "", rate), field=field)
 
 
 def _validate(section: type[S], values: Mapping[str, Any], field: str) -> S:
@@ -362,10 +362,10 @@ def from_shorthand(text: str) -> Cluster | None:
         ConfigError: If the GPU is unknown or a count is zero.
     """
     plain = _SPELLED.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
-    found = [match for form in _SHORTHANDS if (match := form.fullmatch(plain))]
-    if not found or (not _has_known_gpu(found) and "nodes" not in found[0].groupdict()):
+    matches = [match for form in _SHORTHANDS if (match := form.fullmatch(plain))]
+    if not matches or (not _has_known_gpu(matches) and "nodes" not in matches[0].groupdict()):
         return None
-    match = next((one for one in found if find_gpu(one["gpu"])), found[0])
+    match = next((one for one in matches if find_gpu(one["gpu"])), matches[0])
     sizes = match.groupdict()
     total = int(sizes.get("total") or 0)
     if total > DEFAULT_PER_HOST and total % DEFAULT_PER_HOST:
@@ -378,5 +378,5 @@ def from_shorthand(text: str) -> Cluster | None:
     return cluster
 
 
-def _has_known_gpu(found: list[re.Match[str]]) -> bool:
-    return any(find_gpu(match["gpu"]) for match in found)
+def _has_known_gpu(matches: list[re.Match[str]]) -> bool:
+    return any(find_gpu(match["gpu"]) for match in matches)

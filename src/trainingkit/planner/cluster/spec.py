@@ -19,7 +19,7 @@ from trainingkit.core.section import Section
 Rate = Annotated[float, Field(gt=0)]
 
 BOARD_GPUS = 8
-"""GPUs on one server board. A catalogue entry with a larger island is a rack, such as the GB200 NVL72."""
+"""GPUs on one server board. A catalog entry with a larger island is a rack, such as the GB200 NVL72."""
 
 WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
 
@@ -37,7 +37,7 @@ TCP_SHARE = 0.95
 class Gpu(Section):
     """A GPU model. Rates are dense TFLOP/s. Bandwidths are in GB/s (10^9 bytes), and capacity in GiB."""
 
-    name: str = Field(min_length=1, description="name in the catalogue")
+    name: str = Field(min_length=1, description="name in the catalog")
     also: list[str] = Field(default=[], description="alternative names")
     memory_gib: float = Field(gt=0, description="memory of one device")
     memory_gbps: float = Field(gt=0, description="data-sheet memory bandwidth, GB/s")
@@ -281,8 +281,8 @@ def fastest_hosts(cluster: Cluster, count: int) -> Cluster:
     if not cluster.hosts:
         return cluster.model_copy(update={"nodes": count})
     ranked = sorted(cluster.hosts, key=lambda h: (h.devices * h.device_rate, h.gbit, h.gpu.memory_gib), reverse=True)
-    kept = {id(host) for host in ranked[:count]}
-    return with_hosts(cluster, [host for host in cluster.hosts if id(host) in kept])
+    fastest = {id(host) for host in ranked[:count]}
+    return with_hosts(cluster, [host for host in cluster.hosts if id(host) in fastest])
 
 
 def describe_hosts(cluster: Cluster) -> str:

@@ -38,6 +38,21 @@ SCALAR_SHARE = 0.45
 """The fraction of fp32 throughput reached by matmuls whose rows are not aligned to 16 bytes."""
 
 
+class Fp8Cost(NamedTuple):
+    """A recipe's memory traffic for casts and its matmul throughput, both relative to delayed scaling."""
+
+    cast_traffic: float
+    matmul_share: float
+
+
+FP8_COSTS: dict[Fp8Scaling, Fp8Cost] = {
+    "delayed": Fp8Cost(1.0, 1.0),  # one 16-bit read and two 8-bit writes, one of them transposed
+    "tensorwise": Fp8Cost(1.5, 1.0),  # one more read finds the maximum
+    "rowwise": Fp8Cost(2.0, 0.85),  # maxima along both axes, and the matmul applies a scale per row and column
+    "blockwise": Fp8Cost(1.5, 0.85),  # one cast per orientation, and the matmul rescales each block
+}
+
+
 @dataclass(frozen=True)
 class Chip:
     """A device's matmul throughput (FLOP/s), multiprocessor count and memory bandwidth (bytes/s).
@@ -49,6 +64,21 @@ class Chip:
     units: int
     memory: float
     scalar: float
+
+
+def chip_of(job: Job, gpu: Gpu, *, attention: bool = False) -> Chip:
+    """Return the device's rates at the job's precision. Under fp8, attention and the head stay in 16 bits."""
+    precision = job.precision
+    if attention and precision == "fp8":
+        precision = "bf16"
+    scalar = SCALAR_SHARE * gpu.rate("fp32")
+    share = job.software.gemm_share * (FP8_COSTS[job.software.fp8_scaling].matmul_share if precision == "fp8" else 1.0)
+    return _chip(gpu.rate(precision) * share, gpu.units, gpu.memory_gbps * 1e9 * MEMORY_SHARE, scalar)
+
+
+@lru_cache(maxsize=1000)
+def _chip(rate: float, units: int, memory: float, scalar: float) -> Chip:
+    return Chip(rate, units, memory, scalar)
 
 
 @lru_cache(maxsize=200_000)
@@ -79,33 +109,3 @@ def aligned_rate(chip: Chip, n: int, k: int) -> float:
 def stream_seconds(chip: Chip, n_bytes: float, kernels: float = 1.0) -> float:
     """Estimate the time that `kernels` kernels need to move `n_bytes` through device memory."""
     return n_bytes / chip.memory + kernels * KERNEL_START_S
-
-
-class Fp8Cost(NamedTuple):
-    """A recipe's memory traffic for casts and its matmul throughput, both relative to delayed scaling."""
-
-    cast_traffic: float
-    matmul_share: float
-
-
-FP8_COSTS: dict[Fp8Scaling, Fp8Cost] = {
-    "delayed": Fp8Cost(1.0, 1.0),  # one 16-bit read and two 8-bit writes, one of them transposed
-    "tensorwise": Fp8Cost(1.5, 1.0),  # one more read finds the maximum
-    "rowwise": Fp8Cost(2.0, 0.85),  # maxima along both axes, and the matmul applies a scale per row and column
-    "blockwise": Fp8Cost(1.5, 0.85),  # one cast per orientation, and the matmul rescales each block
-}
-
-
-def chip_of(job: Job, gpu: Gpu, *, attention: bool = False) -> Chip:
-    """Return the device's rates at the job's precision. Under fp8, attention and the head stay in 16 bits."""
-    precision = job.precision
-    if attention and precision == "fp8":
-        precision = "bf16"
-    scalar = SCALAR_SHARE * gpu.rate("fp32")
-    share = job.software.gemm_share * (FP8_COSTS[job.software.fp8_scaling].matmul_share if precision == "fp8" else 1.0)
-    return _chip(gpu.rate(precision) * share, gpu.units, gpu.memory_gbps * 1e9 * MEMORY_SHARE, scalar)
-
-
-@lru_cache(maxsize=1000)
-def _chip(rate: float, units: int, memory: float, scalar: float) -> Chip:
-    return Chip(rate, units, memory, scalar)

@@ -53,16 +53,16 @@ class LayerTime:
     """The seconds that one layer takes per micro-batch. `wgrad_s` is the weight-gradient part of `backward_s`.
 
     The `exchange_*` fields are the tensor-, expert- and context-parallel collectives that do not overlap with compute.
-    They are not included in `forward_s` and `backward_s`. `again_s` is the recomputation time.
+    They are not included in `forward_s` and `backward_s`. `recompute_s` is the recomputation time.
     """
 
     forward_s: float
     backward_s: float
     wgrad_s: float
-    again_s: float
+    recompute_s: float
     exchange_forward_s: float
     exchange_backward_s: float
-    exchange_again_s: float
+    exchange_recompute_s: float
 
     @property
     def whole_forward_s(self) -> float:
@@ -72,7 +72,7 @@ class LayerTime:
     @property
     def whole_backward_s(self) -> float:
         """The backward time including recomputation and communication."""
-        return self.backward_s + self.again_s + self.exchange_backward_s + self.exchange_again_s
+        return self.backward_s + self.recompute_s + self.exchange_backward_s + self.exchange_recompute_s
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerT
     stream_b = BACKWARD_STREAM * stream_f
     forward, backward = linear_f + attention_f + stream_f, dgrad + wgrad + attention_b + stream_b
     exchange_f, exchange_b = _exposed_collectives(job, model, shape, tokens, cluster, dense)
-    again, exchange_again = _recompute_seconds(job, shape, (linear_f, attention_f, stream_f), exchange_f)
+    recompute, exchange_recompute = _recompute_seconds(job, shape, (linear_f, attention_f, stream_f), exchange_f)
     fused, host_s = job.software.fused, job.software.host_us * 1e-6
     extra = 4 if shape.tp > 1 else 0
     extra += EXPERT_KERNELS if model.experts and not dense else 0
@@ -123,10 +123,10 @@ def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerT
         forward_s=max(forward, host_f - exchange_f),
         backward_s=max(backward, host_b - exchange_b) + job.software.layer_wait_s,
         wgrad_s=wgrad,
-        again_s=max(again, host_f - exchange_again) if again else 0.0,
+        recompute_s=max(recompute, host_f - exchange_recompute) if recompute else 0.0,
         exchange_forward_s=exchange_f,
         exchange_backward_s=exchange_b,
-        exchange_again_s=exchange_again,
+        exchange_recompute_s=exchange_recompute,
     )
 
 
@@ -134,28 +134,28 @@ def _matmuls(job: Job, model: Transformer, shape: Shape, tokens: int, dense: boo
     """List the layer's matmuls on one rank as (m, n, k, batch, count)."""
     h, tp = model.hidden, shape.tp
     q, kv = model.heads * model.head_size // tp, max(model.head_size, model.kv_heads * model.head_size // tp)
-    found: list[Matmul] = []
+    matmuls: list[Matmul] = []
     if model.kv_rank:
         low = model.q_rank + model.kv_rank + model.rope_dim
-        found += [(tokens, low, h, 1, 1), (tokens, q + model.heads * model.rope_dim // tp, model.q_rank or h, 1, 1)]
-        found += [(tokens, 2 * q, model.kv_rank, 1, 1)]
+        matmuls += [(tokens, low, h, 1, 1), (tokens, q + model.heads * model.rope_dim // tp, model.q_rank or h, 1, 1)]
+        matmuls += [(tokens, 2 * q, model.kv_rank, 1, 1)]
     else:
-        found.append((tokens, q + 2 * kv, h, 1, 1))
-    found.append((tokens, h, q, 1, 1))
+        matmuls.append((tokens, q + 2 * kv, h, 1, 1))
+    matmuls.append((tokens, h, q, 1, 1))
     matrices = 2 if model.gated else 1
     if not model.experts or dense:
         ffn = (model.dense_ffn if dense and model.dense_ffn else model.ffn) // tp
-        return [*found, (tokens, matrices * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
+        return [*matmuls, (tokens, matrices * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
     local = max(1, model.experts // shape.ep)
     rows = max(1, tokens * model.experts_per_token // local)
     inner = max(1, model.ffn // tp)
     slower = 1 / EXPERT_SHARE
-    found.append((tokens, model.experts, h, 1, 1))
-    found += [(rows, matrices * inner, h, local, slower), (rows, h, inner, local, slower)]
+    matmuls.append((tokens, model.experts, h, 1, 1))
+    matmuls += [(rows, matrices * inner, h, local, slower), (rows, h, inner, local, slower)]
     if model.shared_ffn:
         wide = model.shared_ffn // tp
-        found += [(tokens, matrices * wide, h, 1, 1), (tokens, h, wide, 1, 1)]
-    return found
+        matmuls += [(tokens, matrices * wide, h, 1, 1), (tokens, h, wide, 1, 1)]
+    return matmuls
 
 
 def _attention(job: Job, model: Transformer, shape: Shape, chip: Chip) -> tuple[float, float]:

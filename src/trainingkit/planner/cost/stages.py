@@ -62,14 +62,14 @@ def _dense_counts(
     layers: int, dense: int, first: bool, stages: int, chunks: int, folded: bool
 ) -> tuple[tuple[int, ...], ...]:
     counts = assign_layers(layers, stages, chunks, folded)
-    found, depth = [[0] * chunks for _ in range(stages)], 0
+    dense_counts, depth = [[0] * chunks for _ in range(stages)], 0
     for chunk in range(chunks):
-        way = range(stages - 1, -1, -1) if folded and chunk else range(stages)
-        for stage in way:
+        order = range(stages - 1, -1, -1) if folded and chunk else range(stages)
+        for stage in order:
             begin, depth = depth, depth + counts[stage][chunk]
             ends = [min(end, dense) if first else dense * end // layers for end in (begin, depth)]
-            found[stage][chunk] = ends[1] - ends[0]
-    return tuple(tuple(line) for line in found)
+            dense_counts[stage][chunk] = ends[1] - ends[0]
+    return tuple(tuple(line) for line in dense_counts)
 
 
 def last_stage(layout: Layout) -> int:
@@ -169,7 +169,7 @@ def _partly_frozen(job: Job, time: LayerTime) -> LayerTime:
         forward_s=factor * time.forward_s,
         backward_s=factor * time.backward_s - saved_s,
         wgrad_s=time.wgrad_s - saved_s,
-        again_s=factor * time.again_s,
+        recompute_s=factor * time.recompute_s,
     )
 
 

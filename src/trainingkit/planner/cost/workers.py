@@ -1,7 +1,7 @@
 """Estimate times on CPU workers by scaling the measurements of `trainingkit probe` by a model's FLOPs.
 
 The CPU time of communication adds to compute, because both use the same cores. Workers that share cores are measured
-together, so a pipeline stage runs faster while others wait; see `schedule.shared`.
+together, so a pipeline stage runs faster while others wait; see `schedule.shared_makespan`.
 """
 
 from __future__ import annotations

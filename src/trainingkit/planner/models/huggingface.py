@@ -73,6 +73,46 @@ _HEAD = re.compile(r"For([A-Z]\w*)$|(LMHead|DoubleHeads|)Model$")
 LM_HEADS = ("CausalLM", "MaskedLM", "LMHead")
 
 
+def from_config(name: str, config: Config) -> Transformer | ConvNet:
+    """Return the shape that a config describes.
+
+    Raises:
+        ModelError: If the model type or head is unknown, or a size is missing or invalid.
+    """
+    kind = str(config.get("model_type", ""))
+    if kind not in MODEL_TYPES.names():
+        raise _unknown_type(kind, config)
+    config = whole_numbers(config)
+    check_sizes(config)
+    try:
+        shape = MODEL_TYPES.get(kind)(name, config)
+    except KeyError as error:
+        raise ModelError(
+            "The configuration lacks a size.",
+            field=f"model.{error.args[0]}",
+            found="nothing",
+            expected="a whole number",
+            next_step="Add it to config.json.",
+        ) from error
+    if isinstance(shape, Transformer) and shape.family == "decoder":
+        return decoder_head(shape, config)
+    return shape
+
+
+def _unknown_type(kind: str, config: Config) -> ModelError:
+    """Build the error for an unknown model type. It suggests no similar name, which would be another model."""
+    parts = [key for key in ("text_config", "llm_config") if isinstance(config.get(key), dict)]
+    return ModelError(
+        "This kind of model is not known to the planner.",
+        field="model.model_type",
+        found=repr(kind),
+        expected="one of " + ", ".join(MODEL_TYPES.names()),
+        next_step=f"Its {parts[0]} may be supported: save that section as a separate config.json."
+        if parts
+        else "If a supported model type has the same layers, describe the model with that type.",
+    )
+
+
 def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert sizes written as floats, such as 4096.0, to integers."""
     return {
@@ -179,9 +219,9 @@ def labels_of(c: Config) -> int:
 def head_of(c: Config) -> str:
     """Return the head type, such as "CausalLM". "" means the default head, and "Model" means no head."""
     for name in c.get("architectures") or ():
-        found = _HEAD.search(str(name))
-        if found:
-            return found[1] or found[2] or "Model"
+        match = _HEAD.search(str(name))
+        if match:
+            return match[1] or match[2] or "Model"
     return ""
 
 
@@ -235,44 +275,4 @@ def unknown_head(c: Config) -> ModelError:
         found=", ".join(str(name) for name in c.get("architectures") or ()),
         expected="a language model, or a sequence or token classifier",
         next_step="Remove `architectures` from config.json to plan with the default head.",
-    )
-
-
-def from_config(name: str, config: Config) -> Transformer | ConvNet:
-    """Return the shape that a config describes.
-
-    Raises:
-        ModelError: If the model type or head is unknown, or a size is missing or invalid.
-    """
-    kind = str(config.get("model_type", ""))
-    if kind not in MODEL_TYPES.names():
-        raise _unknown_type(kind, config)
-    config = whole_numbers(config)
-    check_sizes(config)
-    try:
-        shape = MODEL_TYPES.get(kind)(name, config)
-    except KeyError as error:
-        raise ModelError(
-            "The configuration lacks a size.",
-            field=f"model.{error.args[0]}",
-            found="nothing",
-            expected="a whole number",
-            next_step="Add it to config.json.",
-        ) from error
-    if isinstance(shape, Transformer) and shape.family == "decoder":
-        return decoder_head(shape, config)
-    return shape
-
-
-def _unknown_type(kind: str, config: Config) -> ModelError:
-    """Build the error for an unknown model type. It suggests no similar name, which would be another model."""
-    parts = [key for key in ("text_config", "llm_config") if isinstance(config.get(key), dict)]
-    return ModelError(
-        "This kind of model is not known to the planner.",
-        field="model.model_type",
-        found=repr(kind),
-        expected="one of " + ", ".join(MODEL_TYPES.names()),
-        next_step=f"Its {parts[0]} may be supported: save that section as a separate config.json."
-        if parts
-        else "If a supported model type has the same layers, describe the model with that type.",
     )

@@ -26,6 +26,86 @@ _HUB = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface\.co|hf\.co)/([^/\s]+/
 _HUB_NAME = re.compile(r"(?:[\w.-]+/)?[\w.-]+")
 
 
+def find_model(source: Any) -> Transformer | ConvNet:
+    """Return the model shape that `source` describes.
+
+    Args:
+        source: A shape, a preset's name or Hugging Face Hub name, the path of a `config.json` or its folder, or an
+            object whose `config` has `to_dict`. The last covers transformers models, including those on the meta
+            device, and does not import PyTorch.
+
+    Raises:
+        ModelError: If `source` is none of these. The message explains how to download a `config.json`.
+    """
+    if isinstance(source, (Transformer, ConvNet)):
+        return source
+    as_dict = getattr(getattr(source, "config", None), "to_dict", None)
+    if as_dict is not None:
+        return from_config(type(source).__name__, as_dict() | _architectures(source))
+    text = str(source)
+    path = user_path(text)
+    exact = preset(text)
+    if exact is not None:
+        return exact
+    if path.exists():
+        return _from_file(path)
+    name = preset_called(_strip_hub_url(text))
+    if name is None:
+        raise _unknown_model_error(text)
+    report_reading(text, name)
+    shape = preset(name)
+    assert shape is not None
+    return shape
+
+
+def _architectures(source: Any) -> dict[str, Any]:
+    """Take `architectures` from the module's class, because its config may name a different head."""
+    kinds = [kind.__name__ for kind in type(source).__mro__ if kind.__module__.startswith("transformers.models.")]
+    return {"architectures": kinds[:1]} if kinds else {}
+
+
+def _strip_hub_url(text: str) -> str:
+    """Strip the Hub's URL prefix from `text`."""
+    match = _HUB.fullmatch(text.strip())
+    return match[1] if match else text
+
+
+def _from_file(path: Path) -> Transformer | ConvNet:
+    file = path / "config.json" if path.is_dir() else path
+    try:
+        values = json.loads(read_text(file, field="--model"))
+        if not isinstance(values, dict):
+            raise ValueError("it is not a JSON object")
+    except (OSError, ValueError, RecursionError) as error:
+        nested = isinstance(error, RecursionError)
+        raise ModelError(
+            "This file is not a model's configuration.",
+            field="--model",
+            found=f"{file}: {'tables nested too deeply' if nested else error}",
+            expected="the config.json of a Hugging Face model",
+            next_step="Choose another file, or a preset: " + ", ".join(preset_names()),
+        ) from error
+    return from_config(file.resolve().parent.name or file.stem, values)
+
+
+def _unknown_model_error(text: str) -> ModelError:
+    close, hub = correct_spelling(text, preset_names()), _strip_hub_url(text)
+    folder = hub.rpartition("/")[2]
+    where = hub if "/" in hub else f"ORGANIZATION/{hub}"
+    fetch = f"Fetch its config.json: hf download {where} config.json --local-dir {folder}; then use --model {folder}."
+    return ModelError(
+        f"There is no model called {text!r}.",
+        field="--model",
+        found=repr(text),
+        expected="a config.json, its folder, or one of " + ", ".join(preset_names()),
+        next_step=f"Did you mean {close!r}?"
+        if close
+        else fetch
+        if _HUB_NAME.fullmatch(hub) and not hub.endswith(".json")
+        else "Choose one of these, or write the path of a config.json.",
+    )
+
+
 @lru_cache(maxsize=1)
 def _table() -> dict[str, dict[str, Any]]:
     text = resources.files("trainingkit.planner.models").joinpath("presets.toml").read_text(encoding="utf-8")
@@ -66,83 +146,3 @@ def _words(name: str) -> tuple[str, ...]:
     """Return the words that identify a shape. "base" counts in "bert-base", but not after a size ("Qwen3-8B-Base")."""
     words = tuple(word for word in _WORD.findall(name.lower()) if word not in SAME_SHAPE)
     return words[:-1] if words[-1:] == ("base",) and any(word[0].isdigit() for word in words) else words
-
-
-def find_model(source: Any) -> Transformer | ConvNet:
-    """Return the model shape that `source` describes.
-
-    Args:
-        source: A shape, a preset's name or Hugging Face Hub name, the path of a `config.json` or its folder, or an
-            object whose `config` has `to_dict`. The last covers transformers models, including those on the meta
-            device, and does not import PyTorch.
-
-    Raises:
-        ModelError: If `source` is none of these. The message explains how to download a `config.json`.
-    """
-    if isinstance(source, (Transformer, ConvNet)):
-        return source
-    as_dict = getattr(getattr(source, "config", None), "to_dict", None)
-    if as_dict is not None:
-        return from_config(type(source).__name__, as_dict() | _architectures(source))
-    text = str(source)
-    path = user_path(text)
-    exact = preset(text)
-    if exact is not None:
-        return exact
-    if path.exists():
-        return _from_file(path)
-    name = preset_called(_strip_hub_url(text))
-    if name is None:
-        raise _unknown_model_error(text)
-    report_reading(text, name)
-    found = preset(name)
-    assert found is not None
-    return found
-
-
-def _architectures(source: Any) -> dict[str, Any]:
-    """Take `architectures` from the module's class, because its config may name a different head."""
-    kinds = [kind.__name__ for kind in type(source).__mro__ if kind.__module__.startswith("transformers.models.")]
-    return {"architectures": kinds[:1]} if kinds else {}
-
-
-def _strip_hub_url(text: str) -> str:
-    """Strip the Hub's URL prefix from `text`."""
-    found = _HUB.fullmatch(text.strip())
-    return found[1] if found else text
-
-
-def _from_file(path: Path) -> Transformer | ConvNet:
-    file = path / "config.json" if path.is_dir() else path
-    try:
-        values = json.loads(read_text(file, field="--model"))
-        if not isinstance(values, dict):
-            raise ValueError("it is not a JSON object")
-    except (OSError, ValueError, RecursionError) as error:
-        nested = isinstance(error, RecursionError)
-        raise ModelError(
-            "This file is not a model's configuration.",
-            field="--model",
-            found=f"{file}: {'tables nested too deeply' if nested else error}",
-            expected="the config.json of a Hugging Face model",
-            next_step="Choose another file, or a preset: " + ", ".join(preset_names()),
-        ) from error
-    return from_config(file.resolve().parent.name or file.stem, values)
-
-
-def _unknown_model_error(text: str) -> ModelError:
-    close, hub = correct_spelling(text, preset_names()), _strip_hub_url(text)
-    folder = hub.rpartition("/")[2]
-    where = hub if "/" in hub else f"ORGANISATION/{hub}"
-    fetch = f"Fetch its config.json: hf download {where} config.json --local-dir {folder}; then use --model {folder}."
-    return ModelError(
-        f"There is no model called {text!r}.",
-        field="--model",
-        found=repr(text),
-        expected="a config.json, its folder, or one of " + ", ".join(preset_names()),
-        next_step=f"Did you mean {close!r}?"
-        if close
-        else fetch
-        if _HUB_NAME.fullmatch(hub) and not hub.endswith(".json")
-        else "Choose one of these, or write the path of a config.json.",
-    )

@@ -27,6 +27,7 @@ from trainingkit.planner.models.huggingface import (
 from trainingkit.planner.models.shapes import DEPTHS, EXPANSION, STAGE_WIDTHS, ConvNet, Transformer
 
 
+# Llama, and decoders that differ from it only in norms and biases
 @MODEL_TYPES.register("llama")
 @MODEL_TYPES.register("granite")
 def llama(name: str, c: Config) -> Transformer:
@@ -99,6 +100,7 @@ def olmo2(name: str, c: Config) -> Transformer:
     return gated(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
 
 
+# Mixture-of-experts decoders
 def with_experts(
     shape: Transformer,
     *,
@@ -146,10 +148,8 @@ def mixtral(name: str, c: Config) -> Transformer:
 
 @MODEL_TYPES.register("olmoe")
 def olmoe(name: str, c: Config) -> Transformer:
-    """Read an OLMoE config, which has experts in every layer and QK norms that span all heads."""
-    bias, plain = bool(c.get("attention_bias")), gated(name, c)
-    norms = (plain.heads + plain.kv_heads) * plain.head_size
-    shape = gated(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    """Read an OLMoE config, which is OLMo 2 with experts in every layer."""
+    shape = olmo2(name, c)
     experts, used = experts_of(c, 64), c.get("num_experts_per_tok", 8)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
 
@@ -276,6 +276,7 @@ def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
     return replace(plain, q_rank=queries, kv_rank=rank, rope_dim=rope, expert_islands=c.get("topk_group") or 0)
 
 
+# GPT-2-style decoders, which have ungated MLPs and LayerNorm
 @MODEL_TYPES.register("gpt2")
 def gpt2(name: str, c: Config) -> Transformer:
     """Read a GPT-2 config."""
@@ -390,6 +391,7 @@ def starcoder2(name: str, c: Config) -> Transformer:
     )
 
 
+# BERT-style encoders
 @MODEL_TYPES.register("bert")
 @MODEL_TYPES.register("roberta")
 @MODEL_TYPES.register("xlm-roberta")
@@ -435,6 +437,7 @@ def _encoder(name: str, c: Config, *, layers: int, hidden: int, ffn: int, heads:
     return encoder_head(plain, c)
 
 
+# Vision models
 @MODEL_TYPES.register("vit")
 def vit(name: str, c: Config) -> Transformer:
     """Read a ViT config, with or without a classification head."""
@@ -465,8 +468,8 @@ def vit(name: str, c: Config) -> Transformer:
 def resnet(name: str, c: Config) -> ConvNet:
     """Read a ResNet-50, -101 or -152 config."""
     depths = tuple(c["depths"])
-    found = next((depth for depth, blocks in DEPTHS.items() if blocks == depths), None)
-    if found is None or c.get("layer_type", "bottleneck") != "bottleneck":
+    layers = next((depth for depth, blocks in DEPTHS.items() if blocks == depths), None)
+    if layers is None or c.get("layer_type", "bottleneck") != "bottleneck":
         raise _unknown_resnet(
             "depths", list(depths), "bottleneck blocks, " + ", ".join(str(list(b)) for b in DEPTHS.values())
         )
@@ -474,7 +477,7 @@ def resnet(name: str, c: Config) -> ConvNet:
     for key, value in usual.items():
         if c.get(key, value) != value:
             raise _unknown_resnet(key, c[key], str(value))
-    return ConvNet(name=name, depth=found, classes=0 if head_of(c) == "Model" else labels_of(c))
+    return ConvNet(name=name, depth=layers, classes=0 if head_of(c) == "Model" else labels_of(c))
 
 
 def _unknown_resnet(key: str, found: Any, expected: str) -> ModelError:

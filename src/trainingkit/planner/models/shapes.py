@@ -117,7 +117,7 @@ class Transformer:
 
     @property
     def norm_params(self) -> int:
-        """Parameters of one normalisation."""
+        """Parameters of one normalization."""
         return self.hidden * (1 if self.rms else 2)
 
     def layer_params(self, *, active: bool = False) -> int:
@@ -224,20 +224,20 @@ class ConvNet:
     def convs(self) -> tuple[Conv, ...]:
         """All convolutions in order."""
         side = self.image // 4
-        found = [Conv(self.image // 2, 3, 64, 7, stride=2)]
+        convs = [Conv(self.image // 2, 3, 64, 7, stride=2)]
         inside = 64
         for stage, (blocks, width) in enumerate(zip(DEPTHS[self.depth], STAGE_WIDTHS, strict=True)):
             middle = width * self.group_width * self.groups // 64
             for block in range(blocks):
                 before = side
                 side = side // 2 if block == 0 and stage else side
-                found.append(Conv(before, inside, middle, 1))
-                found.append(Conv(side, middle, middle, 3, self.groups, before // side))
-                found.append(Conv(side, middle, width * EXPANSION, 1))
+                convs.append(Conv(before, inside, middle, 1))
+                convs.append(Conv(side, middle, middle, 3, self.groups, before // side))
+                convs.append(Conv(side, middle, width * EXPANSION, 1))
                 if block == 0:
-                    found.append(Conv(side, inside, width * EXPANSION, 1, stride=before // side))
+                    convs.append(Conv(side, inside, width * EXPANSION, 1, stride=before // side))
                 inside = width * EXPANSION
-        return tuple(found)
+        return tuple(convs)
 
     def params(self) -> int:
         """Return the total parameter count."""

@@ -9,7 +9,10 @@ from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSched
 
 
 class GPipe:
-    """Runs all forward passes before any backward pass."""
+    """GPipe (Huang et al. 2019) runs all forward passes, and then all backward passes.
+
+    The bubble is (p-1)/(m+p-1). Every stage holds the activations of all micro-batches.
+    """
 
     splits = False
     folded = False
@@ -22,7 +25,7 @@ class GPipe:
         return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
 
     def held(self, shape: Shape, stage: int) -> float:
-        """Return the number of micro-batches, since all of their activations are held."""
+        """Return the peak number of micro-batches in flight, which is all of them."""
         del stage
         return float(shape.micros)
 
@@ -31,15 +34,16 @@ class GPipe:
         return shape.chunks == 1
 
 
-SCHEDULES.register("gpipe")(GPipe())
-
-
 def _require_full_pipeline(stages: int, micros: int) -> str | None:
     return f"at least {stages}, the number of stages" if micros < stages else None
 
 
 class OneForwardOneBackward:
-    """Alternates forward and backward passes, after one warm-up forward pass per later stage."""
+    """1F1B (PipeDream-Flush; Narayanan et al. 2021) alternates forward and backward passes.
+
+    A stage warms up with one forward pass per later stage. The bubble is (p-1)/(m+p-1). Stage i holds the activations
+    of p-i micro-batches.
+    """
 
     splits = False
     folded = False
@@ -50,10 +54,10 @@ class OneForwardOneBackward:
         """Return a stage's passes: warm-up, steady state and cool-down."""
         m = shape.micros
         warm = min(m, shape.stages - stage - 1)
-        found = [Work("F", micro, 0) for micro in range(warm)]
+        passes = [Work("F", micro, 0) for micro in range(warm)]
         for micro in range(warm, m):
-            found += [Work("F", micro, 0), Work("B", micro - warm, 0)]
-        return found + [Work("B", micro, 0) for micro in range(m - warm, m)]
+            passes += [Work("F", micro, 0), Work("B", micro - warm, 0)]
+        return passes + [Work("B", micro, 0) for micro in range(m - warm, m)]
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of micro-batches in flight: one for this and each later stage."""
@@ -64,16 +68,16 @@ class OneForwardOneBackward:
         return shape.chunks == 1
 
 
-SCHEDULES.register("1f1b")(OneForwardOneBackward())
-
-
 def _require_whole_rounds(stages: int, micros: int) -> str | None:
     rounds = max(1, micros // stages)
     return f"a multiple of {stages}, the ranks of a pipeline" if micros % rounds else None
 
 
 class Interleaved:
-    """Sends micro-batches through the chunks in groups whose size is the number of stages."""
+    """Interleaved 1F1B (Narayanan et al. 2021) sends groups of p micro-batches through v chunks per stage.
+
+    The bubble is (p-1)/(v m+p-1). Activations take 1+(p-1)/(pv) times as much memory as in 1F1B.
+    """
 
     splits = False
     folded = False
@@ -84,10 +88,10 @@ class Interleaved:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""
         total = shape.micros * shape.chunks
         warm = self._warmup_passes(shape, stage)
-        found = [self._pass_at(shape, "F", place) for place in range(warm)]
+        passes = [self._pass_at(shape, "F", place) for place in range(warm)]
         for place in range(warm, total):
-            found += [self._pass_at(shape, "F", place), self._pass_at(shape, "B", place - warm)]
-        return found + [self._pass_at(shape, "B", place) for place in range(total - warm, total)]
+            passes += [self._pass_at(shape, "F", place), self._pass_at(shape, "B", place - warm)]
+        return passes + [self._pass_at(shape, "B", place) for place in range(total - warm, total)]
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of chunks in flight, divided by the chunks per stage."""
@@ -109,11 +113,12 @@ class Interleaved:
         return Work(kind, group * p + offset, chunk if kind == "F" else v - 1 - chunk)
 
 
-SCHEDULES.register("interleaved")(Interleaved())
-
-
 class ZeroBubbleH1:
-    """Runs 1F1B with separate passes for input and weight gradients."""
+    """ZB-H1 (Qi et al. 2023, "Zero Bubble Pipeline Parallelism") fills the idle time of 1F1B with weight gradients.
+
+    The order and peak memory are those of 1F1B, but input and weight gradients are separate passes. Stage i delays each
+    weight gradient by i micro-batches, so that the last ones run during the cool-down.
+    """
 
     splits = True
     folded = False
@@ -124,16 +129,16 @@ class ZeroBubbleH1:
         """Return the 1F1B order, with weight gradients delayed by `stage` micro-batches."""
         m = shape.micros
         warm = min(m, shape.stages - stage - 1)
-        found = [Work("F", micro, 0) for micro in range(warm)]
+        passes = [Work("F", micro, 0) for micro in range(warm)]
         done = 0
         for micro in range(m):
             if micro + warm < m:
-                found.append(Work("F", micro + warm, 0))
-            found.append(Work("B", micro, 0))
+                passes.append(Work("F", micro + warm, 0))
+            passes.append(Work("B", micro, 0))
             if micro >= stage:
-                found.append(Work("W", done, 0))
+                passes.append(Work("W", done, 0))
                 done += 1
-        return found + [Work("W", micro, 0) for micro in range(done, m)]
+        return passes + [Work("W", micro, 0) for micro in range(done, m)]
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak of 1F1B's first stage, which delayed weight gradients make every stage reach."""
@@ -145,11 +150,16 @@ class ZeroBubbleH1:
         return shape.chunks == 1
 
 
-SCHEDULES.register("zb-h1")(ZeroBubbleH1())
-
-
 class ZeroBubbleV:
-    """Arranges two chunks per stage in a V shape, and computes input and weight gradients separately."""
+    """ZB-V (Qi et al. 2024, "Pipeline Parallelism with Controllable Memory") folds two chunks per stage like a V.
+
+    Chunk 0 runs from the first stage to the last, and chunk 1 runs back, so the first stage holds both the embedding
+    and the head. With backward split in two, there is almost no bubble at the memory of 1F1B.
+
+    The order is built greedily, assuming that all passes take equally long. A stage prefers input gradients, then
+    forward passes (chunk 1 first), then weight gradients. When its memory is full, weight gradients go before forward
+    passes. This takes about 6 m ticks per stage, once per shape.
+    """
 
     splits = True
     folded = True
@@ -220,4 +230,8 @@ def _take(stage: _Stage, work: Work) -> None:
         stage.weights.append(Work("W", work.micro, work.chunk))
 
 
+SCHEDULES.register("gpipe")(GPipe())
+SCHEDULES.register("1f1b")(OneForwardOneBackward())
+SCHEDULES.register("interleaved")(Interleaved())
+SCHEDULES.register("zb-h1")(ZeroBubbleH1())
 SCHEDULES.register("zb-v")(ZeroBubbleV())

@@ -8,8 +8,6 @@ from typing import NamedTuple, Protocol
 
 from trainingkit.core.registry import Registry
 
-SCHEDULES: Registry[Schedule] = Registry("pipeline schedule", "trainingkit.planner.schedule.kinds")
-
 
 class Work(NamedTuple):
     """One pass. `kind` is "F" (forward), "B" (backward, or only input gradients) or "W" (weight gradients)."""
@@ -75,6 +73,9 @@ class Schedule(Protocol):
         ...
 
 
+SCHEDULES: Registry[Schedule] = Registry("pipeline schedule", "trainingkit.planner.schedule.kinds")
+
+
 def trained_schedules() -> dict[str, Schedule]:
     """Return the schedules that `trainingkit train` supports, by their names in recipes."""
     entries = (SCHEDULES.get(name) for name in SCHEDULES.names())
@@ -107,5 +108,5 @@ def folded_dependency(shape: Shape, stage: int, work: Work) -> tuple[int, Work] 
     if not begins:
         return stage - 1 if forth else stage + 1, work
     before = {("F", 0): None, ("F", 1): Work("F", micro, 0), ("B", 1): Work("F", micro, 1)}
-    found = before.get((kind, chunk), Work("B", micro, 1))
-    return None if found is None else (stage, found)
+    previous = before.get((kind, chunk), Work("B", micro, 1))
+    return None if previous is None else (stage, previous)

@@ -15,6 +15,7 @@ their cores and run faster.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from operator import add
@@ -33,61 +34,7 @@ If stage times differ by as much as 1 to 30, interleaving settles later and the 
 """
 
 SIMULATED_GROUPS = 4
-"""The number of groups of one micro-batch per stage to simulate before extrapolating."""
-
-
-@lru_cache(maxsize=256)
-def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
-    """Return each stage's passes in order, encoded as integer tuples."""
-    entry = SCHEDULES.get(schedule, field="schedule")
-    return tuple(
-        tuple(_code(shape, stage, work, entry.folded) for work in entry.order(shape, stage))
-        for stage in range(shape.stages)
-    )
-
-
-def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
-    need = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
-    own = KINDS.index(work.kind), work.micro * shape.chunks + work.chunk
-    if need is None:
-        return (*own, -1, 0, 0)
-    where, other = need
-    return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
-
-
-def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float) -> list[list[float]]:
-    """Return the start times of each stage's passes, in order.
-
-    Args:
-        seconds: The forward, backward and weight-gradient times, each indexed by stage and chunk.
-        send_s: The delay between the end of a pass and the time when another stage can use its result.
-    """
-    orders = coded_orders(schedule, shape)
-    slots, chunks = shape.micros * shape.chunks, shape.chunks
-    ends = [[[-1.0] * slots for _ in KINDS] for _ in orders]
-    found: list[list[float]] = [[] for _ in orders]
-    clocks, waiting = [0.0] * len(orders), list(range(len(orders)))
-    while waiting:
-        moved = False
-        for stage in waiting:
-            order, begun, own, clock = orders[stage], found[stage], ends[stage], clocks[stage]
-            while len(begun) < len(order):
-                kind, slot, where, need, other = order[len(begun)]
-                start = clock
-                if where >= 0:
-                    ready = ends[where][need][other]
-                    if ready < 0:
-                        break
-                    ready += send_s if where != stage else 0.0
-                    start = max(clock, ready)
-                begun.append(start)
-                clock = start + seconds[kind][stage][slot % chunks]
-                own[kind][slot] = clock
-                moved = True
-            clocks[stage] = clock
-        waiting = [stage for stage in waiting if len(found[stage]) < len(orders[stage])]
-        assert moved, f"schedule {schedule} waits for itself"
-    return found
+"""The number of groups of one micro-batch per stage to simulate if the stages share cores."""
 
 
 @dataclass(frozen=True)
@@ -147,10 +94,10 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     """
     entry = SCHEDULES.get(schedule, field="schedule")
     shape = Shape(costs.stages, micros, costs.chunks)
-    found = starts(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
+    times = starts(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
     return [
         Event(stage, work, start, start + costs.duration(stage, work))
-        for stage, line in enumerate(found)
+        for stage, line in enumerate(times)
         for work, start in zip(entry.order(shape, stage), line, strict=True)
     ]
 
@@ -163,11 +110,16 @@ def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     closed = _closed_form(schedule, costs, micros)
     if closed is not None:
         return closed
-    stages = costs.stages
-    few = STEADY_STATE_GROUPS[min(2, costs.chunks)] * stages + micros % stages
+    groups = STEADY_STATE_GROUPS[min(2, costs.chunks)]
+    return _extrapolate(lambda count: _simulated_makespan(schedule, costs, count), costs.stages, groups, micros)
+
+
+def _extrapolate(seconds: Callable[[int], float], stages: int, groups: int, micros: int) -> float:
+    """Return `seconds(micros)`, assuming that after this many groups each further one takes the same time."""
+    few = groups * stages + micros % stages
     if micros <= few + stages:
-        return _simulated_makespan(schedule, costs, micros)
-    one, two = (_simulated_makespan(schedule, costs, count) for count in (few, few + stages))
+        return seconds(micros)
+    one, two = seconds(few), seconds(few + stages)
     return two + (micros - few - stages) / stages * (two - one)
 
 
@@ -183,9 +135,9 @@ def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Simulate the schedule and return the time at which the last pass ends."""
     shape = Shape(costs.stages, micros, costs.chunks)
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
-    found = starts(schedule, shape, seconds, costs.send_s)
+    times = starts(schedule, shape, seconds, costs.send_s)
     orders = coded_orders(schedule, shape)
-    lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(found))
+    lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(times))
     return max(start + seconds[work[0]][stage][work[1] % costs.chunks] for start, stage, work in lasts)
 
 
@@ -197,11 +149,9 @@ def shared_makespan(schedule: str, costs: PipeCosts, micros: int, alone: float) 
     """
     if costs.stages == 1:
         return micros * costs.busy_s(0)
-    few = SIMULATED_GROUPS * costs.stages + micros % costs.stages
-    if micros <= few + costs.stages:
-        return _simulate_shared(schedule, costs, micros, alone)
-    one, two = (_simulate_shared(schedule, costs, count, alone) for count in (few, few + costs.stages))
-    return two + (micros - few - costs.stages) / costs.stages * (two - one)
+    return _extrapolate(
+        lambda count: _simulate_shared(schedule, costs, count, alone), costs.stages, SIMULATED_GROUPS, micros
+    )
 
 
 def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:
@@ -232,3 +182,57 @@ def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float)
                 ended[stage, kind, slot] = clock
                 del remaining[stage]
     return clock
+
+
+@lru_cache(maxsize=256)
+def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
+    """Return each stage's passes in order, encoded as integer tuples."""
+    entry = SCHEDULES.get(schedule, field="schedule")
+    return tuple(
+        tuple(_code(shape, stage, work, entry.folded) for work in entry.order(shape, stage))
+        for stage in range(shape.stages)
+    )
+
+
+def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
+    need = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
+    own = KINDS.index(work.kind), work.micro * shape.chunks + work.chunk
+    if need is None:
+        return (*own, -1, 0, 0)
+    where, other = need
+    return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
+
+
+def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float) -> list[list[float]]:
+    """Return the start times of each stage's passes, in order.
+
+    Args:
+        seconds: The forward, backward and weight-gradient times, each indexed by stage and chunk.
+        send_s: The delay between the end of a pass and the time when another stage can use its result.
+    """
+    orders = coded_orders(schedule, shape)
+    slots, chunks = shape.micros * shape.chunks, shape.chunks
+    ends = [[[-1.0] * slots for _ in KINDS] for _ in orders]
+    times: list[list[float]] = [[] for _ in orders]
+    clocks, waiting = [0.0] * len(orders), list(range(len(orders)))
+    while waiting:
+        moved = False
+        for stage in waiting:
+            order, begun, own, clock = orders[stage], times[stage], ends[stage], clocks[stage]
+            while len(begun) < len(order):
+                kind, slot, where, need, other = order[len(begun)]
+                start = clock
+                if where >= 0:
+                    ready = ends[where][need][other]
+                    if ready < 0:
+                        break
+                    ready += send_s if where != stage else 0.0
+                    start = max(clock, ready)
+                begun.append(start)
+                clock = start + seconds[kind][stage][slot % chunks]
+                own[kind][slot] = clock
+                moved = True
+            clocks[stage] = clock
+        waiting = [stage for stage in waiting if len(times[stage]) < len(orders[stage])]
+        assert moved, f"schedule {schedule} waits for itself"
+    return times

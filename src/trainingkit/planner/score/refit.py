@@ -31,8 +31,8 @@ def main() -> None:
     parser.add_argument("tuned", type=Path, help="the runs on which the constants were set")
     parser.add_argument("unseen", type=Path, help="runs from other sources")
     files = parser.parse_args()
-    found = residuals_of(score_file(files.tuned), tuned=True) + residuals_of(score_file(files.unseen), tuned=False)
-    write_residuals(found, STORED)
+    residuals = residuals_of(score_file(files.tuned), tuned=True) + residuals_of(score_file(files.unseen), tuned=False)
+    write_residuals(residuals, STORED)
 
 
 if __name__ == "__main__":

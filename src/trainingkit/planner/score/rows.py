@@ -105,153 +105,6 @@ LAYOUT_COLUMNS = (
 """The columns that must be equal for two rows to be repeats of the same run."""
 
 
-def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
-    """Return a row's cells in canonical form. `decimal` is the decimal separator assumed for ambiguous numbers."""
-    found = {column: (text or "").strip() for column, text in cells.items()}
-    for column in (*WHOLE, *NUMBERS, *_UNIT_PARSERS):
-        text = found.get(column, "")
-        if text.lower() in MISSING:
-            found[column] = ""
-            continue
-        number = _number(column, text, decimal)
-        if number is None:
-            found.setdefault(UNREADABLE, f"{column} is {text!r}, which cannot be read")
-        else:
-            found[column] = number
-    for column in ("sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"):
-        if column in found and found[column].lower() in MISSING:
-            found[column] = ""
-    for column, word in _WORDS.items():
-        if found.get(column):
-            found[column] = word(found[column])
-    return found
-
-
-def _number(column: str, text: str, decimal: str) -> str | None:
-    """Return a cell as text that `float` can parse, or None if it is not a number."""
-    try:
-        value = float("" if decimal == "," and "." in text else text)  # with decimal commas, "1.024" means 1024
-    except ValueError:
-        parsed = _quantity(column, _NOTE.sub("", text), decimal)
-        if parsed is None:
-            return None
-        value, text = parsed, repr(parsed)
-    if column in WHOLE and math.isfinite(value) and value != int(value):
-        return None
-    return text
-
-
-def _quantity(column: str, text: str, decimal: str) -> float | None:
-    whole = parse_number(text, decimal=decimal)
-    if whole is not None:
-        return float(whole)
-    try:
-        if column in _UNIT_PARSERS:
-            return float(_UNIT_PARSERS[column](text, column))
-        split = split_quantity(text)
-        return float(parse_count(text, field=column)) if split and column in WHOLE else None
-    except ConfigError:
-        return None
-
-
-def _sharding(text: str) -> str:
-    """Normalize a sharding mode: 'ZeRO-2', 'stage 2' and '2' become 'zero2', and FSDP modes 'fsdp(MODE)'."""
-    low = text.lower()
-    if low in ("0", "1", "2", "3"):
-        return f"zero{low}"
-    stage = _STAGE.search(low)
-    if stage:
-        return low[: stage.start()] + f"zero{stage[1]}" + low[stage.end() :]
-    mode = re.fullmatch(r"fsdp[\s:(_-]*(full[_ ]shard|shard[_ ]grad[_ ]op)\)?", low)
-    return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else low
-
-
-def _precision(text: str) -> str:
-    return match_choice(text, ("fp8", "bf16", "fp16", "tf32", "fp32")) or text
-
-
-def _outcome(text: str) -> str:
-    word = re.sub(r"[^a-z]", "", text.lower())
-    return "OOM" if word in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
-
-
-_WORDS: dict[str, Callable[[str], str]] = {
-    "zero_or_fsdp": _sharding,
-    "precision": _precision,
-    "recompute": lambda text: text.lower(),
-    "fp8_scaling": lambda text: "" if text.lower() == "none" else text,
-    "outcome": _outcome,
-}
-
-
-def plain_header(header: str) -> str:
-    """Normalize a header: 'Step time (s)' becomes 'step_time_s'."""
-    return re.sub(r"[^a-z0-9]+", "_", header.strip().lower()).strip("_")
-
-
-def read_headers(headers: Sequence[str]) -> list[tuple[str, str]]:
-    """Return (column, unit or "") for each header. A column's exact name takes precedence over its aliases."""
-    taken = {plain_header(header) for header in headers} & MEANINGS.keys()
-    found: list[tuple[str, str]] = []
-    for header in headers:
-        column, unit = _meaning(header)
-        if column in taken and plain_header(header) != column:
-            column, unit = plain_header(header), ""
-        taken.add(column)
-        found.append((column, unit))
-    return found
-
-
-def report_headers(headers: Sequence[str]) -> None:
-    """Tell the user which headers were read as aliases."""
-    for header, (column, unit) in zip(headers, read_headers(headers), strict=True):
-        if column in MEANINGS and plain_header(header) != column:
-            report_reading(header.strip(), f"{column}, in {unit}" if unit else column)
-
-
-def _meaning(header: str) -> tuple[str, str]:
-    plain = plain_header(header)
-    if plain in MEANINGS:
-        return plain, ""
-    if plain in _COLUMN_OF:
-        return _COLUMN_OF[plain], ""
-    split = _UNIT.fullmatch(header) or _UNIT_AT_END.fullmatch(header.strip())
-    base = plain_header(split[1]) if split else ""
-    column = base if base in MEANINGS else _COLUMN_OF.get(base, plain)
-    return column, split[2] if split and column in _COLUMNS_WITH_UNIT else ""
-
-
-def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[str, str]], str]:
-    """Return the columns, the rows and the decimal separator.
-
-    Args:
-        known: The column names that identify the header line.
-    """
-    lines = text.lstrip("\ufeff").splitlines(keepends=True)
-    best: tuple[int, int, str] = (-1, 0, ",")
-    for place, line in enumerate(lines[:TITLES]):
-        for separator in SEPARATORS:
-            cells = next(csv.reader([line], delimiter=separator), [])
-            found = len({column for column, _ in read_headers(cells)} & set(known))
-            best = max(best, (found, -place, separator), key=lambda x: x[:2])
-    _, start, separator = best
-    table = list(csv.reader(io.StringIO("".join(lines[-start:]), newline=""), delimiter=separator))
-    headers = read_headers(table[0]) if table else []
-    report_headers(table[0] if table else [])
-    rows = [
-        {column: _with_unit(cell, unit) for (column, unit), cell in zip(headers, line, strict=False)}
-        for line in table[1:]
-        if any(cell.strip() for cell in line)
-    ]
-    commas = any(re.fullmatch(r"\d+,\d{1,2}( \D+)?", cell.strip()) for row in rows for cell in row.values())
-    return [column for column, _ in headers], rows, "," if commas and separator != "," else "."
-
-
-def _with_unit(cell: str, unit: str) -> str:
-    """Append the header's unit to a bare number: '6600' under "Step time (ms)" becomes '6600 ms'."""
-    return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
-
-
 @dataclass(frozen=True)
 class Row:
     """One measured run. Empty cells count as missing, and numbers are parsed on access."""
@@ -330,3 +183,150 @@ def read_rows(path: Path) -> list[Row]:
             next_step="Add them. Cells with unknown values may be empty.",
         )
     return rows
+
+
+def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[str, str]], str]:
+    """Return the columns, the rows and the decimal separator.
+
+    Args:
+        known: The column names that identify the header line.
+    """
+    lines = text.lstrip("\ufeff").splitlines(keepends=True)
+    best: tuple[int, int, str] = (-1, 0, ",")
+    for place, line in enumerate(lines[:TITLES]):
+        for separator in SEPARATORS:
+            cells = next(csv.reader([line], delimiter=separator), [])
+            recognized = len({column for column, _ in read_headers(cells)} & set(known))
+            best = max(best, (recognized, -place, separator), key=lambda x: x[:2])
+    _, start, separator = best
+    table = list(csv.reader(io.StringIO("".join(lines[-start:]), newline=""), delimiter=separator))
+    headers = read_headers(table[0]) if table else []
+    report_headers(table[0] if table else [])
+    rows = [
+        {column: _with_unit(cell, unit) for (column, unit), cell in zip(headers, line, strict=False)}
+        for line in table[1:]
+        if any(cell.strip() for cell in line)
+    ]
+    commas = any(re.fullmatch(r"\d+,\d{1,2}( \D+)?", cell.strip()) for row in rows for cell in row.values())
+    return [column for column, _ in headers], rows, "," if commas and separator != "," else "."
+
+
+def _with_unit(cell: str, unit: str) -> str:
+    """Append the header's unit to a bare number: '6600' under "Step time (ms)" becomes '6600 ms'."""
+    return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
+
+
+def plain_header(header: str) -> str:
+    """Normalize a header: 'Step time (s)' becomes 'step_time_s'."""
+    return re.sub(r"[^a-z0-9]+", "_", header.strip().lower()).strip("_")
+
+
+def read_headers(headers: Sequence[str]) -> list[tuple[str, str]]:
+    """Return (column, unit or "") for each header. A column's exact name takes precedence over its aliases."""
+    taken = {plain_header(header) for header in headers} & MEANINGS.keys()
+    columns: list[tuple[str, str]] = []
+    for header in headers:
+        column, unit = _meaning(header)
+        if column in taken and plain_header(header) != column:
+            column, unit = plain_header(header), ""
+        taken.add(column)
+        columns.append((column, unit))
+    return columns
+
+
+def report_headers(headers: Sequence[str]) -> None:
+    """Tell the user which headers were read as aliases."""
+    for header, (column, unit) in zip(headers, read_headers(headers), strict=True):
+        if column in MEANINGS and plain_header(header) != column:
+            report_reading(header.strip(), f"{column}, in {unit}" if unit else column)
+
+
+def _meaning(header: str) -> tuple[str, str]:
+    plain = plain_header(header)
+    if plain in MEANINGS:
+        return plain, ""
+    if plain in _COLUMN_OF:
+        return _COLUMN_OF[plain], ""
+    split = _UNIT.fullmatch(header) or _UNIT_AT_END.fullmatch(header.strip())
+    base = plain_header(split[1]) if split else ""
+    column = base if base in MEANINGS else _COLUMN_OF.get(base, plain)
+    return column, split[2] if split and column in _COLUMNS_WITH_UNIT else ""
+
+
+def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
+    """Return a row's cells in canonical form. `decimal` is the decimal separator assumed for ambiguous numbers."""
+    plain = {column: (text or "").strip() for column, text in cells.items()}
+    for column in (*WHOLE, *NUMBERS, *_UNIT_PARSERS):
+        text = plain.get(column, "")
+        if text.lower() in MISSING:
+            plain[column] = ""
+            continue
+        number = _number(column, text, decimal)
+        if number is None:
+            plain.setdefault(UNREADABLE, f"{column} is {text!r}, which cannot be read")
+        else:
+            plain[column] = number
+    for column in ("sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"):
+        if column in plain and plain[column].lower() in MISSING:
+            plain[column] = ""
+    for column, word in _WORDS.items():
+        if plain.get(column):
+            plain[column] = word(plain[column])
+    return plain
+
+
+def _number(column: str, text: str, decimal: str) -> str | None:
+    """Return a cell as text that `float` can parse, or None if it is not a number."""
+    try:
+        value = float("" if decimal == "," and "." in text else text)  # with decimal commas, "1.024" means 1024
+    except ValueError:
+        parsed = _quantity(column, _NOTE.sub("", text), decimal)
+        if parsed is None:
+            return None
+        value, text = parsed, repr(parsed)
+    if column in WHOLE and math.isfinite(value) and value != int(value):
+        return None
+    return text
+
+
+def _quantity(column: str, text: str, decimal: str) -> float | None:
+    whole = parse_number(text, decimal=decimal)
+    if whole is not None:
+        return float(whole)
+    try:
+        if column in _UNIT_PARSERS:
+            return float(_UNIT_PARSERS[column](text, column))
+        split = split_quantity(text)
+        return float(parse_count(text, field=column)) if split and column in WHOLE else None
+    except ConfigError:
+        return None
+
+
+def _sharding(text: str) -> str:
+    """Normalize a sharding mode: 'ZeRO-2', 'stage 2' and '2' become 'zero2', and FSDP modes 'fsdp(MODE)'."""
+    low = text.lower()
+    if low in ("0", "1", "2", "3"):
+        return f"zero{low}"
+    stage = _STAGE.search(low)
+    if stage:
+        return low[: stage.start()] + f"zero{stage[1]}" + low[stage.end() :]
+    mode = re.fullmatch(r"fsdp[\s:(_-]*(full[_ ]shard|shard[_ ]grad[_ ]op)\)?", low)
+    return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else low
+
+
+def _precision(text: str) -> str:
+    return match_choice(text, ("fp8", "bf16", "fp16", "tf32", "fp32")) or text
+
+
+def _outcome(text: str) -> str:
+    word = re.sub(r"[^a-z]", "", text.lower())
+    return "OOM" if word in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
+
+
+_WORDS: dict[str, Callable[[str], str]] = {
+    "zero_or_fsdp": _sharding,
+    "precision": _precision,
+    "recompute": lambda text: text.lower(),
+    "fp8_scaling": lambda text: "" if text.lower() == "none" else text,
+    "outcome": _outcome,
+}

@@ -27,7 +27,7 @@ import numpy as np
 from trainingkit.core.errors import DataError
 from trainingkit.planner.cost import predict
 from trainingkit.planner.error_bars import kind_of
-from trainingkit.planner.memory import peak_memory
+from trainingkit.planner.memory import GIB, peak_memory
 from trainingkit.planner.score.configurations import WeightedConfiguration, list_configurations
 from trainingkit.planner.score.results import ExcludedRow, MemoryRow, PredictedRow, Score, by_kind, coverage
 from trainingkit.planner.score.rows import Row, read_rows
@@ -55,7 +55,164 @@ SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
 
 BySource = dict[str, float]
 
-GIB = 2.0**30
+
+def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float], None] | None = None) -> Score:
+    """Score a file of measured runs. `stack` supplies the software features for rows that leave their cells empty.
+
+    Raises:
+        DataError: If the file is invalid or none of its rows can be predicted.
+    """
+    rows = [with_stack(row, stack) if stack else row for row in read_rows(path)]
+    predictions: list[PredictedRow] = []
+    memory: list[MemoryRow] = []
+    excluded: list[ExcludedRow] = []
+    for place, row in enumerate(rows):
+        candidates = list_configurations(row)
+        measured = row.step_s
+        if isinstance(candidates, str):
+            if measured or row.text("step_time_s"):
+                excluded.append(ExcludedRow(row.name, row.source, candidates))
+            continue
+        if measured:
+            predictions.append(_predict(row, measured, candidates))
+        memory.append(_memory(row, candidates))
+        if show is not None:
+            show((place + 1) / len(rows))
+    if not predictions:
+        raise DataError(
+            "No row can be predicted.",
+            field="FILE",
+            found=f"{path}: {len(rows)} rows; " + (excluded[0].why if excluded else "none has a step time"),
+            expected="rows with a model, a GPU, degrees, a batch and a step time",
+            next_step="Fill in what is missing.",
+        )
+    return summarize(rows, predictions, memory, excluded)
+
+
+def _predict(row: Row, measured_s: float, candidates: Sequence[WeightedConfiguration]) -> PredictedRow:
+    """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
+    times = [predict(each.job, each.cluster, each.layout).step_s for each in candidates]
+    middle = math.exp(sum(each.weight * math.log(t) for each, t in zip(candidates, times, strict=True)))
+    kind = kind_of(candidates[0].job, candidates[0].layout)
+    return PredictedRow(row, measured_s, middle, min(times), max(times), regression_features(candidates[0]), kind)
+
+
+def _memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
+    """Predict peak memory as a weighted mean. Peaks reported by PyTorch exclude memory outside its allocator."""
+    peaks = [peak_memory(each.job, each.cluster, each.layout) for each in candidates]
+    seen = "nvidia-smi" in row.text("notes")
+    totals = [m.total if seen else m.total - m.outside for m in peaks]
+    total = sum(each.weight * t for each, t in zip(candidates, totals, strict=True)) / GIB
+    on_device = sum(each.weight * m.total for each, m in zip(candidates, peaks, strict=True)) / GIB
+    capacity = candidates[0].cluster.gpu.memory_gib
+    kind = kind_of(candidates[0].job, candidates[0].layout)
+    return MemoryRow(row, row.number("peak_mem_gib"), total, on_device, capacity, row.text("outcome") == "OOM", kind)
+
+
+def summarize(
+    rows: Sequence[Row],
+    predictions: list[PredictedRow],
+    memory: list[MemoryRow],
+    excluded: list[ExcludedRow],
+) -> Score:
+    """Compute all summary statistics. Requires at least one prediction."""
+    pairs = [(p.row, p.measured_s) for p in predictions]
+    scored_sweeps = sweeps([(p.row, p.measured_s, p.predicted_s) for p in predictions])
+    peaks = [m for m in memory if m.measured_gib]
+    columns = {
+        "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
+        "bias": by_source((p.row.source, p.error) for p in predictions),
+        "factor": factors(predictions),
+        "factored": _errors_after_scaling(predictions),
+        "loso": _leave_one_out_errors(predictions),
+        "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
+        "trivial": by_source(one_mfu_errors(pairs)),
+        "coverage": by_source((p.row.source, float(p.covered)) for p in predictions),
+    }
+    checks = {
+        "mape_stock": _mean(columns["stock"]),
+        "mape_factor": _mean(columns["factored"]),
+        "mape_loso": _mean(columns["loso"]),
+        "mem_mape": _mean(columns["mem"]),
+        "coverage": coverage(predictions),
+        "coverage_by_source": _mean(columns["coverage"]),
+        "mem_coverage": coverage(memory),
+        **_verdict_checks(memory),
+        "regret_top1": mean_regret(scored_sweeps, "top1"),
+        "regret_top3": mean_regret(scored_sweeps, "top3"),
+    }
+    floor, widest, repeats = repeat_floor(pairs)
+    timed = len(predictions) + len(excluded)
+    facts = {
+        "rows": len(rows),
+        "with_step_time": timed,
+        "usable": len(predictions),
+        "excluded_share": len(excluded) / timed,
+        "floor": floor,
+        "widest_repeat": widest,
+        "rows_with_repeats": repeats,
+        "trivial": _mean(columns["trivial"]),
+        "memory_rows": len(peaks),
+        "oom_rows": sum(m.oom for m in memory),
+        "sweeps": scored_sweeps,
+    }
+    return Score(
+        checks, _table(predictions, columns), excluded, predictions, memory, facts, by_kind(predictions, memory)
+    )
+
+
+def by_source(items: Iterable[tuple[str, float]]) -> BySource:
+    """Return the mean value for each source."""
+    groups: dict[str, list[float]] = defaultdict(list)
+    for source, value in items:
+        groups[source].append(value)
+    return {source: mean(values) for source, values in groups.items()}
+
+
+def factors(predictions: Sequence[PredictedRow]) -> BySource:
+    """Return the median ratio of measured to predicted time for each source."""
+    groups: dict[str, list[float]] = defaultdict(list)
+    for p in predictions:
+        groups[p.row.source].append(p.measured_s / p.predicted_s)
+    return {source: median(ratios) for source, ratios in groups.items()}
+
+
+def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
+    scale = factors(predictions)
+    return by_source((p.row.source, abs(p.predicted_s * scale[p.row.source] / p.measured_s - 1)) for p in predictions)
+
+
+def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
+    samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
+    shifts = leave_one_out(samples)
+    errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
+    return by_source(zip((p.row.source for p in predictions), errors, strict=True))
+
+
+def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
+    """Count the OOM runs predicted to fit, and the fractions of successful runs with the other two verdicts."""
+    ran = [m.verdict for m in memory if not m.oom]
+    return {
+        "oom_called_fit": float(sum(m.fits for m in memory if m.oom)),
+        "fit_refused": ran.count("does not fit") / max(1, len(ran)),
+        "fit_tight": ran.count("tight") / max(1, len(ran)),
+    }
+
+
+def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) -> list[dict[str, Any]]:
+    """Build one table row per source, with None for missing statistics."""
+    counts: dict[str, int] = defaultdict(int)
+    for p in predictions:
+        counts[p.row.source] += 1
+    return [
+        {"source": source, "rows": count, **{name: column.get(source) for name, column in columns.items()}}
+        for source, count in counts.items()
+    ]
+
+
+def _mean(values: BySource) -> float:
+    """Return the mean over sources, or NaN if there are none."""
+    return mean(values.values()) if values else math.nan
 
 
 @dataclass(frozen=True)
@@ -67,16 +224,15 @@ class Sample:
     traits: dict[str, float]
 
 
-def regression_features(row: Row, way: WeightedConfiguration) -> dict[str, float]:
+def regression_features(run: WeightedConfiguration) -> dict[str, float]:
     """Return features that may explain systematic errors: GPU family, precision, software and sharding."""
-    del row
     return {
         "one": 1.0,
-        f"gpu {way.cluster.gpu.name[:2]}": 1.0,
-        "8 bit": float(way.job.precision == "fp8"),
-        "flash": float(way.job.software.flash),
-        "fully sharded": float(way.layout.shard == 3),
-        "conv": float(way.job.is_conv),
+        f"gpu {run.cluster.gpu.name[:2]}": 1.0,
+        "8 bit": float(run.job.precision == "fp8"),
+        "flash": float(run.job.software.flash),
+        "fully sharded": float(run.layout.shard == 3),
+        "conv": float(run.job.is_conv),
     }
 
 
@@ -135,7 +291,7 @@ def one_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]
     rates: dict[tuple[Hashable, ...], list[float]] = defaultdict(list)
     for row, seconds, flops in work:
         rates[class_of(row)].append(flops / seconds)
-    middle = {kind: median(found) for kind, found in rates.items()}
+    middle = {kind: median(class_rates) for kind, class_rates in rates.items()}
     return [(row.source, abs(flops / middle[class_of(row)] / seconds - 1)) for row, seconds, flops in work]
 
 
@@ -158,7 +314,7 @@ def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
 
 
 def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
-    pairs = [(median(m for m, _ in found), mean(p for _, p in found)) for found in layouts.values()]
+    pairs = [(median(m for m, _ in repeats), mean(p for _, p in repeats)) for repeats in layouts.values()]
     best = min(measured for measured, _ in pairs)
     ranked = [measured for measured, _ in sorted(pairs, key=lambda pair: pair[1])]
     return {
@@ -170,168 +326,9 @@ def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tupl
     }
 
 
-def mean_regret(found: Sequence[dict[str, Any]], which: str) -> float:
+def mean_regret(scored: Sequence[dict[str, Any]], which: str) -> float:
     """Average the regret within each source, then over sources."""
     by_source: dict[str, list[float]] = defaultdict(list)
-    for sweep in found:
+    for sweep in scored:
         by_source[sweep["source"]].append(sweep[which])
     return mean(mean(values) for values in by_source.values()) if by_source else 0.0
-
-
-def summarize(
-    rows: Sequence[Row],
-    predictions: list[PredictedRow],
-    memory: list[MemoryRow],
-    excluded: list[ExcludedRow],
-) -> Score:
-    """Compute all summary statistics. Requires at least one prediction."""
-    pairs = [(p.row, p.measured_s) for p in predictions]
-    found = sweeps([(p.row, p.measured_s, p.predicted_s) for p in predictions])
-    peaks = [m for m in memory if m.measured_gib]
-    columns = {
-        "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
-        "bias": by_source((p.row.source, p.error) for p in predictions),
-        "factor": factors(predictions),
-        "factored": _errors_after_scaling(predictions),
-        "loso": _leave_one_out_errors(predictions),
-        "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
-        "trivial": by_source(one_mfu_errors(pairs)),
-        "coverage": by_source((p.row.source, float(p.covered)) for p in predictions),
-    }
-    checks = {
-        "mape_stock": _mean(columns["stock"]),
-        "mape_factor": _mean(columns["factored"]),
-        "mape_loso": _mean(columns["loso"]),
-        "mem_mape": _mean(columns["mem"]),
-        "coverage": coverage(predictions),
-        "coverage_by_source": _mean(columns["coverage"]),
-        "mem_coverage": coverage(memory),
-        **_verdict_checks(memory),
-        "regret_top1": mean_regret(found, "top1"),
-        "regret_top3": mean_regret(found, "top3"),
-    }
-    floor, widest, repeats = repeat_floor(pairs)
-    timed = len(predictions) + len(excluded)
-    facts = {
-        "rows": len(rows),
-        "with_step_time": timed,
-        "usable": len(predictions),
-        "excluded_share": len(excluded) / timed,
-        "floor": floor,
-        "widest_repeat": widest,
-        "rows_with_repeats": repeats,
-        "trivial": _mean(columns["trivial"]),
-        "memory_rows": len(peaks),
-        "oom_rows": sum(m.oom for m in memory),
-        "sweeps": found,
-    }
-    return Score(
-        checks, _table(predictions, columns), excluded, predictions, memory, facts, by_kind(predictions, memory)
-    )
-
-
-def by_source(items: Iterable[tuple[str, float]]) -> BySource:
-    """Return the mean value for each source."""
-    groups: dict[str, list[float]] = defaultdict(list)
-    for source, value in items:
-        groups[source].append(value)
-    return {source: mean(values) for source, values in groups.items()}
-
-
-def factors(predictions: Sequence[PredictedRow]) -> BySource:
-    """Return the median ratio of measured to predicted time for each source."""
-    groups: dict[str, list[float]] = defaultdict(list)
-    for p in predictions:
-        groups[p.row.source].append(p.measured_s / p.predicted_s)
-    return {source: median(ratios) for source, ratios in groups.items()}
-
-
-def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
-    found = factors(predictions)
-    return by_source((p.row.source, abs(p.predicted_s * found[p.row.source] / p.measured_s - 1)) for p in predictions)
-
-
-def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
-    samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
-    shifts = leave_one_out(samples)
-    errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
-    return by_source(zip((p.row.source for p in predictions), errors, strict=True))
-
-
-def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
-    """Count the OOM runs predicted to fit, and the fractions of successful runs with the other two verdicts."""
-    ran = [m.verdict for m in memory if not m.oom]
-    return {
-        "oom_called_fit": float(sum(m.fits for m in memory if m.oom)),
-        "fit_refused": ran.count("does not fit") / max(1, len(ran)),
-        "fit_tight": ran.count("tight") / max(1, len(ran)),
-    }
-
-
-def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) -> list[dict[str, Any]]:
-    """Build one table row per source, with None for missing statistics."""
-    counts: dict[str, int] = defaultdict(int)
-    for p in predictions:
-        counts[p.row.source] += 1
-    return [
-        {"source": source, "rows": count, **{name: found.get(source) for name, found in columns.items()}}
-        for source, count in counts.items()
-    ]
-
-
-def _mean(found: BySource) -> float:
-    """Return the mean over sources, or NaN if there are none."""
-    return mean(found.values()) if found else math.nan
-
-
-def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float], None] | None = None) -> Score:
-    """Score a file of measured runs. `stack` supplies the software features for rows that leave their cells empty.
-
-    Raises:
-        DataError: If the file is invalid or none of its rows can be predicted.
-    """
-    rows = [with_stack(row, stack) if stack else row for row in read_rows(path)]
-    predictions: list[PredictedRow] = []
-    memory: list[MemoryRow] = []
-    excluded: list[ExcludedRow] = []
-    for place, row in enumerate(rows):
-        ways = list_configurations(row)
-        measured = row.step_s
-        if isinstance(ways, str):
-            if measured or row.text("step_time_s"):
-                excluded.append(ExcludedRow(row.name, row.source, ways))
-            continue
-        if measured:
-            predictions.append(_predict(row, measured, ways))
-        memory.append(_memory(row, ways))
-        if show is not None:
-            show((place + 1) / len(rows))
-    if not predictions:
-        raise DataError(
-            "No row can be predicted.",
-            field="FILE",
-            found=f"{path}: {len(rows)} rows; " + (excluded[0].why if excluded else "none has a step time"),
-            expected="rows with a model, a GPU, degrees, a batch and a step time",
-            next_step="Fill in what is missing.",
-        )
-    return summarize(rows, predictions, memory, excluded)
-
-
-def _predict(row: Row, measured_s: float, ways: Sequence[WeightedConfiguration]) -> PredictedRow:
-    """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
-    times = [predict(way.job, way.cluster, way.layout).step_s for way in ways]
-    middle = math.exp(sum(way.weight * math.log(t) for way, t in zip(ways, times, strict=True)))
-    kind = kind_of(ways[0].job, ways[0].layout)
-    return PredictedRow(row, measured_s, middle, min(times), max(times), regression_features(row, ways[0]), kind)
-
-
-def _memory(row: Row, ways: Sequence[WeightedConfiguration]) -> MemoryRow:
-    """Predict peak memory as a weighted mean. Peaks reported by PyTorch exclude memory outside its allocator."""
-    found = [peak_memory(way.job, way.cluster, way.layout) for way in ways]
-    seen = "nvidia-smi" in row.text("notes")
-    totals = [m.total if seen else m.total - m.outside for m in found]
-    total = sum(way.weight * t for way, t in zip(ways, totals, strict=True)) / GIB
-    on_device = sum(way.weight * m.total for way, m in zip(ways, found, strict=True)) / GIB
-    capacity = ways[0].cluster.gpu.memory_gib
-    kind = kind_of(ways[0].job, ways[0].layout)
-    return MemoryRow(row, row.number("peak_mem_gib"), total, on_device, capacity, row.text("outcome") == "OOM", kind)

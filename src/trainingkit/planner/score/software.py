@@ -73,8 +73,8 @@ def uses_feature(row: Row, word: str) -> bool | None:
     if stated is not None:
         return stated
     for clause in _CLAUSE_END.split(row.text("notes").lower()):
-        if found := re.search(SWITCHES.get(word, word), clause):
-            before, after = clause[: found.start()], clause[found.end() :]
+        if match := re.search(SWITCHES.get(word, word), clause):
+            before, after = clause[: match.start()], clause[match.end() :]
             used = not (_NEGATED_BEFORE.search(before) or _NEGATED_AFTER.search(after))
             report_reading(f"note {clause.strip()[:60]!r}", f"{word} = {'yes' if used else 'no'}")
             return used
@@ -137,8 +137,8 @@ def _is_fsdp2(row: Row) -> bool:
 
 
 def _year(row: Row) -> int:
-    found = re.search(r"\b(20[12][0-9])\b", row.source)
-    return int(found[1]) if found else 0
+    match = re.search(r"\b(20[12][0-9])\b", row.source)
+    return int(match[1]) if match else 0
 
 
 def softwares_of(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:

@@ -45,106 +45,6 @@ SHOW_EVERY = 2000
 TIGHT_SPEEDUP = 1.05
 
 
-def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
-    """Return each rank's samples per micro-batch, and the compute time relative to that of equal shares.
-
-    Time and memory are taken as linear in the samples. Each sample goes to the rank that would finish it first.
-    """
-    equal = [layout.micro_batch] * layout.dp, 1.0
-    rates = {host.device_rate for host in cluster.hosts}
-    if len(rates) < 2 or not layout.is_plain or (job.trainer and not job.trainer.balanced):
-        return equal
-    size, double = layout.micro_batch, replace(layout, micro_batch=2 * layout.micro_batch)
-    growth = pipe_costs(job, cluster, double).busiest_s / pipe_costs(job, cluster, layout).busiest_s - 1
-    used, doubled = (peak_memory(job, cluster, each).high for each in (layout, double))
-    ranks = [host for host in cluster.hosts for _ in range(host.devices)]
-    limits = [size * (1 + max(0.0, host.gpu.memory_bytes - used) / (doubled - used)) for host in ranks]
-    slowest = min(rates)
-
-    def time(rank: int, samples: int) -> float:
-        return (1 + min(1.0, max(0.0, growth)) * (samples / size - 1)) * slowest / ranks[rank].device_rate
-
-    shares = [1] * len(ranks)
-    queue = sorted((time(rank, 2), rank) for rank in range(len(ranks)))
-    for _ in range((size - 1) * len(ranks)):
-        _, rank = heapq.heappop(queue)
-        shares[rank] += 1
-        if shares[rank] + 1 <= limits[rank]:
-            heapq.heappush(queue, (time(rank, shares[rank] + 1), rank))
-    factor = max(time(rank, samples) for rank, samples in enumerate(shares))
-    return (shares, factor) if factor < 1 - MIN_GAIN else equal
-
-
-def with_balance(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
-    """Scale the slowest device's costs to those of balanced replicas."""
-    return scale_pass_times(costs, batch_shares(job, cluster, layout)[1]) if cluster.hosts else costs
-
-
-def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
-    """Return a lower bound on the time of `micros` micro-batches under `schedule`."""
-    splits = SCHEDULES.get(schedule).splits
-    head, best = 0.0, 0.0
-    tails = [0.0] * costs.chunks
-    work = zip(costs.forward_s, costs.backward_s, costs.weight_s, strict=True)
-    for forward, backward, weight in work:
-        tail = 0.0 if splits else min(tails)
-        best = max(best, head + micros * (sum(forward) + sum(backward) + sum(weight)) + tail)
-        head += forward[0] + costs.send_s
-        if not splits:
-            tails = [t + b + costs.send_s for t, b in zip(tails, backward, strict=True)]
-    return best
-
-
-def shared_bound_s(alone: float, layout: Layout, costs: PipeCosts, micros: int) -> float:
-    """Return a lower bound on the time of a pipeline whose stages share CPU cores.
-
-    Args:
-        alone: The speedup of a stage while all other stages are idle.
-    """
-    work = micros * sum(costs.busy_s(stage) for stage in range(costs.stages)) / costs.stages
-    return max(work, pipe_bound_s(layout.schedule, costs, micros) / alone)
-
-
-def too_little_memory(
-    job: Job, cluster: Cluster, space: Space, every: list[Layout], *, advise: bool = True
-) -> ConfigError:
-    """Build the error for a search in which no layout fits in memory. `advise` searches for enough hosts."""
-    if not advise:
-        return ConfigError("No plan fits in memory.", field="cluster", next_step="Use more devices.")
-    need, layout = min(((peak_memory(job, cluster, one).high, one) for one in every), key=lambda pair: pair[0])
-    nodes = nodes_that_fit(job, cluster, space)
-    advice = "a device with more memory, or a smaller model"
-    lora = "" if job.lora_rank or job.is_conv else " For fine-tuning, try --lora 8."
-    return ConfigError(
-        "No plan fits into the memory of these devices.",
-        field="cluster",
-        found=f"{format_bytes(cluster.gpu.memory_bytes)} each on {cluster.devices} devices; the smallest of "
-        f"{len(every):,} plans needs {format_bytes(need)} (tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, "
-        f"cp {layout.cp}, ep {layout.ep}, shard {layout.shard}, recompute {layout.recompute})",
-        expected=f"devices with {format_bytes(need)}, or more of them",
-        next_step=f"Use {nodes} nodes, on which a plan fits; or {advice}.{lora}"
-        if nodes is not None
-        else f"Use {advice}: even {HOST_MULTIPLES[-1]} times as many nodes would not be enough.{lora}",
-    )
-
-
-def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
-    """Return the smallest tried host count on which a plan fits, or None.
-
-    Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.
-    """
-    for times in HOST_MULTIPLES:
-        larger = cluster.model_copy(update={"nodes": times * cluster.nodes, "hosts": ()})
-        lean = (one for one in layouts(job, larger, space, Counter()) if _is_lean(one, job))
-        if any(peak_memory(job, larger, one).high <= larger.gpu.memory_bytes for one in lean):
-            return larger.nodes
-    return None
-
-
-def _is_lean(layout: Layout, job: Job) -> bool:
-    return layout.micro_batch == 1 and (job.is_conv or layout.recompute == "full")
-
-
 @dataclass(frozen=True)
 class SearchResult:
     """The result of a search.
@@ -269,9 +169,69 @@ def _pipe_bound_s(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: in
     return shared_bound_s(cluster.workers.alone, layout, costs, micros)
 
 
+def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
+    """Return a lower bound on the time of `micros` micro-batches under `schedule`."""
+    splits = SCHEDULES.get(schedule).splits
+    head, best = 0.0, 0.0
+    tails = [0.0] * costs.chunks
+    work = zip(costs.forward_s, costs.backward_s, costs.weight_s, strict=True)
+    for forward, backward, weight in work:
+        tail = 0.0 if splits else min(tails)
+        best = max(best, head + micros * (sum(forward) + sum(backward) + sum(weight)) + tail)
+        head += forward[0] + costs.send_s
+        if not splits:
+            tails = [t + b + costs.send_s for t, b in zip(tails, backward, strict=True)]
+    return best
+
+
+def shared_bound_s(alone: float, layout: Layout, costs: PipeCosts, micros: int) -> float:
+    """Return a lower bound on the time of a pipeline whose stages share CPU cores.
+
+    Args:
+        alone: The speedup of a stage while all other stages are idle.
+    """
+    work = micros * sum(costs.busy_s(stage) for stage in range(costs.stages)) / costs.stages
+    return max(work, pipe_bound_s(layout.schedule, costs, micros) / alone)
+
+
 def sharded_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Return the pipeline costs including FSDP, reusing the cached costs of equivalent layouts."""
     return with_sharding(job, cluster, layout, with_balance(job, cluster, layout, _costs(_Key(job, cluster, layout))))
+
+
+def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
+    """Return each rank's samples per micro-batch, and the compute time relative to that of equal shares.
+
+    Time and memory are taken as linear in the samples. Each sample goes to the rank that would finish it first.
+    """
+    equal = [layout.micro_batch] * layout.dp, 1.0
+    rates = {host.device_rate for host in cluster.hosts}
+    if len(rates) < 2 or not layout.is_plain or (job.trainer and not job.trainer.balanced):
+        return equal
+    size, double = layout.micro_batch, replace(layout, micro_batch=2 * layout.micro_batch)
+    growth = pipe_costs(job, cluster, double).busiest_s / pipe_costs(job, cluster, layout).busiest_s - 1
+    used, doubled = (peak_memory(job, cluster, each).high for each in (layout, double))
+    ranks = [host for host in cluster.hosts for _ in range(host.devices)]
+    limits = [size * (1 + max(0.0, host.gpu.memory_bytes - used) / (doubled - used)) for host in ranks]
+    slowest = min(rates)
+
+    def time(rank: int, samples: int) -> float:
+        return (1 + min(1.0, max(0.0, growth)) * (samples / size - 1)) * slowest / ranks[rank].device_rate
+
+    shares = [1] * len(ranks)
+    queue = sorted((time(rank, 2), rank) for rank in range(len(ranks)))
+    for _ in range((size - 1) * len(ranks)):
+        _, rank = heapq.heappop(queue)
+        shares[rank] += 1
+        if shares[rank] + 1 <= limits[rank]:
+            heapq.heappush(queue, (time(rank, shares[rank] + 1), rank))
+    factor = max(time(rank, samples) for rank, samples in enumerate(shares))
+    return (shares, factor) if factor < 1 - MIN_GAIN else equal
+
+
+def with_balance(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
+    """Scale the slowest device's costs to those of balanced replicas."""
+    return scale_pass_times(costs, batch_shares(job, cluster, layout)[1]) if cluster.hosts else costs
 
 
 class _Key:
@@ -309,14 +269,14 @@ def _bounds(
     fixed: FixedChoices,
     show: Callable[[float], None] | None,
 ) -> list[tuple[float, Layout]]:
-    found = []
+    bounds = []
     for place, layout in enumerate(layouts(job, cluster, space, cut)):
         if matches_fixed_settings(fixed, layout):
-            found.append((bound_s(job, cluster, layout), layout))
+            bounds.append((bound_s(job, cluster, layout), layout))
         if show is not None and place % SHOW_EVERY == 0:
             show(place / (place + 10 * SHOW_EVERY))
-    found.sort()
-    return found
+    bounds.sort()
+    return bounds
 
 
 def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoices) -> ConfigError:
@@ -338,3 +298,43 @@ def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoice
         expected="a batch size that is divisible by the number of replicas",
         next_step=f"Use --global-batch {rounded}, or {near} devices.",
     )
+
+
+def too_little_memory(
+    job: Job, cluster: Cluster, space: Space, every: list[Layout], *, advise: bool = True
+) -> ConfigError:
+    """Build the error for a search in which no layout fits in memory. `advise` searches for enough hosts."""
+    if not advise:
+        return ConfigError("No plan fits in memory.", field="cluster", next_step="Use more devices.")
+    need, layout = min(((peak_memory(job, cluster, one).high, one) for one in every), key=lambda pair: pair[0])
+    nodes = nodes_that_fit(job, cluster, space)
+    advice = "a device with more memory, or a smaller model"
+    lora = "" if job.lora_rank or job.is_conv else " For fine-tuning, try --lora 8."
+    return ConfigError(
+        "No plan fits into the memory of these devices.",
+        field="cluster",
+        found=f"{format_bytes(cluster.gpu.memory_bytes)} each on {cluster.devices} devices; the smallest of "
+        f"{len(every):,} plans needs {format_bytes(need)} (tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, "
+        f"cp {layout.cp}, ep {layout.ep}, shard {layout.shard}, recompute {layout.recompute})",
+        expected=f"devices with {format_bytes(need)}, or more of them",
+        next_step=f"Use {nodes} nodes, on which a plan fits; or {advice}.{lora}"
+        if nodes is not None
+        else f"Use {advice}: even {HOST_MULTIPLES[-1]} times as many nodes would not be enough.{lora}",
+    )
+
+
+def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
+    """Return the smallest tried host count on which a plan fits, or None.
+
+    Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.
+    """
+    for times in HOST_MULTIPLES:
+        larger = cluster.model_copy(update={"nodes": times * cluster.nodes, "hosts": ()})
+        lean = (one for one in layouts(job, larger, space, Counter()) if _is_lean(one, job))
+        if any(peak_memory(job, larger, one).high <= larger.gpu.memory_bytes for one in lean):
+            return larger.nodes
+    return None
+
+
+def _is_lean(layout: Layout, job: Job) -> bool:
+    return layout.micro_batch == 1 and (job.is_conv or layout.recompute == "full")

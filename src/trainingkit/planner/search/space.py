@@ -225,11 +225,11 @@ def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
 def _value(name: str, value: str) -> str:
     """Normalize a value, for example "ZeRO-3" to "3" or "FULL" to "full"."""
     known = {"recompute": get_args(Recompute), "schedule": SCHEDULES.names(), "sequence_parallel": ("true", "false")}
-    found = SHARDS.get(re.sub(r"[\s_-]", "", value.lower())) if name == "shard" else None
-    found = found or match_choice(value, known.get(name, ())) or value.lower()
-    if found != value.lower():
-        report_reading(f"{name}={value}", found)
-    return found
+    canonical = SHARDS.get(re.sub(r"[\s_-]", "", value.lower())) if name == "shard" else None
+    canonical = canonical or match_choice(value, known.get(name, ())) or value.lower()
+    if canonical != value.lower():
+        report_reading(f"{name}={value}", canonical)
+    return canonical
 
 
 def matches_fixed_settings(fixed: FixedChoices, layout: Layout) -> bool:

@@ -1,4 +1,4 @@
-"""The report's plots. Each module builds a `Figure` with Plotly traces as JSON values, independently of the HTML."""
+"""The report's plots. Each is a `Figure` with Plotly traces as JSON values, built independently of the HTML."""
 
 from trainingkit.report.figures.curves import bytes_per_step, loss_against_step, loss_against_time, tokens_per_second
 from trainingkit.report.figures.phases import phases_over_steps, phases_per_rank, step_timeline

@@ -46,63 +46,6 @@ _STYLES = {
 _MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
 
 
-@dataclass(frozen=True)
-class Mark:
-    """An event's kind, its position on the step and time axes, and its hover text."""
-
-    kind: str
-    step: int
-    elapsed_s: float
-    text: str
-
-
-def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
-    """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
-    marks = [Mark(str(e.event), e.step, place(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events]
-    reported_steps = {e.step for e in events if e.event == "abort"}
-    for row in (~table.committed).nonzero()[0]:
-        step = int(table.step[row])
-        if step not in reported_steps:
-            marks.append(Mark("abort", step, float(table.elapsed_s[row]), f"step {step} was aborted"))
-    for row in ((table.loss != table.loss) & table.committed).nonzero()[0]:
-        step = int(table.step[row])
-        marks.append(
-            Mark("loss not finite", step, float(table.elapsed_s[row]), f"step {step}: the loss was not finite")
-        )
-    return marks
-
-
-def mark_traces(marks: Sequence[Mark], *, against_time: bool) -> list[dict[str, Any]]:
-    """Return one trace per kind, with up to `MAX_MARKS` marks, on a secondary y axis from 0 to 1."""
-    kinds = list(dict.fromkeys(mark.kind for mark in marks))
-    return [_mark_trace(kind, [m for m in marks if m.kind == kind], against_time) for kind in kinds]
-
-
-def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, Any]:
-    colour, symbol = _STYLES.get(kind, ("#7f7f7f", "circle"))
-    xs: list[float | None] = []
-    ys: list[float | None] = []
-    texts: list[str] = []
-    for mark in marks[:MAX_MARKS]:
-        x = round(mark.elapsed_s, 2) if against_time else mark.step
-        xs += [x] if kind == _SNAPSHOT else [x, x, None]
-        ys += [0.03] if kind == _SNAPSHOT else [0.03, 1.0, None]
-        texts += [label(mark.text)] * (1 if kind == _SNAPSHOT else 3)
-    return {
-        "type": "scatter",
-        "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
-        "name": f"{label(kind.replace('_', ' '), 24)} ({len(marks)})",
-        "x": xs,
-        "y": ys,
-        "text": texts,
-        "hoverinfo": "text",
-        "yaxis": "y2",
-        "line": {"color": colour, "width": 1.5, "dash": "dot"},
-        "marker": {"color": colour, "symbol": symbol, "size": 8},
-        "cliponaxis": False,
-    }
-
-
 def loss_against_step(run: RunData, table: StepTable) -> Figure:
     """Plot the loss against the step number."""
     return _loss_figure(run, table, "loss-step", "Loss against step", "step", against_time=False)
@@ -192,10 +135,67 @@ def _caption(table: StepTable, unit: str, against_time: bool) -> str:
     return text
 
 
+@dataclass(frozen=True)
+class Mark:
+    """An event's kind, its position on the step and time axes, and its hover text."""
+
+    kind: str
+    step: int
+    elapsed_s: float
+    text: str
+
+
+def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
+    """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
+    marks = [Mark(str(e.event), e.step, place(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events]
+    reported_steps = {e.step for e in events if e.event == "abort"}
+    for row in (~table.committed).nonzero()[0]:
+        step = int(table.step[row])
+        if step not in reported_steps:
+            marks.append(Mark("abort", step, float(table.elapsed_s[row]), f"step {step} was aborted"))
+    for row in ((table.loss != table.loss) & table.committed).nonzero()[0]:
+        step = int(table.step[row])
+        marks.append(
+            Mark("loss not finite", step, float(table.elapsed_s[row]), f"step {step}: the loss was not finite")
+        )
+    return marks
+
+
+def mark_traces(marks: Sequence[Mark], *, against_time: bool) -> list[dict[str, Any]]:
+    """Return one trace per kind, with up to `MAX_MARKS` marks, on a secondary y axis from 0 to 1."""
+    kinds = list(dict.fromkeys(mark.kind for mark in marks))
+    return [_mark_trace(kind, [m for m in marks if m.kind == kind], against_time) for kind in kinds]
+
+
+def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, Any]:
+    color, symbol = _STYLES.get(kind, ("#7f7f7f", "circle"))
+    xs: list[float | None] = []
+    ys: list[float | None] = []
+    texts: list[str] = []
+    for mark in marks[:MAX_MARKS]:
+        x = round(mark.elapsed_s, 2) if against_time else mark.step
+        xs += [x] if kind == _SNAPSHOT else [x, x, None]
+        ys += [0.03] if kind == _SNAPSHOT else [0.03, 1.0, None]
+        texts += [label(mark.text)] * (1 if kind == _SNAPSHOT else 3)
+    return {
+        "type": "scatter",
+        "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
+        "name": f"{label(kind.replace('_', ' '), 24)} ({len(marks)})",
+        "x": xs,
+        "y": ys,
+        "text": texts,
+        "hoverinfo": "text",
+        "yaxis": "y2",
+        "line": {"color": color, "width": 1.5, "dash": "dot"},
+        "marker": {"color": color, "symbol": symbol, "size": 8},
+        "cliponaxis": False,
+    }
+
+
 def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
     """Plot tokens or samples per second, summed over ranks."""
     caption = f"{word.capitalize()} of all ranks, divided by the slowest rank's step time. Higher is better."
-    data, more = _binned_line(table, table.tokens_per_s, colour=THROUGHPUT_COLOR, unit=f" {word} per second")
+    data, more = _binned_line(table, table.tokens_per_s, color=THROUGHPUT_COLOR, unit=f" {word} per second")
     layout = axes("step", f"{word} per second", rangemode="tozero", tickformat="~s")
     return Figure("throughput", "Throughput", caption + more, data, layout, height=280)
 
@@ -203,7 +203,7 @@ def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
 def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -> Figure:
     """Plot the mean bytes sent per rank and step, with dashed lines for `plain` DDP in each dtype."""
     caption = "Bytes sent per rank and step, mean over ranks. Lower is better on a slow network."
-    data, more = _binned_line(table, table.wire_bytes, colour=BYTES_COLOR, unit="B")
+    data, more = _binned_line(table, table.wire_bytes, color=BYTES_COLOR, unit="B")
     levels = {name: level for name, level in (plain or {}).items() if data and level > 0}
     if levels:
         more += " Dashed: what plain DDP would send."
@@ -233,7 +233,7 @@ def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]
     }
 
 
-def _binned_line(table: StepTable, values: np.ndarray, *, colour: str, unit: str) -> tuple[list[dict[str, Any]], str]:
+def _binned_line(table: StepTable, values: np.ndarray, *, color: str, unit: str) -> tuple[list[dict[str, Any]], str]:
     if not np.isfinite(values).any():
         return [], ""
     borders = edges(len(values), MAX_POINTS)
@@ -243,7 +243,7 @@ def _binned_line(table: StepTable, values: np.ndarray, *, colour: str, unit: str
         "mode": "lines" if len(values) > 20 else "lines+markers",
         "x": table.step[borders[:-1]].tolist(),
         "y": numbers(bin_mean(values, borders)),
-        "line": {"color": colour, "width": 2},
+        "line": {"color": color, "width": 2},
         "showlegend": False,
         "hovertemplate": f"step %{{x}}<br>%{{y:.4s}}{unit}<extra></extra>",
     }

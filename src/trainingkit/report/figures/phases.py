@@ -164,9 +164,9 @@ def _rows(timeline: Timeline) -> list[tuple[str, Span]]:
         begin, end = min(s.begin_s for s in stages), max(s.begin_s + s.seconds for s in stages)
         own = [span for span in own if span.begin_s >= end or span.begin_s + span.seconds <= begin]
     rank = f"rank {timeline.rank}"
-    found = [(rank, span) for span in sorted([*stages, *own], key=lambda span: span.begin_s)]
+    rows = [(rank, span) for span in sorted([*stages, *own], key=lambda span: span.begin_s)]
     exchange = [span for span in timeline.spans if span.row == "exchange"]
-    return found + [(f"{rank}, exchange", span) for span in _merge_spans(exchange)]
+    return rows + [(f"{rank}, exchange", span) for span in _merge_spans(exchange)]
 
 
 def _merge_spans(spans: Sequence[Span]) -> list[Span]:
@@ -185,16 +185,16 @@ def _merge_spans(spans: Sequence[Span]) -> list[Span]:
     return merged
 
 
-def _span_bars(kind: str, found: Sequence[tuple[str, Span]], begin_s: float) -> dict[str, Any]:
+def _span_bars(kind: str, spans: Sequence[tuple[str, Span]], begin_s: float) -> dict[str, Any]:
     return {
         "type": "bar",
         "orientation": "h",
         "name": kind,
-        "y": [row for row, _ in found],
-        "base": numbers((1e3 * (span.begin_s - begin_s) for _, span in found), digits=7),
-        "x": numbers(1e3 * span.seconds for _, span in found),
+        "y": [row for row, _ in spans],
+        "base": numbers((1e3 * (span.begin_s - begin_s) for _, span in spans), digits=7),
+        "x": numbers(1e3 * span.seconds for _, span in spans),
         "marker": phase_marker(kind) | {"line": {"width": 0.5, "color": "#ffffff"}},
-        "text": [label(span.name, 40) for _, span in found],
+        "text": [label(span.name, 40) for _, span in spans],
         "textposition": "none",
         "hovertemplate": "%{text}<br>%{x:.3g} ms<extra>%{y}</extra>",
     }

@@ -3,12 +3,12 @@
   const narrow = window.matchMedia("(max-width: 640px)").matches;
   const touch = window.matchMedia("(pointer: coarse)").matches;
 
-  function colour(name) {
+  function color(name) {
     return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
   }
 
   function look() {
-    const text = colour("--text"), grid = colour("--grid"), line = colour("--line"), card = colour("--card");
+    const text = color("--text"), grid = color("--grid"), line = color("--line"), card = color("--card");
     const change = {
       paper_bgcolor: "rgba(0,0,0,0)", plot_bgcolor: "rgba(0,0,0,0)", "font.color": text,
       "hoverlabel.bgcolor": card, "hoverlabel.bordercolor": line, "hoverlabel.font.color": text,
@@ -38,7 +38,7 @@
   async function draw(box, given) {
     const figure = structuredClone(given), layout = figure.layout;
     for (const trace of figure.data) {
-      if (trace.line && trace.line.color === "text") trace.line.color = colour("--text");
+      if (trace.line && trace.line.color === "text") trace.line.color = color("--text");
     }
     layout.font = { family: "system-ui, -apple-system, 'Segoe UI', Roboto, 'Noto Sans', sans-serif", size: 13 };
     layout.height = figure.height + (narrow && figure.data.length > 4 ? 60 : 0);
