@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.codec import Codec, message_bytes, parse
-from trainingkit.codec.packings import PACKINGS, smallest
+from trainingkit.codec.packings import PACKINGS, smallest_packing
 from trainingkit.core.errors import StepError
 from trainingkit.kernels import KERNELS
 
@@ -40,7 +40,7 @@ def test_elias_fano_takes_no_more_than_any_number_of_low_bits_and_whole_bytes_al
 @given(density=st.floats(1e-4, 1.0), chunk=st.sampled_from([1, 2, 100, 256, 4096, 65536]))
 def test_the_default_is_the_smallest_and_the_text_names_it(density, chunk):
     given_none = parse(f"topk({density}, {chunk})|int4")
-    assert given_none.names[2] == smallest(given_none.selection.rows(chunk)[0].keep, chunk)
+    assert given_none.names[2] == smallest_packing(given_none.selection.rows(chunk)[0].keep, chunk)
     sizes = [message_bytes(f"topk({density}, {chunk})|int4|{name}", 4 * chunk) for name in PACKINGS.names()]
     assert message_bytes(given_none, 4 * chunk) == min(sizes)
     assert parse(str(given_none)) == given_none

@@ -13,7 +13,7 @@ from trainingkit.kernels.adamw import Coefficients, TorchAdamW, TritonAdamW, ada
 from trainingkit.kernels.choice import codec_check
 from trainingkit.kernels.codec_kernels import TritonKernel
 from trainingkit.kernels.moments import MOMENT_KERNELS, moments_check
-from trainingkit.optim.small_states import encoded_bytes
+from trainingkit.kernels.reference.adamw import encoded_bytes
 
 
 @pytest.fixture(scope="module")

@@ -13,19 +13,12 @@ from torch import nn
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import choose
+from trainingkit.kernels.reference.adamw import BLOCK, encoded_bytes
 from trainingkit.optim import OPTIMIZERS, fused_adamw
-from trainingkit.optim.small_states import (
-    BLOCK,
-    ELEMENTWISE,
-    PORTION,
-    SmallStates,
-    decode_state,
-    encode_state,
-    encoded_bytes,
-)
+from trainingkit.optim.small_states import CPU_CHUNK, ELEMENTWISE, SmallStates, decode_state, encode_state
 from trainingkit.recovery import restore_training, training_tensors
 
-SHAPES = [(3, PORTION // 2 + 5), (64, 65), (7,)]
+SHAPES = [(3, CPU_CHUNK // 2 + 5), (64, 65), (7,)]
 """One in several portions, the last of them no whole block; one in a single portion; one that stays in fp32."""
 
 

@@ -11,7 +11,7 @@ from trainingkit.optim.optimizers import AdamWSection
 
 @pytest.mark.parametrize(("states", "state_bytes"), [("fp32", 8), ("8bit", 2)])
 def test_a_step_allocates_little_beyond_its_states(monkeypatch, states, state_bytes: int) -> None:
-    monkeypatch.setattr("trainingkit.optim.small_states.PORTION", 1 << 13)
+    monkeypatch.setattr("trainingkit.optim.small_states.CPU_CHUNK", 1 << 13)
     model = torch.nn.Linear(1024, 512, bias=False)
     model.weight.grad = torch.randn_like(model.weight)
     optimizer = AdamWSection(states=states).build(model)

@@ -13,8 +13,9 @@ from parallel import combinations
 from parallel.one_process import find_loss
 from ranks import Context
 from trainingkit.core.errors import CheckpointError
+from trainingkit.kernels.reference.adamw import encoded_bytes
 from trainingkit.models.parameters import mark_proxy
-from trainingkit.optim.small_states import SmallStates, decode_state, encode_state, encoded_bytes
+from trainingkit.optim.small_states import SmallStates, decode_state, encode_state
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize

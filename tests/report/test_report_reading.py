@@ -83,7 +83,7 @@ def test_marks_and_evaluations_are_on_the_clock_of_the_curve(tmp_path):
     ]  # fmt: skip
     data = read_run(runs.make_run(tmp_path, {0: rows}))
     table = steptable.build(data.ranks)
-    assert [steptable.place(table, e.step) for e in data.evals] == pytest.approx([0.0, 0.6])
+    assert [steptable.elapsed_after(table, e.step) for e in data.evals] == pytest.approx([0.0, 0.6])
     assert [m.elapsed_s for m in marks_of(table, data.events)] == pytest.approx([1.2])
 
 
@@ -101,7 +101,7 @@ def test_downsampling_keeps_the_extremes_and_the_limit(values, most):
 @settings(deadline=None, max_examples=60)
 @given(VALUES, st.integers(1, 60))
 def test_bins_cover_every_row_once_and_keep_the_mean(values, most):
-    borders = steptable.edges(len(values), most)
+    borders = steptable.bin_edges(len(values), most)
     assert borders[0] == 0 and borders[-1] == len(values) and len(borders) - 1 <= most
     means = steptable.bin_mean(values, borders)
     for mean, begin, end in zip(means, borders[:-1], borders[1:], strict=True):

@@ -15,7 +15,8 @@ from support.tensor_meter import TensorMeter, allocator_peak
 from trainingkit.compat.distributed import forget_meshes
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
-from trainingkit.optim.small_states import encoded_bytes, small_states
+from trainingkit.kernels.reference.adamw import encoded_bytes
+from trainingkit.optim.small_states import small_states
 from trainingkit.trainer.memory.accounting import EXCHANGE, PARAMETERS, STATES, MemoryAccounting, find_remedies
 from trainingkit.trainer.memory.allocations import ACTIVATIONS, AllocationTracer
 from trainingkit.trainer.memory.budget import before_large_gradients

@@ -11,7 +11,7 @@ from trainingkit.codec.quantizers import QUANTIZERS
 from trainingkit.codec.size import granule, runs
 from trainingkit.codec.spec import Spec, parse
 from trainingkit.core.errors import ConfigError
-from trainingkit.kernels import KERNELS, Kernel, able
+from trainingkit.kernels import KERNELS, Kernel, usable_kernels
 from trainingkit.kernels.adamw import adamw_check
 from trainingkit.kernels.choice import codec_check
 from trainingkit.kernels.moments import moments_check
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trainingkit.tuning import Choice, Tuner
 
 
-VALUES = 1 << 16
+TIMED_VALUES = 1 << 16
 """Size of the timed tensor. Beyond this size, all kernels scale alike."""
 SOURCES = ("trainingkit.kernels", "trainingkit.codec")
 
@@ -52,17 +52,17 @@ def fastest_kernel(spec: Spec, usual: type[Kernel], device: str, tuner: Tuner) -
 
 
 def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
-    """Build the tuning choice that times each kernel on `VALUES` values."""
+    """Build the tuning choice that times each kernel on `TIMED_VALUES` values."""
     from trainingkit.tuning import Choice
 
-    plan = runs(spec, VALUES)[0].plan
-    names = able(plan, device)
+    plan = runs(spec, TIMED_VALUES)[0].plan
+    names = usable_kernels(plan, device)
     return Choice(
         f"codec {spec}",
         {name: functools.partial(_round_trip, spec, KERNELS.get(name), device) for name in names},
         usual=next(name for name in names if KERNELS.get(name) is usual),
         device=device,
-        case=f"{VALUES} float32 values",
+        case=f"{TIMED_VALUES} float32 values",
         reference=functools.partial(_round_trip, spec, KERNELS.get(REFERENCE), "cpu"),
         sources=SOURCES,
     )
@@ -74,7 +74,7 @@ def _round_trip(spec: Spec, kernel: type[Kernel], device: str) -> tuple[Tensor, 
 
     x, old = _sample_input(device)
     new, out = torch.empty_like(x), torch.empty_like(x)
-    row_runs = runs(spec, VALUES)
+    row_runs = runs(spec, TIMED_VALUES)
     message = torch.zeros(row_runs[-1].end_byte, dtype=torch.uint8, device=device)
     for run in row_runs:
         part, code = slice(run.start, run.stop), message[run.first_byte : run.end_byte]
@@ -90,9 +90,9 @@ def _sample_input(device: str) -> tuple[Tensor, Tensor]:
     import torch
 
     generator = torch.Generator().manual_seed(0)
-    x = torch.randn(VALUES, generator=generator) * torch.logspace(-6, 1, VALUES)
+    x = torch.randn(TIMED_VALUES, generator=generator) * torch.logspace(-6, 1, TIMED_VALUES)
     x[::97] = 0.0
-    return x.to(device), (torch.randn(VALUES, generator=generator) * 1e-4).to(device)
+    return x.to(device), (torch.randn(TIMED_VALUES, generator=generator) * 1e-4).to(device)
 
 
 def default_specs() -> list[str]:

@@ -26,7 +26,7 @@ class Packing(Section, ABC):
 PACKINGS: Registry[type[Packing]] = Registry("index packing", "trainingkit.codec.packings")
 
 
-def smallest(count: int, index_range: int) -> str:
+def smallest_packing(count: int, index_range: int) -> str:
     """Return the packing that needs the fewest bytes for `count` indices below `index_range`, with default settings.
 
     Ties are broken by name.

@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from trainingkit.codec.packings import PACKINGS, Packing, smallest
+from trainingkit.codec.packings import PACKINGS, Packing, smallest_packing
 from trainingkit.codec.quantizers import QUANTIZERS, Quantizer
 from trainingkit.codec.selections import FACTOR_QUANTIZERS, SELECTIONS, LowRank, Selection
 from trainingkit.core.choices import nearest
@@ -124,7 +124,7 @@ def _parse_part(registry: Registry[Any], text: str, field: str) -> tuple[str, An
 
 def _default_packing(selection: Selection) -> str:
     chunk = selection.rows(selection.granule(1))[0]
-    return smallest(chunk.keep, selection.index_range())
+    return smallest_packing(chunk.keep, selection.index_range())
 
 
 def _refuse_packing(text: str, selection: str, rest: list[str], field: str) -> None:

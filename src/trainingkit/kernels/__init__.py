@@ -5,7 +5,7 @@
 device (`self_check`).
 """
 
-from trainingkit.kernels.choice import KERNELS, Kernel, able, pick, warm
-from trainingkit.kernels.interface import RowPlan, new_flag
+from trainingkit.kernels.choice import pick, usable_kernels, warm
+from trainingkit.kernels.interface import KERNELS, Kernel, RowPlan, new_flag
 
-__all__ = ["KERNELS", "Kernel", "RowPlan", "able", "new_flag", "pick", "warm"]
+__all__ = ["KERNELS", "Kernel", "RowPlan", "usable_kernels", "new_flag", "pick", "warm"]

@@ -76,7 +76,7 @@ def warm(name: str, plan: RowPlan, device: str | None = None) -> None:
     kernel.decode(plan, message, zeros, 1.0, False)
 
 
-def able(plan: RowPlan, device: str) -> list[str]:
+def usable_kernels(plan: RowPlan, device: str) -> list[str]:
     """Return the names of the kernels that can run a plan on this device type."""
     return [name for name in KERNELS.names() if _unavailable_reason(KERNELS.get(name), plan, device) is None]
 

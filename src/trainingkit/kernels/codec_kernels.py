@@ -16,8 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.kernels import triton_support
-from trainingkit.kernels.choice import KERNELS
-from trainingkit.kernels.interface import AsyncKernel, RowPlan
+from trainingkit.kernels.interface import KERNELS, AsyncKernel, RowPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -154,9 +153,9 @@ class NumbaKernel:
 
 
 def _array(tensor: Tensor | None) -> Any:
-    from trainingkit.kernels.numba.selections import NOTHING
+    from trainingkit.kernels.numba.selections import NO_RESIDUAL
 
-    return NOTHING if tensor is None else tensor.detach().numpy()
+    return NO_RESIDUAL if tensor is None else tensor.detach().numpy()
 
 
 def _format_name(plan: RowPlan) -> str:

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from trainingkit.compat.optimizers import has_step_hooks
 from trainingkit.core.errors import ConfigError
 
-SHOWN = 3
+MAX_NAMED = 3
 """Maximum number of parameters named in the warning."""
 
 
@@ -60,9 +60,9 @@ def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str |
     missing = [name for name, parameter in trainable if id(parameter) not in optimized]
     if not missing:
         return None
-    more = f" and {len(missing) - SHOWN} more" if len(missing) > SHOWN else ""
+    more = f" and {len(missing) - MAX_NAMED} more" if len(missing) > MAX_NAMED else ""
     return (
         f"Warning: the optimizer does not hold {len(missing)} of {len(trainable)} trainable parameters, so they are "
-        f"not trained: {', '.join(missing[:SHOWN])}{more}. Add them to the optimizer, or call requires_grad_(False) "
+        f"not trained: {', '.join(missing[:MAX_NAMED])}{more}. Add them to the optimizer, or call requires_grad_(False) "
         "on them."
     )

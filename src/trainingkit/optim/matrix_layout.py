@@ -20,9 +20,9 @@ from trainingkit.models.parameters import embeddings, head, parameter_ids
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 """Layers with weights of shape [out, in, ...]. Transposed convolutions start with `in`, so AdamW updates them."""
 
-FUSED = ("c_attn", "qkv", "qkv_proj", "Wqkv")
+FUSED_QKV_NAMES = ("c_attn", "qkv", "qkv_proj", "Wqkv")
 """Names of layers that compute queries, keys and values at once, in this order."""
-MIXED = "mp_num"
+INTERLEAVED_QKV_MARKER = "mp_num"
 """An attribute of attention modules that interleave queries, keys and values, as CodeGen does."""
 
 
@@ -102,7 +102,9 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
             continue
         out, width = Layout(turned).shape(weight.shape)
         owner, _, own = name.rpartition(".")
-        fused = isinstance(module, nn.MultiheadAttention) or (own in FUSED and not hasattr(modules[owner], MIXED))
+        fused = isinstance(module, nn.MultiheadAttention) or (
+            own in FUSED_QKV_NAMES and not hasattr(modules[owner], INTERLEAVED_QKV_MARKER)
+        )
         layout = Layout(turned, 3 if split_qkv and fused and out == 3 * width else 1)
         if layout != PLAIN:
             by_weight[weight] = layout

@@ -45,7 +45,7 @@ class MuonAdamW(Optimizer):
         where_missing: The values to assume for settings that are absent from a group stored by an older version.
     """
 
-    where_missing: Mapping[str, Any] = MappingProxyType({muon_update.TURNED: False})
+    where_missing: Mapping[str, Any] = MappingProxyType({muon_update.TRANSPOSE_SETTING: False})
 
     def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, Layout] | None = None) -> None:
         self._layouts = layouts or {}

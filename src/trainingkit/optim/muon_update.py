@@ -48,7 +48,7 @@ LR_FACTORS: dict[str | None, Callable[[int, int], float]] = {
     "match_rms_adamw": lambda rows, columns: 0.2 * math.sqrt(max(rows, columns)),
 }
 """Learning rate factors by the shape of the orthogonalized matrix, as in torch's `adjust_lr_fn`."""
-TURNED = "turned_weights"
+TRANSPOSE_SETTING = "turned_weights"
 """The group setting that transposes [in, out] weights for the update. Version 0.1.0 did not transpose them."""
 BATCH_ELEMENTS = 1 << 24
 """Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
@@ -75,7 +75,7 @@ def step(
 
 
 def _layout(layout: Layout, group: Group) -> Layout:
-    return PLAIN if layout.turned and not group.get(TURNED) else layout
+    return PLAIN if layout.turned and not group.get(TRANSPOSE_SETTING) else layout
 
 
 def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[ShardLayout | None]]]:

@@ -138,7 +138,7 @@ class MuonSection(OptimizerSection):
         """
         from trainingkit.optim.matrix_layout import hidden_matrices, layouts
         from trainingkit.optim.muon_adamw import MuonAdamW
-        from trainingkit.optim.muon_update import TURNED
+        from trainingkit.optim.muon_update import TRANSPOSE_SETTING
 
         matrices, weight_layouts = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
         _check_shards(matrices)
@@ -151,7 +151,7 @@ class MuonSection(OptimizerSection):
             LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
         muon_ids = {id(parameter) for parameter in matrices}
         rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
-        turned = {TURNED: True} if any(each.turned for each in weight_layouts.values()) else {}
+        turned = {TRANSPOSE_SETTING: True} if any(each.turned for each in weight_layouts.values()) else {}
         groups = [
             {"params": matrices, **self._muon(), **turned},
             {"params": [p for p in rest if p.dim() >= 2], **self._adamw(self.weight_decay)},

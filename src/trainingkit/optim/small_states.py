@@ -26,8 +26,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.kernels.choice import Kernel, pick
-from trainingkit.kernels.interface import RowPlan, new_flag
+from trainingkit.kernels.choice import pick
+from trainingkit.kernels.interface import Kernel, RowPlan, new_flag
 from trainingkit.kernels.reference.adamw import (
     BLOCK,
     SCALE_BYTES,
@@ -43,7 +43,7 @@ SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
 
 SMALLEST = 4096
 """Minimum parameter size for 8-bit states. Smaller parameters are sensitive to rounding and use little memory."""
-PORTION, PORTION_GPU = 1 << 18, 1 << 22
+CPU_CHUNK, GPU_CHUNK = 1 << 18, 1 << 22
 """Elements dequantized at a time, a multiple of the block size that fits the CPU cache. Each needs about 50 temporary
 bytes.
 """
@@ -130,7 +130,7 @@ class SmallStates(Optimizer):
             return
         count, roundings = len(flat), stored.pop(ROUNDINGS, 0) + 1
         new: dict[str, Any] = {ROUNDINGS: roundings}
-        portion_size = PORTION_GPU if flat.device.type == "cuda" else PORTION
+        portion_size = GPU_CHUNK if flat.device.type == "cuda" else CPU_CHUNK
         for start in range(0, count, portion_size):
             stop = min(count, start + portion_size)
             portion = flat[start:stop].float()

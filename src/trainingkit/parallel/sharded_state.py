@@ -35,7 +35,8 @@ from torch.optim import Optimizer
 
 from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.core.errors import CheckpointError
-from trainingkit.optim.small_states import SQUARES, decode_state, encode_state, encoded_bytes
+from trainingkit.kernels.reference.adamw import encoded_bytes
+from trainingkit.optim.small_states import SQUARES, decode_state, encode_state
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.recovery import training_state
 from trainingkit.recovery.reading import materialize

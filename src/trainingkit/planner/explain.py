@@ -30,9 +30,9 @@ PARTS = {
     "straggle_s": "the slowest device",
 }
 
-CODEC = "all|int4(block=64)"
+SLOW_LINK_CODEC = "all|int4(block=64)"
 EVERY, TAU = 4, 2
-"""Together with `CODEC`, these local-step settings match a default level of `sync.codec = "auto"`."""
+"""Together with `SLOW_LINK_CODEC`, these local-step settings match a default level of `sync.codec = "auto"`."""
 LORA_RANK = 8
 FAST_GBIT = 50.0
 """A host link of at least this rate never counts as slow."""
@@ -60,7 +60,7 @@ def reasons(result: SearchResult) -> list[str]:
     spent = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
     text = [f"Step time breakdown: {spent}."]
     text += [*plan.cluster.calibration.notes, *_cautions(result)]
-    text += [alone] if (alone := one_device(plan)) else []
+    text += [alone] if (alone := single_device_advice(plan)) else []
     too_big = f", and at least {result.too_big:,} do not fit in memory" if result.too_big else ""
     text.append(
         f"{result.considered:,} layouts are legal; {result.timed:,} were simulated{too_big}. Any others were pruned "
@@ -87,7 +87,7 @@ def _cautions(result: SearchResult) -> Iterator[str]:
         yield f"A plan with tight memory takes {format_seconds(tight.step_s)} per step: --fix {fix}"
 
 
-def one_device(plan: Plan) -> str:
+def single_device_advice(plan: Plan) -> str:
     """Return advice for the case that the model fits on a single device."""
     layout = Layout(dp=plan.layout.devices, micro_batch=1)
     fits = peak_memory(plan.job, plan.cluster, layout).high <= plan.cluster.gpu.memory_bytes
@@ -246,7 +246,7 @@ def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline
     assert job.trainer is not None
     pretrained = job.trainer.pretrained
     job = replace(job, trainer=replace(job.trainer, keeps_sync=False))
-    coded = replace(space, codecs=(CODEC,), everys=(1,), tau=0)
+    coded = replace(space, codecs=(SLOW_LINK_CODEC,), everys=(1,), tau=0)
     local = replace(coded, everys=(EVERY,), tau=TAU)
     rounds = f"averages the weights every {EVERY} steps, in 4 bits"
     counts = trainable_of(job)

@@ -164,7 +164,7 @@ class PeakThroughput:
         return tokens / self.tokens_per_s / 86400
 
 
-def ceiling(job: Job, cluster: Cluster) -> PeakThroughput:
+def peak_throughput(job: Job, cluster: Cluster) -> PeakThroughput:
     """Return the theoretical peak throughput of a job on a cluster."""
     params = job.model.params(active=True) if isinstance(job.model, Transformer) else job.model.params()
     per_token = (
@@ -177,7 +177,7 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     """Describe the upper bound on throughput, assuming 100% of the GPUs' peak FLOP/s."""
     if answer.cluster.workers is not None or len({host.gpu.name for host in answer.cluster.hosts}) > 1:
         return []
-    top = ceiling(answer.job, answer.cluster)
+    top = peak_throughput(answer.job, answer.cluster)
     devices, gpu = answer.cluster.devices, answer.cluster.gpu
     unit = "images" if answer.job.is_conv else "tokens"
     precision = answer.job.precision

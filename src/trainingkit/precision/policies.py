@@ -1,7 +1,7 @@
 """Precision policies, which observe finished steps and choose the formats of the following ones.
 
 `compute = "auto"` gives each linear layer the cheapest format that represents its operands accurately enough. The first
-micro-batch of steps 1, 2, 4, 8, ... is sampled, and later one in `EVERY` steps (`precision.operands`). Precision is
+micro-batch of steps 1, 2, 4, 8, ... is sampled, and later one in `MEASURE_EVERY` steps (`precision.operands`). Precision is
 raised immediately and lowered cautiously: a layer moves to the cheapest format that passed its last `wait`
 measurements. If its current format fails a measurement, it moves to a more precise one at once and `wait` doubles.
 These rules are deterministic and all ranks use the worst statistics of any rank, so they reach the same decision.
@@ -38,12 +38,12 @@ MIN_GAIN = math.sqrt(3.0)
 MaxReduce = Callable[[Sequence[float]], list[float]]
 """An elementwise max all-reduce. All ranks must call it together, and get bitwise equal results."""
 
-EVERY = 128
+MEASURE_EVERY = 128
 NO_SPEEDUP = RoundingStats(*[math.inf] * len(RoundingStats._fields))
 ROUTERS = ("router", "gate", "wg")
 """Attribute names of mixture-of-experts routers."""
 
-WINDOW = 20
+LOSS_WINDOW = 20
 """Number of steps over which the change in loss is measured."""
 SMOOTHING = 0.9
 
@@ -174,8 +174,8 @@ def hidden_linear_layers(model: nn.Module) -> dict[str, nn.Linear]:
 
 
 def is_measured_step(step: int) -> bool:
-    """Return whether a step is measured: powers of two at first, then multiples of `EVERY`."""
-    return step % EVERY == 0 or (step < EVERY and step & (step - 1) == 0)
+    """Return whether a step is measured: powers of two at first, then multiples of `MEASURE_EVERY`."""
+    return step % MEASURE_EVERY == 0 or (step < MEASURE_EVERY and step & (step - 1) == 0)
 
 
 class MeasuredPolicy:
@@ -313,7 +313,7 @@ class LossRatePolicy:
     """Switches the whole model between bf16 and fp16, depending on how fast the loss changes.
 
     Args:
-        threshold: Relative change of the smoothed loss over `WINDOW` steps above which bf16 is used.
+        threshold: Relative change of the smoothed loss over `LOSS_WINDOW` steps above which bf16 is used.
     """
 
     kind: ClassVar[str] = "loss-rate"
@@ -340,7 +340,7 @@ class LossRatePolicy:
         if math.isfinite(loss):
             old = self._smoothed
             self._smoothed = loss if math.isnan(old) else SMOOTHING * old + (1 - SMOOTHING) * loss
-        if self._steps % WINDOW:
+        if self._steps % LOSS_WINDOW:
             return []
         now = self._max_reduce([self._smoothed if math.isfinite(self._smoothed) else math.inf])[0]
         before, self._before = self._before, now
@@ -351,7 +351,7 @@ class LossRatePolicy:
         if self.format == old:
             return []
         faster = "more" if self.format == "bf16" else "not more"
-        reason = f"the loss changed by {change:.2%} in {WINDOW} steps, {faster} than {self._threshold:.2%}"
+        reason = f"the loss changed by {change:.2%} in {LOSS_WINDOW} steps, {faster} than {self._threshold:.2%}"
         return [FormatChange("", old, self.format, reason)]
 
     def state_dict(self) -> dict[str, Any]:

@@ -107,7 +107,7 @@ def build(ranks: Sequence[RankData]) -> StepTable:
     )
 
 
-def place(table: StepTable, step: int) -> float:
+def elapsed_after(table: StepTable, step: int) -> float:
     """Return the position on the `elapsed_s` axis for an event after a step, which is that step's end."""
     row = int(np.searchsorted(table.step, step, side="right")) - 1
     return float(table.elapsed_s[row]) if row >= 0 else 0.0
@@ -135,7 +135,7 @@ def _means(
     return {name: total([table.get(name, 0.0) for table in tables]) / count for name in phase_names(tables)}
 
 
-def edges(length: int, most: int) -> NDArray[np.int64]:
+def bin_edges(length: int, most: int) -> NDArray[np.int64]:
     """Return the [bins + 1] boundaries of at most `most` nearly equal bins over `length` rows."""
     if length == 0:
         return np.zeros(1, dtype=np.int64)
@@ -160,7 +160,7 @@ def keep_extremes(values: Floats, most: int = MAX_POINTS) -> NDArray[np.int64]:
     """
     if len(values) <= most:
         return np.arange(len(values))
-    borders = edges(len(values), most // 2)
+    borders = bin_edges(len(values), most // 2)
     low = np.where(np.isfinite(values), values, np.inf)
     high = np.where(np.isfinite(values), values, -np.inf)
     rows = [

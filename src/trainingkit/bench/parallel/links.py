@@ -19,7 +19,7 @@ from trainingkit.bench.parallel.steps import Loop
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.launch.jobfolder import JobFolder
-from trainingkit.planner.explain import CODEC, EVERY, FASTEST_ALONE, LORA_RANK, TAU
+from trainingkit.planner.explain import EVERY, FASTEST_ALONE, LORA_RANK, SLOW_LINK_CODEC, TAU
 from trainingkit.planner.launch import as_overrides, recipe_settings
 from trainingkit.planner.layout import Layout
 from trainingkit.sync.auto.levels import Level
@@ -34,9 +34,9 @@ _REPLICAS = Layout(dp=HOSTS, micro_batch=SAMPLES // HOSTS)
 LORA = "LoRA, int4"
 LAYOUTS = {
     "replicate": _REPLICAS,
-    "replicate, int4": replace(_REPLICAS, codec=CODEC),
-    "local steps, int4": replace(_REPLICAS, codec=CODEC, every=EVERY, tau=TAU),
-    LORA: replace(_REPLICAS, codec=CODEC),
+    "replicate, int4": replace(_REPLICAS, codec=SLOW_LINK_CODEC),
+    "local steps, int4": replace(_REPLICAS, codec=SLOW_LINK_CODEC, every=EVERY, tau=TAU),
+    LORA: replace(_REPLICAS, codec=SLOW_LINK_CODEC),
     "shard": replace(_REPLICAS, shard=3),
     "pipeline, 4 micro-batches": Layout(pp=HOSTS, micro_batch=SAMPLES // 4),
     "pipeline, 8 micro-batches": Layout(pp=HOSTS, micro_batch=SAMPLES // 8),

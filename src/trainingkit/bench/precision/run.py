@@ -14,7 +14,7 @@ from trainingkit.bench.stats import Interval, figure_interval, median_interval
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.status import Pace, Show, Status, ignore
 from trainingkit.launch.jobfolder import job_folder
-from trainingkit.precision.policies import EVERY
+from trainingkit.precision.policies import MEASURE_EVERY
 
 WORKER = "trainingkit.bench.precision.worker"
 EXACT = "the same each time"
@@ -28,7 +28,7 @@ NOTES = [
     "useful_steps is the number of fp16 steps that update the model, relative to PyTorch's GradScaler. Some batches "
     "overflow fp16 and some contain NaN. TrainingKit loses only the NaN batches, so the figure cannot be improved; "
     "it shows how many others GradScaler skips.",
-    f"choosing_cost is the relative slowdown of fp32 steps caused by precision selection, with one step in {EVERY} "
+    f"choosing_cost is the relative slowdown of fp32 steps caused by precision selection, with one step in {MEASURE_EVERY} "
     "being measured. It is as noisy as whole steps are. choosing_cost_inside counts only the time in the selection "
     "code. Both use CPU time, which other programs barely affect.",
 ]
@@ -72,7 +72,7 @@ def result_of(measured: PrecisionMeasurements, useful: UsefulSteps, *, command: 
 def _cost_inside(seconds: dict[str, list[float]]) -> Interval:
     columns = [seconds[name] for name in (PLAIN, INSIDE.format(WATCHED), INSIDE.format(SAMPLED))]
     return figure_interval(
-        columns, lambda plain, watched, sampled: watched / plain + (sampled - watched) / plain / EVERY
+        columns, lambda plain, watched, sampled: watched / plain + (sampled - watched) / plain / MEASURE_EVERY
     )
 
 
@@ -81,7 +81,7 @@ def _cost_of_steps(seconds: dict[str, list[float]]) -> Interval:
     ratios = [
         [step / plain for step, plain in zip(seconds[name], seconds[PLAIN], strict=True)] for name in (WATCHED, SAMPLED)
     ]
-    return figure_interval(ratios, lambda watched, sampled: watched - 1.0 + (sampled - watched) / EVERY)
+    return figure_interval(ratios, lambda watched, sampled: watched - 1.0 + (sampled - watched) / MEASURE_EVERY)
 
 
 def _speedup(seconds: dict[str, list[float]]) -> list[Check]:

@@ -13,9 +13,9 @@ import numpy as np
 
 from trainingkit.kernels.numba.floats import BF16_BYTES, INFINITE, RUN, add, bf16_scale, read_bf16, write_bf16
 from trainingkit.kernels.numba.intrinsics import copy_64, join_64, move_16, spread_64
-from trainingkit.kernels.numba.options import START, inlined, joined, piece, specialize
+from trainingkit.kernels.numba.options import START, compiled, inlined, inlined_once, specialize
 
-Piece = Callable[..., Any]
+Function = Callable[..., Any]
 
 
 @inlined
@@ -193,7 +193,9 @@ def decode(message, offset, out, block, memory):
         offset += SCALE_BYTES + ((stop - start) * BITS + 7) // 8
 
 
-def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece, **names: Any) -> list[Piece]:
+def build(
+    tag: str, bits: int, scale_of: Function, to_code: Function, from_code: Function, **names: Any
+) -> list[Function]:
     """Return the fields of a `Format`, by specializing this module's templates with its functions and constants.
 
     Args:
@@ -208,5 +210,5 @@ def build(tag: str, bits: int, scale_of: Piece, to_code: Piece, from_code: Piece
     for part in (quantize, pack, unpack, dequantize, measure, put_block):
         names[part.__name__] = inlined(specialize(part, tag, **names))
     for part in (encode_long, encode_short):
-        names[part.__name__] = piece(specialize(part, tag, **names))
-    return [scratch, *(joined(specialize(part, tag, **names)) for part in (encode, decode))]
+        names[part.__name__] = compiled(specialize(part, tag, **names))
+    return [scratch, *(inlined_once(specialize(part, tag, **names)) for part in (encode, decode))]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from trainingkit.kernels.numba.intrinsics import add_64, bits_of, copy_64, float_of, prefetch
-from trainingkit.kernels.numba.options import inlined, piece
+from trainingkit.kernels.numba.options import compiled, inlined
 
 ABSOLUTE = np.int32(0x7FFFFFFF)
 INFINITE = np.int32(0x7F800000)
@@ -34,7 +34,7 @@ def largest(bits):
     return top
 
 
-@piece
+@compiled
 def count_reaching(bits, threshold):
     """Count the magnitudes that are at least `threshold`."""
     count = np.uint32(0)
@@ -60,7 +60,7 @@ def add(x, residual, y, start, stop):
     return top
 
 
-@piece
+@compiled
 def prefetch_range(x, residual, y, start, stop):
     """Prefetch a range of all three arrays, so that loading overlaps with computation."""
     for i in range(start, stop, LINE):

@@ -16,7 +16,7 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.numba.blocks import build
 from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, RUN, add, bf16_scale, inverse_of, nearest
 from trainingkit.kernels.numba.intrinsics import bits_of, float_of, load_2, load_4, store_2, store_4
-from trainingkit.kernels.numba.options import inlined, piece, specialize
+from trainingkit.kernels.numba.options import compiled, inlined, specialize
 
 
 @dataclass(frozen=True)
@@ -90,14 +90,14 @@ def encode_unscaled(x, residual, values, block, message, offset, memory):
     return top < INFINITE
 
 
-@piece
+@compiled
 def decode_fp32(message, offset, out, block, memory):
     """Read little-endian fp32 values."""
     for i in range(out.size):
         out[i] = float_of(load_4(message, offset + 4 * i))
 
 
-@piece
+@compiled
 def decode_bf16(message, offset, out, block, memory):
     """Read bf16 values as fp32."""
     for i in range(out.size):
@@ -105,7 +105,7 @@ def decode_bf16(message, offset, out, block, memory):
 
 
 encode_fp32, encode_bf16 = (
-    piece(specialize(encode_unscaled, name, put=part)) for name, part in (("fp32", put_fp32), ("bf16", put_bf16))
+    compiled(specialize(encode_unscaled, name, put=part)) for name, part in (("fp32", put_fp32), ("bf16", put_bf16))
 )
 FORMATS.register("fp32")(Format(no_scratch, encode_fp32, decode_fp32))
 FORMATS.register("bf16")(Format(no_scratch, encode_bf16, decode_bf16))

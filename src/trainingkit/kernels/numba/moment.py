@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from trainingkit.kernels.numba.options import inlined, piece
+from trainingkit.kernels.numba.options import compiled, inlined
 
 TILE = 1024
 RUN = 64
@@ -32,7 +32,7 @@ def fold_tile(roots):
     return roots[0]
 
 
-@piece
+@compiled
 def fold(sums, count):
     """Sum `count` values in place by halving. An odd last value is added to the first."""
     while count > 1:

@@ -16,22 +16,28 @@ from typing import Any
 import numpy as np
 from numba import njit
 
-PLAIN: dict[str, Any] = {"nogil": True, "fastmath": False, "boundscheck": False, "error_model": "numpy", "_nrt": False}
+COMMON_OPTIONS: dict[str, Any] = {
+    "nogil": True,
+    "fastmath": False,
+    "boundscheck": False,
+    "error_model": "numpy",
+    "_nrt": False,
+}
 """Options for all functions: no GIL, no threads, strict IEEE arithmetic and no allocation. Reference counting of slices
 would cost more than the arithmetic, so callers pass in scratch memory.
 """
-INNER: dict[str, Any] = {**PLAIN, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
-OUTER: dict[str, Any] = {**PLAIN, "no_cfunc_wrapper": True, "cache": True}
+CALLEE_OPTIONS: dict[str, Any] = {**COMMON_OPTIONS, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+DRIVER_OPTIONS: dict[str, Any] = {**COMMON_OPTIONS, "no_cfunc_wrapper": True, "cache": True}
 
-piece: Callable[..., Any] = njit(**INNER)
+compiled: Callable[..., Any] = njit(**CALLEE_OPTIONS)
 """Decorator of the functions that drivers call; they are compiled into the driver."""
 
-inlined: Callable[..., Any] = njit(forceinline=True, **INNER)
+inlined: Callable[..., Any] = njit(forceinline=True, **CALLEE_OPTIONS)
 """Decorator for functions called per block or value, since a call with arrays costs as much as encoding 64 values. Use
 it sparingly, because every caller compiles a copy.
 """
 
-joined: Callable[..., Any] = njit(inline="always", **INNER)
+inlined_once: Callable[..., Any] = njit(inline="always", **CALLEE_OPTIONS)
 """Decorator for a function with a single caller, which is compiled only as part of that caller."""
 
 START = np.int64(0)
@@ -60,4 +66,4 @@ def specialize(template: Callable[..., Any], tag: str, **names: Any) -> Function
 
 def driver(template: Callable[..., Any], tag: str, **names: Any) -> Callable[..., Any]:
     """Compile `template` with these globals; the machine code is cached on disk under the tag and the digest."""
-    return njit(**OUTER)(specialize(template, f"{tag}_{source_digest()}", **names))
+    return njit(**DRIVER_OPTIONS)(specialize(template, f"{tag}_{source_digest()}", **names))

@@ -13,10 +13,10 @@ import numpy as np
 
 from trainingkit.core.registry import Registry
 from trainingkit.kernels.numba.intrinsics import load_8, set_bits, store_8, trailing_zeros
-from trainingkit.kernels.numba.options import inlined, piece
+from trainingkit.kernels.numba.options import compiled, inlined
 
 BYTE, WORD, ONE = np.uint64(8), np.uint64(32), np.uint64(1)
-AT_ONCE = 64
+BITMAP_WORD_BITS = 64
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Packing:
 PACKINGS: Registry[Packing] = Registry("compiled packing", "trainingkit.kernels.numba.packings")
 
 
-@piece
+@compiled
 def write_numbers(numbers, count, width, message, offset):
     """Write the low `width` bits of `count` numbers; the last byte is filled with zero bits."""
     mask = (ONE << np.uint64(width)) - ONE
@@ -58,7 +58,7 @@ def write_numbers(numbers, count, width, message, offset):
         pending_bits -= min(pending_bits, BYTE)
 
 
-@piece
+@compiled
 def read_numbers(message, offset, count, width, numbers):
     """Read `count` integers of at most 32 bits, using whole-word loads unless they would overrun the message."""
     mask, end = (ONE << np.uint64(width)) - ONE, offset + ((count * width) >> 3)
@@ -74,7 +74,7 @@ def read_numbers(message, offset, count, width, numbers):
             numbers[j] = np.uint32(word & mask)
 
 
-@piece
+@compiled
 def ascending(indices, count, limit):
     """Return whether the indices are strictly increasing and below `limit`."""
     valid = True
@@ -94,23 +94,23 @@ def word_at(message, at, end):
     return word
 
 
-@piece
+@compiled
 def write_bitmap(indices, count, shift, step, message, at, end):
     """Write a bitmap to bytes `at` to `end`, with bit `(indices[j] >> shift) + step * j` set for every j."""
-    word, limit = np.uint64(0), AT_ONCE
+    word, limit = np.uint64(0), BITMAP_WORD_BITS
     for j in range(count):
         place = np.int64(indices[j] >> shift) + step * j
         while place >= limit:
             store_8(message, at, word)
             at += 8
-            word, limit = np.uint64(0), limit + AT_ONCE
+            word, limit = np.uint64(0), limit + BITMAP_WORD_BITS
         word |= ONE << np.uint64(place & 63)
     for i in range(at, end):
         message[i] = np.uint8(word)
         word >>= BYTE
 
 
-@piece
+@compiled
 def read_bitmap(message, at, end, count, places):
     """Read the positions of the set bits in bytes `at` to `end`. Returns whether there are exactly `count`."""
     written, base = 0, 0
@@ -122,17 +122,17 @@ def read_bitmap(message, at, end, count, places):
         for j in range(written, total):
             places[j] = np.uint32(np.uint64(base) + trailing_zeros(word))
             word &= word - ONE
-        written, at, base = total, at + 8, base + AT_ONCE
+        written, at, base = total, at + 8, base + BITMAP_WORD_BITS
     return written == count
 
 
-@piece
+@compiled
 def pack_bits(indices, count, bits, n_bytes, message, offset):
     """See `Packing.pack`."""
     write_numbers(indices, count, bits, message, offset)
 
 
-@piece
+@compiled
 def unpack_bits(message, offset, count, bits, n_bytes, limit, indices, spare):
     """See `Packing.unpack`."""
     read_numbers(message, offset, count, bits, indices)
@@ -142,13 +142,13 @@ def unpack_bits(message, offset, count, bits, n_bytes, limit, indices, spare):
 PACKINGS.register("bits")(Packing(pack_bits, unpack_bits))
 
 
-@piece
+@compiled
 def pack_bitmap(indices, count, bits, n_bytes, message, offset):
     """See `Packing.pack`."""
     write_bitmap(indices, count, 0, 0, message, offset, offset + n_bytes)
 
 
-@piece
+@compiled
 def unpack_bitmap(message, offset, count, bits, n_bytes, limit, indices, spare):
     """Unpack a bitmap. Its indices are always sorted, so only their count and range are checked."""
     return read_bitmap(message, offset, offset + n_bytes, count, indices) and indices[count - 1] < limit
@@ -157,7 +157,7 @@ def unpack_bitmap(message, offset, count, bits, n_bytes, limit, indices, spare):
 PACKINGS.register("bitmap")(Packing(pack_bitmap, unpack_bitmap))
 
 
-@piece
+@compiled
 def pack_elias_fano(indices, count, bits, n_bytes, message, offset):
     """See `Packing.pack`."""
     high = offset + (count * bits + 7) // 8
@@ -165,7 +165,7 @@ def pack_elias_fano(indices, count, bits, n_bytes, message, offset):
     write_bitmap(indices, count, bits, 1, message, high, offset + n_bytes)
 
 
-@piece
+@compiled
 def unpack_elias_fano(message, offset, count, bits, n_bytes, limit, indices, places):
     """See `Packing.unpack`."""
     if not read_bitmap(message, offset + (count * bits + 7) // 8, offset + n_bytes, count, places):

@@ -21,10 +21,10 @@ from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, add, count_reaching, prefetch_range
 from trainingkit.kernels.numba.formats import decode_fp32, encode_fp32
 from trainingkit.kernels.numba.intrinsics import add_64, reaching_mask, set_bits, trailing_zeros
-from trainingkit.kernels.numba.options import START, piece
+from trainingkit.kernels.numba.options import START, compiled
 from trainingkit.kernels.numba.packings import pack_bits, unpack_bits
 
-NOTHING = np.empty(0, np.float32)
+NO_RESIDUAL = np.empty(0, np.float32)
 """An empty array that represents a missing residual."""
 
 TILE = 4096
@@ -33,7 +33,7 @@ FORMAT_ENCODE, FORMAT_DECODE = encode_fp32, decode_fp32
 ABOVE_ALL = np.int64(0x7F800001)
 """A magnitude above Inf, which no value reaches once NaNs have been replaced with Inf."""
 LANES = 64
-AT_ONCE = 6
+UNROLLED_INDICES = 6
 NO_SLACK, FINE_STEP = np.int64(0), np.int64(1 << 16)
 ONE = np.uint64(1)
 
@@ -108,7 +108,7 @@ def _numbers_all(plan: RowPlan) -> tuple[int, ...]:
 SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile, _scratch_all, _numbers_all))
 
 
-@piece
+@compiled
 def narrow(bits, keep, slack, low, count_low, high, guess, count, step):
     """Narrow the bracket until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
 
@@ -140,7 +140,7 @@ def narrow(bits, keep, slack, low, count_low, high, guess, count, step):
         count = count_reaching(bits, np.int32(guess))
 
 
-@piece
+@compiled
 def add_and_mark(x, residual, y, threshold, masks):
     """Compute y = x + residual, and mark magnitudes that reach `threshold` in the same memory-bound pass.
 
@@ -162,14 +162,14 @@ def add_and_mark(x, residual, y, threshold, masks):
     return top, count
 
 
-@piece
+@compiled
 def mark(bits, threshold, masks):
     """Set a mask bit for each magnitude that reaches `threshold`."""
     for base in range(0, bits.size, LANES):
         masks[base // LANES] = _mask(bits, base, threshold)
 
 
-@piece
+@compiled
 def gather_indices(masks, size, indices):
     """Write the positions of the set mask bits in ascending order.
 
@@ -180,16 +180,16 @@ def gather_indices(masks, size, indices):
         mask = masks[base // LANES]
         end = written + set_bits(mask)
         while True:
-            for j in range(AT_ONCE):
+            for j in range(UNROLLED_INDICES):
                 indices[written + np.uint64(j)] = np.uint32(np.uint64(base) + trailing_zeros(mask))
                 mask &= mask - ONE
-            written += np.uint64(AT_ONCE)
+            written += np.uint64(UNROLLED_INDICES)
             if written >= end:
                 break
         written = end
 
 
-@piece
+@compiled
 def _mask(bits, base, threshold):
     if base + LANES <= bits.size:
         return reaching_mask(bits, base, threshold)
@@ -199,7 +199,7 @@ def _mask(bits, base, threshold):
     return mask
 
 
-@piece
+@compiled
 def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
     """Reduce the `count_low` candidates in `indices` to the `keep` largest. Ties go to the lowest index.
 
@@ -227,7 +227,7 @@ def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
     return low
 
 
-@piece
+@compiled
 def _keep_reaching(low, candidates, indices, kept_bits):
     slot = np.uint64(0)
     for j in range(candidates):
@@ -236,7 +236,7 @@ def _keep_reaching(low, candidates, indices, kept_bits):
         slot += np.uint64((value & ABSOLUTE) >= low)
 
 
-@piece
+@compiled
 def _keep_first_equals(low, spare, candidates, indices, kept_bits):
     """Keep the candidates that reach `low`, except the last `spare` that equal it."""
     equals = 0
@@ -251,7 +251,7 @@ def _keep_first_equals(low, spare, candidates, indices, kept_bits):
         room -= equal
 
 
-@piece
+@compiled
 def without_nans(bits, ranked):
     """Copy `bits` to `ranked`, replacing NaN with Inf."""
     for i in range(bits.size):

@@ -18,9 +18,9 @@ from trainingkit.kernels.reference.moment import roots_of
 BLOCK = 64
 SCALE_BYTES = 2
 LEVELS, ZERO = 127, 128
-APART = 0xC13FA9A9
+PER_ELEMENT = 0xC13FA9A9
 """Offset between the random draws of adjacent elements, in units of 2**-32. It spreads any number of draws evenly."""
-PER_BLOCK, PER_STEP, OF_SQUARES = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D
+PER_BLOCK, PER_STEP, PER_MOMENT = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D
 """Constants that make the random keys differ by block, step and kind of state."""
 
 CHUNK = 1 << 22
@@ -34,12 +34,12 @@ def encoded_bytes(count: int) -> int:
 
 def key_of(place: int, step: int, *, square: bool) -> int:
     """Return the 32-bit random key of the block at offset `place` in a parameter."""
-    return (place // BLOCK * PER_BLOCK + step * PER_STEP + square * OF_SQUARES) % 2**32
+    return (place // BLOCK * PER_BLOCK + step * PER_STEP + square * PER_MOMENT) % 2**32
 
 
 def phases(device: torch.device | str = "cpu") -> Tensor:
     """Return the offset of each element's random draw from the first in its block, as fp32 [BLOCK]."""
-    return _to_fraction(torch.arange(BLOCK, device=device) * APART)
+    return _to_fraction(torch.arange(BLOCK, device=device) * PER_ELEMENT)
 
 
 def read_roots(code: Tensor) -> Tensor:

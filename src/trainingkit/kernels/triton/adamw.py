@@ -20,19 +20,19 @@ from trainingkit.kernels.triton.bits import (
     read_bf16,
     write_bf16,
 )
-from trainingkit.kernels.triton.options import launch, piece
+from trainingkit.kernels.triton.options import jit, launch
 
 TILE = 512
 BLOCK = tl.constexpr(adamw.BLOCK)
 SCALE_BYTES = tl.constexpr(adamw.SCALE_BYTES)
 LEVELS = tl.constexpr(adamw.LEVELS)
 ZERO = tl.constexpr(adamw.ZERO)
-APART = tl.constexpr(adamw.APART)
+PER_ELEMENT = tl.constexpr(adamw.PER_ELEMENT)
 PER_BLOCK = tl.constexpr(adamw.PER_BLOCK)
 BF16_NAN = tl.constexpr(0x7FC0)
 
 
-@piece
+@jit
 def load_floats(place, valid):
     """Load fp32 values, or bf16 values through an int16 pointer, as fp32."""
     values = tl.load(place, mask=valid, other=0)
@@ -41,7 +41,7 @@ def load_floats(place, valid):
     return values
 
 
-@piece
+@jit
 def store_floats(place, values, valid):
     """Store fp32 values. Through an int16 pointer, round them to the nearest bf16, with ties to even."""
     if place.dtype.element_ty == tl.int16:
@@ -51,30 +51,30 @@ def store_floats(place, values, valid):
     tl.store(place, values, mask=valid)
 
 
-@piece
+@jit
 def fraction_of(bits):
     """Map uint32 values to [0, 1)."""
     return (bits >> 8).to(tl.float32) * 2.0**-24
 
 
-@piece
+@jit
 def block_draws(key, block, lane):
     """Return the [blocks, BLOCK] random draws of `reference.adamw.write_roots`."""
     bits = block.to(tl.uint32) * PER_BLOCK + key.to(tl.uint32)
     bits = (bits ^ (bits >> 16)) * 0x7FEB352D
     bits = (bits ^ (bits >> 15)) * 0x846CA68B
-    draws = fraction_of(bits ^ (bits >> 16)) + fraction_of(lane.to(tl.uint32) * APART)
+    draws = fraction_of(bits ^ (bits >> 16)) + fraction_of(lane.to(tl.uint32) * PER_ELEMENT)
     return tl.where(draws >= 1.0, draws - 1.0, draws)
 
 
-@piece
+@jit
 def read_roots(place, lane, used, valid):
     """See `reference.adamw.read_roots`. `used` masks blocks, and `valid` masks elements."""
     levels = tl.load(place + SCALE_BYTES + lane, mask=valid, other=ZERO).to(tl.int32) - ZERO
     return levels.to(tl.float32) * read_bf16(place, used)
 
 
-@piece
+@jit
 def write_roots(roots, signs, draws, place, lane, used, valid, SQUARE: tl.constexpr):
     """See `reference.adamw.write_roots`."""
     roots, top = finite_blocks(roots)

@@ -10,7 +10,7 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from trainingkit.kernels.triton.options import piece
+from trainingkit.kernels.triton.options import jit
 
 ABSOLUTE = tl.constexpr(0x7FFFFFFF)
 INFINITE = tl.constexpr(0x7F800000)
@@ -20,19 +20,19 @@ UPPER_HALF = tl.constexpr(0x7FFF0000)
 ROUND = tl.constexpr(12582912.0)
 
 
-@piece
+@jit
 def magnitude_of(values):
     """Return the bits of |value|, which sort like |value| with Inf and NaN last."""
     return values.to(tl.int32, bitcast=True) & ABSOLUTE
 
 
-@piece
+@jit
 def nearest_integer(values):
     """Round to nearest even by adding and subtracting 1.5 * 2**23. Requires |value| < 2**22, and never gives -0."""
     return (values + ROUND) - ROUND
 
 
-@piece
+@jit
 def finite_blocks(values):
     """Zero the blocks that contain NaN or Inf. Returns the values and the bits of each block's largest magnitude."""
     top = tl.max(magnitude_of(values), axis=1, keep_dims=True)
@@ -40,7 +40,7 @@ def finite_blocks(values):
     return tl.where(finite, values, 0.0), tl.where(finite, top, 0)
 
 
-@piece
+@jit
 def bf16_scale(top, LARGEST: tl.constexpr):
     """Return the bits of bf16(top / LARGEST), rounded like the reference. `top` is also given as bits."""
     size = top.to(tl.float32, bitcast=True)
@@ -49,7 +49,7 @@ def bf16_scale(top, LARGEST: tl.constexpr):
     return tl.where(scale >= SMALLEST_NORMAL, scale, 0)
 
 
-@piece
+@jit
 def inverse_of(scale):
     """Return 1 / scale for a scale given as bits, or 0 if the scale is 0."""
     divisor = tl.where(scale > 0, scale, SMALLEST_NORMAL).to(tl.float32, bitcast=True)
@@ -57,14 +57,14 @@ def inverse_of(scale):
     return tl.where(scale > 0, inverse, 0.0)
 
 
-@piece
+@jit
 def write_bf16(scale, place, valid):
     """Write the upper two bytes of a scale in little-endian order."""
     tl.store(place, ((scale >> 16) & 0xFF).to(tl.uint8), mask=valid)
     tl.store(place + 1, (scale >> 24).to(tl.uint8), mask=valid)
 
 
-@piece
+@jit
 def read_bf16(place, valid):
     """Read a bf16 scale as fp32. Lanes that are not `valid` get 0."""
     low = tl.load(place, mask=valid, other=0).to(tl.int32)
@@ -79,7 +79,7 @@ def group_of(bits: Any) -> Any:
     return 1 if common >= 8 else 8 // common
 
 
-@piece
+@jit
 def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
     """Pack each line of integers into `n_bytes` bytes.
 
@@ -103,7 +103,7 @@ def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
         tl.store(place + at, whole.to(tl.uint8), mask=at < n_bytes)
 
 
-@piece
+@jit
 def read_bits(place, number, valid, BITS: tl.constexpr):
     """Read the packed integers at the indices `number` as int32. Lanes that are not `valid` get 0."""
     first = number * BITS

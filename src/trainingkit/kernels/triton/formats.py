@@ -26,7 +26,7 @@ from trainingkit.kernels.triton.bits import (
     write_bf16,
     write_bits,
 )
-from trainingkit.kernels.triton.options import piece
+from trainingkit.kernels.triton.options import jit
 
 LARGEST_BF16 = tl.constexpr(0x7F7F0000)
 
@@ -58,7 +58,7 @@ class Format:
 FORMATS: Registry[Format] = Registry("Triton number format", "trainingkit.kernels.triton.formats")
 
 
-@piece
+@jit
 def write_upper(word, place, length, N_BYTES: tl.constexpr):
     """Write the upper N_BYTES bytes of each int32 in little-endian order."""
     lane = tl.arange(0, word.shape[1])[None, :]
@@ -67,7 +67,7 @@ def write_upper(word, place, length, N_BYTES: tl.constexpr):
         tl.store(place + lane * N_BYTES + byte, part.to(tl.uint8), mask=lane < length)
 
 
-@piece
+@jit
 def read_upper(place, length, LANES: tl.constexpr, N_BYTES: tl.constexpr):
     """Read the output of `write_upper` as fp32."""
     lane = tl.arange(0, LANES)[None, :]
@@ -78,7 +78,7 @@ def read_upper(place, length, LANES: tl.constexpr, N_BYTES: tl.constexpr):
     return word.to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def encode_fp32(values, place, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     sent = tl.where(magnitude_of(values) < INFINITE, values, 0.0)
@@ -86,13 +86,13 @@ def encode_fp32(values, place, length, BITS: tl.constexpr):
     return sent
 
 
-@piece
+@jit
 def decode_fp32(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     return read_upper(place, length, LANES, 4)
 
 
-@piece
+@jit
 def encode_bf16(values, place, length, BITS: tl.constexpr):
     """Encode as bf16, rounding to nearest even with integer arithmetic. See `Format.encode`."""
     magnitude = magnitude_of(values)
@@ -105,7 +105,7 @@ def encode_bf16(values, place, length, BITS: tl.constexpr):
     return word.to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def decode_bf16(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     return read_upper(place, length, LANES, 2)
@@ -115,7 +115,7 @@ FORMATS.register("fp32")(Format(encode_fp32, decode_fp32))
 FORMATS.register("bf16")(Format(encode_bf16, decode_bf16))
 
 
-@piece
+@jit
 def encode_linear(values, place, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     LEVELS: tl.constexpr = 2 ** (BITS - 1) - 1
@@ -130,7 +130,7 @@ def encode_linear(values, place, length, BITS: tl.constexpr):
     return level * scale.to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def decode_linear(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     lane = tl.arange(0, LANES)[None, :]
@@ -142,7 +142,7 @@ def decode_linear(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
 FORMATS.register("linear")(Format(encode_linear, decode_linear))
 
 
-@piece
+@jit
 def to_fp8(values, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Round in-range magnitudes to fp8, ties to even, and return the 7 bits below the sign."""
     CUT: tl.constexpr = 23 - FRACTION
@@ -155,7 +155,7 @@ def to_fp8(values, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     return tl.where(is_normal, normal - ((127 - BIAS) << FRACTION), small)
 
 
-@piece
+@jit
 def from_fp8(code, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Convert fp8 codes to fp32, including the format's NaN and Inf codes."""
     low = code & 0x7F
@@ -170,7 +170,7 @@ def from_fp8(code, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     return tl.where(code >= 0x80, bits | ~ABSOLUTE, bits).to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Implement `Format.encode` for the variant with this maximum, number of mantissa bits and exponent bias."""
     values, top = finite_blocks(values)
@@ -184,7 +184,7 @@ def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.conste
     return from_fp8(code, FRACTION, BIAS) * scale.to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def decode_fp8(place, length, LANES: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Implement `Format.decode` for the variant with this number of mantissa bits and exponent bias."""
     lane = tl.arange(0, LANES)[None, :]
@@ -192,25 +192,25 @@ def decode_fp8(place, length, LANES: tl.constexpr, FRACTION: tl.constexpr, BIAS:
     return from_fp8(code, FRACTION, BIAS) * read_bf16(place, length > 0)
 
 
-@piece
+@jit
 def encode_e4m3(values, place, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     return encode_fp8(values, place, length, 448.0, 3, 7)
 
 
-@piece
+@jit
 def decode_e4m3(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     return decode_fp8(place, length, LANES, 3, 7)
 
 
-@piece
+@jit
 def encode_e5m2(values, place, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     return encode_fp8(values, place, length, 57344.0, 2, 15)
 
 
-@piece
+@jit
 def decode_e5m2(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     return decode_fp8(place, length, LANES, 2, 15)
@@ -220,7 +220,7 @@ FORMATS.register("fp8_e4m3")(Format(encode_e4m3, decode_e4m3))
 FORMATS.register("fp8_e5m2")(Format(encode_e5m2, decode_e5m2))
 
 
-@piece
+@jit
 def ternary_scale(values, top, length):
     """Return each block's scale byte, and the mask of values above its threshold.
 
@@ -241,13 +241,13 @@ def ternary_scale(values, top, length):
     return tl.where(known, byte, 0), large
 
 
-@piece
+@jit
 def scale_bits(byte):
     """Convert a scale byte to the bits of its fp32 value."""
     return tl.where(byte > 0, (byte + SCALE_OFFSET) << SCALE_SHIFT, 0)
 
 
-@piece
+@jit
 def encode_ternary(values, place, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     values, top = finite_blocks(values)
@@ -259,7 +259,7 @@ def encode_ternary(values, place, length, BITS: tl.constexpr):
     return level.to(tl.float32) * scale_bits(byte).to(tl.float32, bitcast=True)
 
 
-@piece
+@jit
 def decode_ternary(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     lane = tl.arange(0, LANES)[None, :]

@@ -7,13 +7,13 @@ import triton.language as tl
 from torch import Tensor
 
 from trainingkit.kernels.reference.moment import TILE
-from trainingkit.kernels.triton.options import launch, piece
+from trainingkit.kernels.triton.options import jit, launch
 
 LANES = tl.constexpr(TILE)
 HALVINGS = tl.constexpr(TILE.bit_length() - 1)
 
 
-@piece
+@jit
 def follow_tile(means, squares, sums, count, share):
     """Update one tile of the second moment, and store the sum of its square roots."""
     at = tl.program_id(0).to(tl.int64) * LANES + tl.arange(0, LANES)
@@ -45,7 +45,7 @@ def fold_sums(sums, count):
         count = half
 
 
-@piece
+@jit
 def settle_tile(squares, units, one, other, count, floor, HAS_OTHER: tl.constexpr):
     """See `MomentKernel.settle`, for one tile."""
     at = tl.program_id(0).to(tl.int64) * LANES + tl.arange(0, LANES)

@@ -21,7 +21,7 @@ MAX_THREADS = 1024
 VALUES_PER_THREAD = 16
 LARGEST_TILE = MAX_THREADS * VALUES_PER_THREAD
 
-piece: Callable[[Callable[..., Any]], Any] = triton.jit
+jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""
 
 

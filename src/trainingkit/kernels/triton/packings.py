@@ -14,7 +14,7 @@ import triton.language as tl
 from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.triton.bits import read_bits, write_bits
-from trainingkit.kernels.triton.options import piece
+from trainingkit.kernels.triton.options import jit
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Packing:
 PACKINGS: Registry[Packing] = Registry("Triton packing", "trainingkit.kernels.triton.packings")
 
 
-@piece
+@jit
 def write_bitmap(position, valid, place, flags, n_bytes, FLAGS: tl.constexpr):
     """Write `n_bytes` bytes in which the bits at the valid positions are set, lowest first.
 
@@ -55,7 +55,7 @@ def write_bitmap(position, valid, place, flags, n_bytes, FLAGS: tl.constexpr):
     write_bits(marked, place + tl.full((1, 1), 0, tl.int32), n_bytes + tl.full((1, 1), 0, tl.int32), 1)
 
 
-@piece
+@jit
 def read_bitmap(place, n_bytes, FLAGS: tl.constexpr):
     """Return the bits of `n_bytes` bytes as [FLAGS] int32, padded with zeros."""
     lane = tl.arange(0, FLAGS)
@@ -67,7 +67,7 @@ def no_bitmap(plan: RowPlan) -> int:
     return 0
 
 
-@piece
+@jit
 def pack_bits(index, slot, keep, place, flags, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.pack`."""
     if BITS > 0:
@@ -75,7 +75,7 @@ def pack_bits(index, slot, keep, place, flags, n_bytes, BITS: tl.constexpr, FLAG
         write_bits(index[None, :], place + zero, n_bytes + zero, BITS)
 
 
-@piece
+@jit
 def unpack_bits(slot, keep, place, indices, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.unpack`."""
     valid = slot < keep
@@ -94,13 +94,13 @@ def bitmap_length(plan: RowPlan) -> int:
     return 8 * plan.index_bytes
 
 
-@piece
+@jit
 def pack_bitmap(index, slot, keep, place, flags, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.pack`."""
     write_bitmap(index, slot < keep, place, flags, n_bytes, FLAGS)
 
 
-@piece
+@jit
 def unpack_bitmap(slot, keep, place, indices, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.unpack`."""
     marked = read_bitmap(place, n_bytes, FLAGS)
@@ -117,7 +117,7 @@ def high_bits_length(plan: RowPlan) -> int:
     return 8 * (plan.index_bytes - (plan.keep * plan.index_bits + 7) // 8)
 
 
-@piece
+@jit
 def pack_elias_fano(index, slot, keep, place, flags, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.pack`."""
     low_bytes = (keep * BITS + 7) // 8
@@ -127,7 +127,7 @@ def pack_elias_fano(index, slot, keep, place, flags, n_bytes, BITS: tl.constexpr
     write_bitmap((index >> BITS) + slot, slot < keep, place + low_bytes, flags, n_bytes - low_bytes, FLAGS)
 
 
-@piece
+@jit
 def unpack_elias_fano(slot, keep, place, indices, n_bytes, BITS: tl.constexpr, FLAGS: tl.constexpr):
     """See `Packing.unpack`."""
     low_bytes = (keep * BITS + 7) // 8

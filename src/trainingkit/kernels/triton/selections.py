@@ -23,12 +23,12 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.triton.bits import INFINITE, magnitude_of
 from trainingkit.kernels.triton.formats import FORMATS
-from trainingkit.kernels.triton.options import LARGEST_TILE, lanes, launch, piece
+from trainingkit.kernels.triton.options import LARGEST_TILE, jit, lanes, launch
 from trainingkit.kernels.triton.packings import PACKINGS
 
-STRETCH = 1024
+UNBLOCKED_WIDTH = 1024
 """Values per tile row for formats that have no blocks."""
-LEAST_LANES = 8
+MIN_LANES = 8
 
 TILE = 2048
 
@@ -73,8 +73,8 @@ def tiling(plan: RowPlan, count: int, wanted: int) -> Tiling:
     """Choose a tile of about `wanted` lanes for a row of `count` values."""
     block, block_bytes = plan.block, plan.block_bytes
     if block == 1:
-        block, block_bytes = STRETCH, STRETCH * plan.bits // 8
-    width = lanes(min(block, count), LEAST_LANES)
+        block, block_bytes = UNBLOCKED_WIDTH, UNBLOCKED_WIDTH * plan.bits // 8
+    width = lanes(min(block, count), MIN_LANES)
     needed = lanes(-(-count // block))
     return Tiling(block, block_bytes, min(needed, max(wanted // width, 1)), width)
 
@@ -84,7 +84,7 @@ def fits_blocks(plan: RowPlan) -> bool:
     return tiling(plan, plan.keep, 1).size <= LARGEST_TILE
 
 
-@piece
+@jit
 def tile_of_row(width, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     """Return this program's row, its block indices and lengths, and its row offsets with their validity mask."""
     first = tl.program_id(0).to(tl.int64) * BLOCKS
@@ -94,7 +94,7 @@ def tile_of_row(width, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     return tl.program_id(1).to(tl.int64), number, length, number * block + lane, lane < length
 
 
-@piece
+@jit
 def encode_tile(
     x,
     residual,
@@ -124,7 +124,7 @@ def encode_tile(
         tl.store(new_residual + at, y - sent, mask=valid)
 
 
-@piece
+@jit
 def decode_tile(
     message,
     out,
@@ -177,7 +177,7 @@ def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accum
 SELECTIONS.register("all")(Selection(fits_blocks, encode_all, decode_all))
 
 
-@piece
+@jit
 def kth_largest(magnitude, keep):
     """Return the `keep`-th largest of [lanes] int32 magnitudes. Unused lanes must hold -1."""
     threshold = keep * 0
@@ -188,7 +188,7 @@ def kth_largest(magnitude, keep):
     return threshold
 
 
-@piece
+@jit
 def choose(magnitude, keep):
     """Return the mask of kept lanes and their output slots, which ascend from 0 to keep - 1."""
     threshold = kth_largest(magnitude, keep)
@@ -201,7 +201,7 @@ def choose(magnitude, keep):
     return chosen, above_before + tl.minimum(equal_before, room)
 
 
-@piece
+@jit
 def blocks_of_slots(keep, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     """Return [BLOCKS, 1] block indices and lengths, and [BLOCKS, LANES] slots and their validity mask."""
     number = tl.arange(0, BLOCKS)[:, None]
@@ -210,7 +210,7 @@ def blocks_of_slots(keep, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     return number, length, number * block + lane, lane < length
 
 
-@piece
+@jit
 def encode_row(
     x,
     residual,
@@ -265,7 +265,7 @@ def encode_row(
     PACK(index, slots, keep, place, marks + row * FLAGS, index_bytes, INDEX_BITS, FLAGS)
 
 
-@piece
+@jit
 def decode_row(
     message,
     out,

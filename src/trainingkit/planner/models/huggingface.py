@@ -15,8 +15,8 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.registry import Registry
 from trainingkit.planner.models.shapes import ConvNet, Transformer
 
-EXPERTS = ("num_local_experts", "num_experts", "n_routed_experts")
-SIZES = (
+EXPERT_KEYS = ("num_local_experts", "num_experts", "n_routed_experts")
+SIZE_KEYS = (
     "num_attention_heads",
     "n_head",
     "n_heads",
@@ -50,8 +50,8 @@ SIZES = (
     "decoder_sparse_step",
     "interleave_moe_layer_step",
 )
-COUNTS = (
-    *EXPERTS,
+COUNT_KEYS = (
+    *EXPERT_KEYS,
     "num_experts_per_tok",
     "shared_expert_intermediate_size",
     "n_shared_experts",
@@ -60,7 +60,7 @@ COUNTS = (
     "type_vocab_size",
     "topk_group",
 )
-LISTS = ("depths", "mlp_only_layers", "moe_layers", "hidden_sizes")
+LIST_KEYS = ("depths", "mlp_only_layers", "moe_layers", "hidden_sizes")
 MAX_SIZE = 10**9
 
 Config = Mapping[str, Any]
@@ -116,23 +116,23 @@ def _unknown_type(kind: str, config: Config) -> ModelError:
 def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert sizes written as floats, such as 4096.0, to integers."""
     return {
-        key: int(value) if type(value) is float and value.is_integer() and key in (*SIZES, *COUNTS) else value
+        key: int(value) if type(value) is float and value.is_integer() and key in (*SIZE_KEYS, *COUNT_KEYS) else value
         for key, value in config.items()
     }
 
 
 def check_sizes(config: Mapping[str, Any]) -> None:
     """Raise ModelError if a size is not an integer in range, or is inconsistent with another size."""
-    for names, least in ((SIZES, 1), (COUNTS, 0)):
+    for names, least in ((SIZE_KEYS, 1), (COUNT_KEYS, 0)):
         for name in names:
             value = config.get(name)
             if value is not None and not (type(value) is int and least <= value <= MAX_SIZE):
                 _refuse(name, repr(value), f"a whole number from {least} to {MAX_SIZE:,}")
-    for name in LISTS:
+    for name in LIST_KEYS:
         value = config.get(name)
         if value is not None and not (isinstance(value, list) and all(type(one) is int and one >= 0 for one in value)):
             _refuse(name, repr(value), "a list of whole numbers")
-    experts = next((config[name] for name in EXPERTS if config.get(name)), 0)
+    experts = next((config[name] for name in EXPERT_KEYS if config.get(name)), 0)
     active = config.get("num_experts_per_tok") or 0
     if experts and not 1 <= active <= experts:
         _refuse("num_experts_per_tok", str(active or "nothing"), f"1 to {experts}, the number of experts")
@@ -154,7 +154,7 @@ def _refuse(name: str, found: str, expected: str) -> None:
     )
 
 
-def gated(
+def gated_decoder(
     name: str,
     c: Config,
     *,

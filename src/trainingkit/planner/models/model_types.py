@@ -11,14 +11,14 @@ from typing import Any
 
 from trainingkit.core.errors import ModelError
 from trainingkit.planner.models.huggingface import (
-    EXPERTS,
+    EXPERT_KEYS,
     MAX_DEFAULT_SEQ,
     MODEL_TYPES,
     Config,
     check_groups,
     encoder_head,
     first_of,
-    gated,
+    gated_decoder,
     head_norms,
     head_of,
     labels_of,
@@ -33,33 +33,33 @@ from trainingkit.planner.models.shapes import DEPTHS, EXPANSION, STAGE_WIDTHS, C
 def llama(name: str, c: Config) -> Transformer:
     """Read the config of Llama 1 to 3 or of a model saved in that format."""
     bias = bool(c.get("attention_bias"))
-    return gated(name, c, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+    return gated_decoder(name, c, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
 
 
 @MODEL_TYPES.register("smollm3")
 def smollm3(name: str, c: Config) -> Transformer:
     """Read a SmolLM 3 config, which is Llama with tied embeddings."""
     bias = bool(c.get("attention_bias"))
-    return gated(name, c, kv_heads=4, tied=True, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+    return gated_decoder(name, c, kv_heads=4, tied=True, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
 
 
 @MODEL_TYPES.register("mistral")
 @MODEL_TYPES.register("ministral")
 def mistral(name: str, c: Config) -> Transformer:
     """Read a Mistral config, which has no biases."""
-    return gated(name, c, kv_heads=8)
+    return gated_decoder(name, c, kv_heads=8)
 
 
 @MODEL_TYPES.register("phi3")
 def phi3(name: str, c: Config) -> Transformer:
     """Read a Phi 3 or 4 config, which has a fused QKV projection."""
-    return gated(name, c)
+    return gated_decoder(name, c)
 
 
 @MODEL_TYPES.register("qwen2")
 def qwen2(name: str, c: Config) -> Transformer:
     """Read a Qwen 2 or 2.5 config, which has QKV biases."""
-    return gated(name, c, kv_heads=32, qkv_bias=True)
+    return gated_decoder(name, c, kv_heads=32, qkv_bias=True)
 
 
 @MODEL_TYPES.register("qwen3")
@@ -67,37 +67,39 @@ def qwen3(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 config, which has QK norms."""
     bias = bool(c.get("attention_bias"))
     norms = head_norms(c, 128)
-    return gated(name, c, kv_heads=32, head_dim=128, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    return gated_decoder(name, c, kv_heads=32, head_dim=128, qkv_bias=bias, out_bias=bias, layer_other=norms)
 
 
 @MODEL_TYPES.register("gemma")
 def gemma(name: str, c: Config) -> Transformer:
     """Read a Gemma config, which has wide heads and tied embeddings."""
     bias = bool(c.get("attention_bias"))
-    return gated(name, c, kv_heads=16, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias)
+    return gated_decoder(name, c, kv_heads=16, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias)
 
 
 @MODEL_TYPES.register("gemma2")
 def gemma2(name: str, c: Config) -> Transformer:
     """Read a Gemma 2 config, which has norms before and after both attention and MLP."""
     bias = bool(c.get("attention_bias"))
-    return gated(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4)
+    return gated_decoder(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4)
 
 
 @MODEL_TYPES.register("gemma3_text")
 def gemma3(name: str, c: Config) -> Transformer:
     """Read the text model of a Gemma 3 config, which adds QK norms to Gemma 2."""
     bias, norms = bool(c.get("attention_bias")), head_norms(c, 256)
-    return gated(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4, layer_other=norms)
+    return gated_decoder(
+        name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4, layer_other=norms
+    )
 
 
 @MODEL_TYPES.register("olmo2")
 @MODEL_TYPES.register("olmo3")
 def olmo2(name: str, c: Config) -> Transformer:
     """Read an OLMo 2 or 3 config, whose QK norms span all heads."""
-    bias, plain = bool(c.get("attention_bias")), gated(name, c)
+    bias, plain = bool(c.get("attention_bias")), gated_decoder(name, c)
     norms = (plain.heads + plain.kv_heads) * plain.head_size
-    return gated(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    return gated_decoder(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
 
 
 # Mixture-of-experts decoders
@@ -135,13 +137,13 @@ def with_experts(
 
 def experts_of(c: Config, usual: int) -> int:
     """Return the number of experts per layer, whichever key the config uses for it."""
-    return next((c[name] for name in EXPERTS if c.get(name) is not None), usual)
+    return next((c[name] for name in EXPERT_KEYS if c.get(name) is not None), usual)
 
 
 @MODEL_TYPES.register("mixtral")
 def mixtral(name: str, c: Config) -> Transformer:
     """Read a Mixtral config, which has experts in every layer."""
-    shape = gated(name, c, kv_heads=8)
+    shape = gated_decoder(name, c, kv_heads=8)
     experts, used = experts_of(c, 8), c.get("num_experts_per_tok", 2)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
 
@@ -159,7 +161,7 @@ def gpt_oss(name: str, c: Config) -> Transformer:
     """Read a GPT-OSS config, which has experts in every layer, biases, and one attention sink per head."""
     bias = bool(c.get("attention_bias", True))
     sinks = c["num_attention_heads"]
-    shape = gated(name, c, kv_heads=8, head_dim=64, qkv_bias=bias, out_bias=bias, layer_other=sinks)
+    shape = gated_decoder(name, c, kv_heads=8, head_dim=64, qkv_bias=bias, out_bias=bias, layer_other=sinks)
     experts, used = experts_of(c, 128), c.get("num_experts_per_tok", 4)
     biases = experts * (2 * shape.ffn + shape.hidden + 1)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn, other=biases)
@@ -168,7 +170,7 @@ def gpt_oss(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen2_moe")
 def qwen2_moe(name: str, c: Config) -> Transformer:
     """Read a Qwen 1.5 or 2 MoE config, which has a gated shared expert."""
-    shape = gated(name, c, kv_heads=16, qkv_bias=bool(c.get("qkv_bias", True)))
+    shape = gated_decoder(name, c, kv_heads=16, qkv_bias=bool(c.get("qkv_bias", True)))
     return with_experts(
         shape,
         experts=experts_of(c, 60),
@@ -185,7 +187,7 @@ def qwen2_moe(name: str, c: Config) -> Transformer:
 def qwen3_moe(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 MoE config."""
     bias = bool(c.get("attention_bias"))
-    shape = gated(name, c, kv_heads=4, qkv_bias=bias, out_bias=bias, layer_other=head_norms(c))
+    shape = gated_decoder(name, c, kv_heads=4, qkv_bias=bias, out_bias=bias, layer_other=head_norms(c))
     return with_experts(
         shape,
         experts=experts_of(c, 128),
@@ -206,7 +208,7 @@ def _dense_layer_indices(c: Config) -> list[int]:
 def llama4(name: str, c: Config) -> Transformer:
     """Read the text model of a Llama 4 config, which has routed and shared experts in every n-th layer."""
     bias, layers = bool(c.get("attention_bias")), range(c["num_hidden_layers"])
-    shape = gated(name, c, kv_heads=8, head_dim=128, qkv_bias=bias, out_bias=bias)
+    shape = gated_decoder(name, c, kv_heads=8, head_dim=128, qkv_bias=bias, out_bias=bias)
     step, named = c.get("interleave_moe_layer_step", 1), c.get("moe_layers")
     sparse = layers[step - 1 :: step] if named is None else named
     return with_experts(
@@ -224,7 +226,7 @@ def llama4(name: str, c: Config) -> Transformer:
 def glm4_moe(name: str, c: Config) -> Transformer:
     """Read the config of GLM 4.5 or later, whose first layers are dense."""
     norms = head_norms(c) if c.get("use_qk_norm") else 0
-    shape = gated(name, c, kv_heads=8, qkv_bias=bool(c.get("attention_bias")), layer_other=norms)
+    shape = gated_decoder(name, c, kv_heads=8, qkv_bias=bool(c.get("attention_bias")), layer_other=norms)
     return _with_experts_after_dense(shape, c, first=1, experts=128, used=8, ffn=1408, shared=1)
 
 
@@ -272,7 +274,7 @@ def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
     biases = queries + rank + rope + hidden if c.get("attention_bias") else 0
     wider = (values - size) * heads * (rank + hidden)
     usual = {**c, "head_dim": size, "num_key_value_heads": heads}
-    plain = gated(name, usual, mlp_bias=mlp_bias, layer_other=biases + wider)
+    plain = gated_decoder(name, usual, mlp_bias=mlp_bias, layer_other=biases + wider)
     return replace(plain, q_rank=queries, kv_rank=rank, rope_dim=rope, expert_islands=c.get("topk_group") or 0)
 
 

@@ -196,15 +196,15 @@ def _orders(shape: Shape) -> tuple[tuple[Work, ...], ...]:
     stages = [_Stage() for _ in range(p)]
     ended: set[tuple[int, Work]] = set()
     while any(len(stage.order) < 6 * m for stage in stages):
-        taken = [(place, work) for place in range(p) if (work := _choose(shape, place, stages[place], ended))]
+        taken = [(place, work) for place in range(p) if (work := _next_pass(shape, place, stages[place], ended))]
         assert taken, "the greedy order waits for itself"
         for place, work in taken:
-            _take(stages[place], work)
+            _record_pass(stages[place], work)
             ended.add((place, work))
     return tuple(tuple(stage.order) for stage in stages)
 
 
-def _choose(shape: Shape, place: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
+def _next_pass(shape: Shape, place: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
     """Return the pass that a stage runs in this tick, or None if it is idle."""
     full = stage.live >= 2 * shape.stages - 1
     for kind, chunk in (("B", 0), ("B", 1), ("F", 1), ("F", 0)):
@@ -217,7 +217,7 @@ def _choose(shape: Shape, place: int, stage: _Stage, ended: set[tuple[int, Work]
     return stage.weights[0] if stage.weights else None
 
 
-def _take(stage: _Stage, work: Work) -> None:
+def _record_pass(stage: _Stage, work: Work) -> None:
     stage.order.append(work)
     if work.kind == "W":
         stage.weights.pop(0)

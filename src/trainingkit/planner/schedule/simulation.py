@@ -94,7 +94,7 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     """
     entry = SCHEDULES.get(schedule, field="schedule")
     shape = Shape(costs.stages, micros, costs.chunks)
-    times = starts(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
+    times = start_times(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
     return [
         Event(stage, work, start, start + costs.duration(stage, work))
         for stage, line in enumerate(times)
@@ -135,7 +135,7 @@ def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Simulate the schedule and return the time at which the last pass ends."""
     shape = Shape(costs.stages, micros, costs.chunks)
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
-    times = starts(schedule, shape, seconds, costs.send_s)
+    times = start_times(schedule, shape, seconds, costs.send_s)
     orders = coded_orders(schedule, shape)
     lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(times))
     return max(start + seconds[work[0]][stage][work[1] % costs.chunks] for start, stage, work in lasts)
@@ -203,7 +203,9 @@ def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
     return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
 
 
-def starts(schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float) -> list[list[float]]:
+def start_times(
+    schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float
+) -> list[list[float]]:
     """Return the start times of each stage's passes, in order.
 
     Args:

@@ -259,11 +259,11 @@ def model_of(row: Row) -> Model | str:
     if missing:
         return "no shape: " + ", ".join(missing)
     if name.startswith("vit"):
-        return _vision(row)
-    return _experts(row) if row.number("params_active_b") else _dense(row)
+        return _vision_model(row)
+    return _expert_model(row) if row.number("params_active_b") else _dense_model(row)
 
 
-def _base(row: Row, **more: Any) -> Transformer:
+def _transformer(row: Row, **more: Any) -> Transformer:
     heads, hidden = row.whole("heads") or 1, row.whole("hidden") or 1
     values: dict[str, Any] = {
         "name": row.text("model"),
@@ -279,10 +279,11 @@ def _base(row: Row, **more: Any) -> Transformer:
     return Transformer(**{**values, **more})
 
 
-def _dense(row: Row) -> Transformer:
+def _dense_model(row: Row) -> Transformer:
     """Choose the combination of gating and weight tying that best matches the published parameter count."""
     choices = [
-        _base(row, gated=g, rms=g, bias=not g, dropout=not g, tied=t) for g, t in product((False, True), (True, False))
+        _transformer(row, gated=g, rms=g, bias=not g, dropout=not g, tied=t)
+        for g, t in product((False, True), (True, False))
     ]
     stated = row.number("params_b")
     if stated is None:
@@ -290,12 +291,12 @@ def _dense(row: Row) -> Transformer:
     return min(choices, key=lambda model: abs(model.params() / 1e9 - stated))
 
 
-def _vision(row: Row) -> Transformer:
+def _vision_model(row: Row) -> Transformer:
     seq = row.whole("seq_len") or 197
-    return _base(row, family="vit", vocab=1000, positions=seq, patch_values=768, bias=True)
+    return _transformer(row, family="vit", vocab=1000, positions=seq, patch_values=768, bias=True)
 
 
-def _experts(row: Row) -> Transformer:
+def _expert_model(row: Row) -> Transformer:
     """Infer the total and active experts from the total and active parameter counts."""
     latent = (
         {"q_rank": 1536, "kv_rank": 512, "rope_dim": 64, "head_dim": 128, "expert_islands": 4}
@@ -303,7 +304,7 @@ def _experts(row: Row) -> Transformer:
         else {}
     )
     head = {"head_dim": 128} if row.text("model").lower().startswith("qwen") else latent
-    core = _base(row, gated=True, rms=True, **head)
+    core = _transformer(row, gated=True, rms=True, **head)
     expert = core.layers * core.mlp_params(core.ffn)
     rest = core.params() - expert
     total, active = (1e9 * (row.number(column) or 0.0) for column in ("params_b", "params_active_b"))

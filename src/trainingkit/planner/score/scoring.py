@@ -122,11 +122,11 @@ def summarize(
     columns = {
         "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
         "bias": by_source((p.row.source, p.error) for p in predictions),
-        "factor": factors(predictions),
+        "factor": source_factors(predictions),
         "factored": _errors_after_scaling(predictions),
         "loso": _leave_one_out_errors(predictions),
         "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
-        "trivial": by_source(one_mfu_errors(pairs)),
+        "trivial": by_source(constant_mfu_errors(pairs)),
         "coverage": by_source((p.row.source, float(p.covered)) for p in predictions),
     }
     checks = {
@@ -169,7 +169,7 @@ def by_source(items: Iterable[tuple[str, float]]) -> BySource:
     return {source: mean(values) for source, values in groups.items()}
 
 
-def factors(predictions: Sequence[PredictedRow]) -> BySource:
+def source_factors(predictions: Sequence[PredictedRow]) -> BySource:
     """Return the median ratio of measured to predicted time for each source."""
     groups: dict[str, list[float]] = defaultdict(list)
     for p in predictions:
@@ -178,7 +178,7 @@ def factors(predictions: Sequence[PredictedRow]) -> BySource:
 
 
 def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
-    scale = factors(predictions)
+    scale = source_factors(predictions)
     return by_source((p.row.source, abs(p.predicted_s * scale[p.row.source] / p.measured_s - 1)) for p in predictions)
 
 
@@ -248,7 +248,7 @@ def fit_corrections(samples: Sequence[Sample], ridge: float = RIDGE) -> dict[str
     return dict(zip(names, solved.tolist(), strict=True))
 
 
-def shift_of(coefficients: dict[str, float], traits: dict[str, float]) -> float:
+def log_correction(coefficients: dict[str, float], traits: dict[str, float]) -> float:
     """Return the log correction factor for a run with these features."""
     return sum(coefficients.get(name, 0.0) * value for name, value in traits.items())
 
@@ -257,7 +257,7 @@ def leave_one_out(samples: Sequence[Sample]) -> list[float]:
     """Return each sample's log correction factor, fitted without the sample's source."""
     sources = {sample.source for sample in samples}
     fitted = {s: fit_corrections(rest) if (rest := [x for x in samples if x.source != s]) else {} for s in sources}
-    return [shift_of(fitted[sample.source], sample.traits) for sample in samples]
+    return [log_correction(fitted[sample.source], sample.traits) for sample in samples]
 
 
 def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
@@ -280,22 +280,22 @@ def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]
     return (mean(mean(e) for e in errors.values()) if errors else 0.0), widest, count
 
 
-def class_of(row: Row) -> tuple[Hashable, ...]:
+def run_class(row: Row) -> tuple[Hashable, ...]:
     """Return a run's class: its GPU, precision and activation checkpointing mode."""
     return row.text("gpu"), row.text("precision"), row.text("recompute")
 
 
-def one_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]]:
+def constant_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]]:
     """Return (source, error) for each run when one MFU per class is fitted in-sample."""
-    work = [(row, seconds, flops) for row, seconds in items if (flops := six_nd(row)) is not None]
+    work = [(row, seconds, flops) for row, seconds in items if (flops := estimated_flops(row)) is not None]
     rates: dict[tuple[Hashable, ...], list[float]] = defaultdict(list)
     for row, seconds, flops in work:
-        rates[class_of(row)].append(flops / seconds)
+        rates[run_class(row)].append(flops / seconds)
     middle = {kind: median(class_rates) for kind, class_rates in rates.items()}
-    return [(row.source, abs(flops / middle[class_of(row)] / seconds - 1)) for row, seconds, flops in work]
+    return [(row.source, abs(flops / middle[run_class(row)] / seconds - 1)) for row, seconds, flops in work]
 
 
-def six_nd(row: Row) -> float | None:
+def estimated_flops(row: Row) -> float | None:
     """Estimate the FLOPs per device and step as 6 x active parameters x tokens."""
     params = row.number("params_active_b") or row.number("params_b")
     batch, seq, devices = (row.number(column) for column in ("global_batch", "seq_len", "n_gpus"))

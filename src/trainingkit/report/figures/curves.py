@@ -26,7 +26,15 @@ from trainingkit.report.figures.style import (
     numbers,
 )
 from trainingkit.report.rundata import RunData
-from trainingkit.report.steptable import MAX_POINTS, StepTable, bin_mean, edges, keep_extremes, place, smooth
+from trainingkit.report.steptable import (
+    MAX_POINTS,
+    StepTable,
+    bin_edges,
+    bin_mean,
+    elapsed_after,
+    keep_extremes,
+    smooth,
+)
 from trainingkit.report.summary import finite_or_none, validation_unit
 
 MAX_MARKS = 300
@@ -107,7 +115,7 @@ def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -
     metric = validation_unit(run)
     if metric is None or all(finite_or_none(e.metrics.get(metric)) is None for e in run.evals):
         return []
-    xs = [place(table, e.step) if against_time else float(e.step) for e in run.evals]
+    xs = [elapsed_after(table, e.step) if against_time else float(e.step) for e in run.evals]
     ys = [e.metrics.get(metric) for e in run.evals]
     line = _loss_line(
         np.array(xs), np.array([np.nan if finite_or_none(y) is None else y for y in ys], dtype=np.float64), "", ""
@@ -147,7 +155,9 @@ class Mark:
 
 def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
-    marks = [Mark(str(e.event), e.step, place(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events]
+    marks = [
+        Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events
+    ]
     reported_steps = {e.step for e in events if e.event == "abort"}
     for row in (~table.committed).nonzero()[0]:
         step = int(table.step[row])
@@ -236,7 +246,7 @@ def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]
 def _binned_line(table: StepTable, values: np.ndarray, *, color: str, unit: str) -> tuple[list[dict[str, Any]], str]:
     if not np.isfinite(values).any():
         return [], ""
-    borders = edges(len(values), MAX_POINTS)
+    borders = bin_edges(len(values), MAX_POINTS)
     size = int(borders[1])
     trace = {
         "type": "scatter",

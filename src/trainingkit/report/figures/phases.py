@@ -20,7 +20,7 @@ from trainingkit.report.figures.style import (
     numbers,
     phase_marker,
 )
-from trainingkit.report.steptable import StepTable, bin_mean, edges, phase_names
+from trainingkit.report.steptable import StepTable, bin_edges, bin_mean, phase_names
 from trainingkit.report.summary import Comparison, RankMeans
 
 MAX_BARS = 120
@@ -38,7 +38,7 @@ MERGE_GAP_S = 0.0005
 
 def phases_over_steps(table: StepTable) -> Figure:
     """Plot up to `MAX_BARS` bars, each the mean of its steps, and a line for the overlapped work."""
-    borders = edges(len(table), MAX_BARS)
+    borders = bin_edges(len(table), MAX_BARS)
     phases = {name: bin_mean(seconds, borders) for name, seconds in table.phases.items() if (seconds > 0).any()}
     data = [_step_bars(table, borders, name, means) for name, means in phases.items()]
     hidden = sum(table.hidden.values(), np.zeros(len(table)))

@@ -16,9 +16,10 @@ from torch import nn
 from trainingkit.cluster.machine import has_fast_bf16, staging_limit
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.kernels.reference.adamw import encoded_bytes
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers
-from trainingkit.optim.small_states import SMALLEST, encoded_bytes
+from trainingkit.optim.small_states import SMALLEST
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision

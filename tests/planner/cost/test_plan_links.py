@@ -13,7 +13,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.planner import plan
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.cluster.spec import typical_workers, with_link
-from trainingkit.planner.explain import CODEC, FASTEST_ALONE, WITHOUT_SLOWEST
+from trainingkit.planner.explain import FASTEST_ALONE, SLOW_LINK_CODEC, WITHOUT_SLOWEST
 from trainingkit.planner.layout import Job, Layout, TrainerSettings, lora_trainable
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
@@ -44,7 +44,7 @@ SMALL = Space(schedules=("1f1b",), recomputes=("none",))
 def case(kind: str, hosts: int, per_host: int) -> tuple[Job, Layout, float]:
     """Return a job, a layout, and the bytes per step that some host must send with any algorithm."""
     job, ranks, remote = Job(MODEL, SEQ, BATCH), hosts * per_host, 1 - 1 / hosts
-    ddp, int4 = Layout(dp=ranks), Layout(dp=ranks, codec=CODEC)
+    ddp, int4 = Layout(dp=ranks), Layout(dp=ranks, codec=SLOW_LINK_CODEC)
     coded = 2 * remote * ((PARAMETERS - EMBEDDINGS) / 2 + 2 * EMBEDDINGS)
     activations = 2 * BATCH * SEQ * HIDDEN
     experts = replace(job, model=find_model("mixtral-8x7b"))

@@ -7,7 +7,7 @@ from torch import nn
 
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.precision.policies import WINDOW
+from trainingkit.precision.policies import LOSS_WINDOW
 from trainingkit.precision.section import PrecisionSection
 
 
@@ -17,8 +17,8 @@ def build() -> ComputePrecision:
 
 
 def test_the_format_follows_the_speed_of_the_loss_and_goes_on_after_a_resume() -> None:
-    losses = [4.0 * 0.98**step for step in range(3 * WINDOW)] + [1.2] * 5 * WINDOW
-    losses += [1.2 - 0.01 * step for step in range(3 * WINDOW)]
+    losses = [4.0 * 0.98**step for step in range(3 * LOSS_WINDOW)] + [1.2] * 5 * LOSS_WINDOW
+    losses += [1.2 - 0.01 * step for step in range(3 * LOSS_WINDOW)]
     compute, moves = build(), {}
     for step, loss in enumerate(losses, 1):
         moves[step] = compute.after_step(loss, committed=True)
@@ -29,5 +29,5 @@ def test_the_format_follows_the_speed_of_the_loss_and_goes_on_after_a_resume() -
         with compute.forward():
             dtype = nn.Linear(2, 2)(torch.ones(1, 2)).dtype
         assert dtype == {"bf16": torch.bfloat16, "fp16": torch.float16}[compute.formats()[""]]
-    found = [(step % WINDOW, move.new) for step, changed in moves.items() for move in changed]
+    found = [(step % LOSS_WINDOW, move.new) for step, changed in moves.items() for move in changed]
     assert found == [(0, "fp16"), (0, "bf16")]
