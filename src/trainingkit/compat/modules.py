@@ -43,6 +43,18 @@ def share_buffers(module: nn.Module, source: nn.Module) -> None:
     module._non_persistent_buffers_set = source._non_persistent_buffers_set
 
 
+def state_containers(module: nn.Module) -> list[Any]:
+    """Return the live tables of a module's attributes and buffers, and its attributes that are plain lists or dicts.
+
+    The tables of its parameters and children are left out.
+    """
+    return [module.__dict__] + [
+        value
+        for name, value in module.__dict__.items()
+        if name == "_buffers" or (type(value) in (list, dict) and name not in ("_parameters", "_modules"))
+    ]
+
+
 def forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
     """Return the hooks that run after a module's forward."""
     return list(module._forward_hooks.values())

@@ -8,21 +8,31 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
+from torch.distributed import P2POp
 from torch.distributed.tensor import DTensor
 
 
 def local_shard(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or a plain tensor as it is, detached."""
-    part = tensor.to_local() if isinstance(tensor, DTensor) else tensor
-    return part.detach()
+    shard = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    return shard.detach()
 
 
 def shard_offsets(tensor: Tensor) -> tuple[int, ...]:
-    """Return where this rank's shard begins in the full tensor."""
+    """Return where this rank's shard begins in the full tensor. Only the hook of distributed checkpoints tells."""
     if isinstance(tensor, DTensor):
         return tuple(int(offset) for offset in tensor.__create_chunk_list__()[0].offsets)
     return (0,) * tensor.dim()
+
+
+def shard_storage(tensor: DTensor) -> Tensor:
+    """Return the tensor in which a DTensor holds its shard. The public `to_local` returns a view of it."""
+    return tensor._local_tensor
+
+
+def replace_shard_storage(tensor: DTensor, shard: Tensor) -> None:
+    """Make a DTensor hold its shard in another tensor, which may have another type. There is no public setter."""
+    tensor._local_tensor = shard
 
 
 def local_bytes(tensors: Iterable[Tensor]) -> int:
@@ -31,19 +41,23 @@ def local_bytes(tensors: Iterable[Tensor]) -> int:
     return sum(part.numel() * part.element_size() for part in parts)
 
 
-def dtensor_like(own: Tensor, spread: DTensor) -> DTensor:
-    """Wrap the shard `own` in a DTensor with the placement of `spread`.
+def dtensor_like(shard: Tensor, template: DTensor) -> DTensor:
+    """Wrap a local `shard` in a DTensor with the placement of `template`.
 
-    Unlike `DTensor.from_local`, this does not move the shard to the mesh's device.
+    The public `DTensor.from_local` would move the shard to the mesh's device.
     """
-    spec = copy.copy(spread._spec)
+    spec = copy.copy(template._spec)
     assert spec.tensor_meta is not None
-    spec.tensor_meta = spec.tensor_meta._replace(dtype=own.dtype)
-    return DTensor(own.detach(), spec, requires_grad=False)  # pyright: ignore[reportCallIssue]
+    spec.tensor_meta = spec.tensor_meta._replace(dtype=shard.dtype)
+    return DTensor(shard.detach(), spec, requires_grad=False)  # pyright: ignore[reportCallIssue]
 
 
 class ScaledReduceScatter:
-    """Multiplies this rank's gradients by `factor()` before one FSDP parameter group reduces them."""
+    """Multiplies this rank's gradients by `factor()` before one FSDP parameter group reduces them.
+
+    That makes the reduction a weighted mean, for ranks of one replica that have unequal batch sizes. FSDP has a public
+    setter for its reduce-scatter but no getter, so the private one is wrapped, to keep what a script has chosen.
+    """
 
     def __init__(self, parameter_group: Any, factor: Callable[[], float]) -> None:
         self._parameter_group = parameter_group
@@ -68,6 +82,8 @@ class ScaledReduceScatter:
 
 def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[ScaledReduceScatter]:
     """Wrap the reduce-scatter of every FSDP parameter group in a model."""
+    from torch.distributed.fsdp import FSDPModule
+
     groups: dict[int, Any] = {}
     for module in model.modules():
         if isinstance(module, FSDPModule):
@@ -75,3 +91,14 @@ def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[Scal
             own = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
             groups |= {id(group): group for group in own if group is not None}
     return [ScaledReduceScatter(group, factor) for group in groups.values()]
+
+
+class WithoutWarmUpToSelf:
+    """A mixin for `PipelineStage` that drops the warm-up messages between two stages of one rank.
+
+    PyTorch 2.11 sends them from a private method, and Gloo rejects them.
+    """
+
+    def _get_init_p2p_neighbors_ops(self: Any) -> list[P2POp]:
+        stage: Any = super()
+        return [each for each in stage._get_init_p2p_neighbors_ops() if each.group_peer != self.group_rank]

@@ -14,13 +14,33 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_u
 __all__ = ["TorchDispatchMode", "tree_flatten", "tree_leaves", "tree_map_only", "tree_unflatten"]
 """Names that PyTorch documents for extensions, but keeps in private modules."""
 
-
+TO_COPY, UNSAFE_VIEW = torch.ops.aten._to_copy.default, torch.ops.aten._unsafe_view.default
+"""The operators that `Tensor.to` and a copying `reshape` dispatch to."""
+ATTENTION_OPERATORS = (
+    torch.ops.aten._scaled_dot_product_flash_attention.default,
+    torch.ops.aten._scaled_dot_product_cudnn_attention.default,
+    torch.ops.aten._scaled_dot_product_efficient_attention.default,
+    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
+)
+"""The fused operators that `scaled_dot_product_attention` dispatches to."""
+NO_TORCH_FUNCTION: Any = torch._C._disabled_torch_function_impl
+"""The `__torch_function__` of a tensor subclass that only wants `__torch_dispatch__`."""
 _function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def version(tensor: Tensor) -> int:
     """Return the counter that autograd increments on each in-place change, the only way to notice one for free."""
     return tensor._version
+
+
+def tensor_without_storage(kind: type[Tensor], shape: Sequence[int], **options: Any) -> Any:
+    """Create an instance of a tensor subclass that has no memory but, unlike a meta tensor, reports a real device."""
+    return Tensor._make_wrapper_subclass(kind, shape, **options)
+
+
+def mutates_inputs(operator: Any) -> bool:
+    """Return whether a dispatched operator writes to an argument, which only its private schema says."""
+    return operator._schema.is_mutable
 
 
 def view_base(tensor: object) -> Tensor | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from trainingkit.compat.transformers import attention_implementation
 from trainingkit.core.errors import ModelError
 
 PORTABLE_ATTENTION = ("eager", "sdpa")
@@ -24,7 +25,7 @@ def set_gpu_attention(model: Any, name: str | None, *, on_gpu: bool) -> None:
         model.set_attn_implementation(name)
     except (ImportError, ValueError) as error:
         raise _unsupported_error(name, str(error).rstrip(".")) from error
-    if model.config._attn_implementation in PORTABLE_ATTENTION:  # transformers only logs this
+    if attention_implementation(model.config) in PORTABLE_ATTENTION:  # transformers only logs this
         raise _unsupported_error(name, f"{type(model).__name__} cannot switch its attention")
 
 

@@ -24,6 +24,10 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import cross_entropy, linear, nll_loss
 
+from trainingkit.compat.modules import (
+    has_output_hooks,
+    parameter_table,
+)
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.forward_wrappers import Forward, Slot, wrap_forward
@@ -412,10 +416,10 @@ class ChunkedHead:
         shape = torch.Size((*hidden.shape[:-1], _linear(head).out_features))
         if self._calls is None or self._needed_by or shape.numel() < self._min_logits:
             return forward(hidden)
-        if head._forward_hooks or head._backward_hooks or hidden.dtype == torch.float64:  # hooks expect a tensor
+        if has_output_hooks(head) or hidden.dtype == torch.float64:  # hooks expect a tensor
             return forward(hidden)
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
-        stored: Any = head._parameters  # bf16 weights are upcast slice by slice
+        stored = parameter_table(head)  # bf16 weights are upcast slice by slice
         if _linear(head) is not head:
             stored = {"weight": head.weight, "bias": _linear(head).bias}
         generation = self._generation
@@ -458,7 +462,7 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
         return None
     if head is None:
         return _notice("the model does not return an output head from `get_output_embeddings`")
-    if type(_linear(head)) is not nn.Linear or "weight" not in _linear(head)._parameters:
+    if type(_linear(head)) is not nn.Linear or "weight" not in parameter_table(_linear(head)):
         return _notice("the output head has an adapter or is not a plain linear layer")
     if tensor_parallel:
         return _notice("it does not support parallel.tensor")

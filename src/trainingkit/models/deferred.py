@@ -15,12 +15,20 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_parameter_registration_hook
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from trainingkit.compat.parallel import replace_shard_storage, shard_storage
+from trainingkit.compat.tensors import (
+    TO_COPY,
+    UNSAFE_VIEW,
+    mutates_inputs,
+    tensor_without_storage,
+    tree_leaves,
+    tree_map_only,
+)
 from trainingkit.core.errors import ModelError
 
 _aten: Any = torch.ops.aten
-_COPIES = (_aten.clone.default, _aten.cat.default, _aten.stack.default, _aten._unsafe_view.default)
+_COPIES = (_aten.clone.default, _aten.cat.default, _aten.stack.default, UNSAFE_VIEW)
 
 
 class DeferredTensor(Tensor):
@@ -45,7 +53,7 @@ class DeferredTensor(Tensor):
         **_options: Any,
     ) -> DeferredTensor:
         """Create the tensor without reading its values."""
-        return cls._make_wrapper_subclass(
+        return tensor_without_storage(
             cls, like.shape, strides=like.stride(), dtype=dtype or like.dtype, device=device or like.device
         )
 
@@ -90,13 +98,13 @@ class DeferredTensor(Tensor):
         kwargs = kwargs or {}
         if func in (_aten.detach.default, _aten.alias.default):
             return _snapshot(args[0])
-        if func is _aten._to_copy.default and not args[0]._views_only:
+        if func is TO_COPY and not args[0]._views_only:
             return _convert(args[0], kwargs.get("dtype") or args[0].dtype, kwargs.get("device") or args[0].device)
         tensors: list[Any] = [leaf for leaf in tree_leaves(args) if isinstance(leaf, Tensor)]
         deferrable = all(isinstance(each, cls) and (func.is_view or not each._views_only) for each in tensors)
         if deferrable and (func.is_view or func in _COPIES):
             return _defer(partial(func, **kwargs), tree_map_only(cls, _snapshot, args), tensors[0])
-        if func._schema.is_mutable and any(isinstance(leaf, cls) for leaf in tree_leaves(kwargs.get("out", args[0]))):
+        if mutates_inputs(func) and any(isinstance(leaf, cls) for leaf in tree_leaves(kwargs.get("out", args[0]))):
             raise ModelError(
                 "The model modifies a weight in place before it is loaded.",
                 field="model.path",
@@ -144,8 +152,8 @@ def materialize_parameter(parameter: Tensor, device: torch.device | None = None)
     """Read a deferred parameter onto `device`, or the local shard of a DTensor onto its own. Ignore any other."""
     if isinstance(parameter, DeferredTensor):
         replace_data(parameter, _owned_values(parameter, device))
-    elif isinstance(parameter, DTensor) and isinstance(parameter._local_tensor, DeferredTensor):
-        parameter._local_tensor = _owned_values(parameter._local_tensor, None)
+    elif isinstance(parameter, DTensor) and isinstance(shard := shard_storage(parameter), DeferredTensor):
+        replace_shard_storage(parameter, _owned_values(shard, None))
 
 
 def build_with_placeholders(build: Callable[[], nn.Module]) -> nn.Module:

@@ -21,6 +21,7 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from trainingkit.compat.transformers import set_weight_conversions, unsaved_keys
 from trainingkit.models.deferred import DeferredTensor, values_of
 from trainingkit.models.model_folder import WEIGHTS_FILE, WEIGHTS_INDEX, weight_files
 
@@ -101,7 +102,7 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
             sources[name] = tensor
         if tensor.dtype is not None:
             dtypes[name] = tensor.dtype
-    model._weight_conversions = [rule for rule in rules if rule.was_used()]
+    set_weight_conversions(model, [rule for rule in rules if rule.was_used()])
 
     fused = {name: torch.empty_like(state[name], device="meta") for name in _unnamed(model, state, sources)}
     has_new_tensors = not _revert(model, fused).keys() <= {tensor.name for tensor in stored}
@@ -201,7 +202,7 @@ def _unnamed(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor
     """Return the tensors to save that have no direct source. Of tied weights, only the primary one is saved."""
     seen = {id(state[name]) for name in sources}
     secondary = getattr(model, "all_tied_weights_keys", None) or ()
-    ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
+    ignored = unsaved_keys(model)
     names = []
     for name in sorted(state, key=lambda name: name in secondary):
         if id(state[name]) not in seen and name not in ignored:

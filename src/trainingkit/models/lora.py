@@ -7,17 +7,15 @@ checkpointing rely on. It is wrapped in a `PeftModel` only for export.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import dataclasses
-import sys
 from collections import Counter
-from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field
 
+from trainingkit.compat.transformers import peft_without_bitsandbytes
 from trainingkit.core.errors import ModelError
 from trainingkit.core.logging import LOG
 from trainingkit.core.section import Section
@@ -110,7 +108,7 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
     config.lora_dropout = section.dropout
     _add_token_rows(model, config, section, in_heads)
     try:
-        with _without_importing_bitsandbytes():
+        with peft_without_bitsandbytes():
             inject_adapter_in_model(config, model)
     except (ValueError, TypeError, IndexError) as error:
         if saved is not None:
@@ -160,7 +158,7 @@ def to_peft_model(model: Any) -> Any:
     )
     adapters = {name: p.data for name, p in model.named_parameters() if ".lora_" in name or "tokens_delta." in name}
     remove_adapters(model, merge=False)
-    with _without_importing_bitsandbytes():
+    with peft_without_bitsandbytes():
         wrapped = get_peft_model(model, config)
     wrapped.peft_config["default"].target_modules = sorted(targets)
     for name, tensor in adapters.items():
@@ -202,19 +200,6 @@ def _peft_task(model: Any) -> str | None:
         return "SEQ_2_SEQ_LM"
     is_multimodal = name in auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.values()
     return None if is_multimodal and name not in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.values() else "CAUSAL_LM"
-
-
-@contextlib.contextmanager
-def _without_importing_bitsandbytes() -> Iterator[None]:
-    """Stop peft from importing bitsandbytes, which takes seconds, to look for layers that cannot exist without it."""
-    dispatch = vars(sys.modules["peft.tuners.lora.model"])
-    names = () if "bitsandbytes" in sys.modules else ("is_bnb_available", "is_bnb_4bit_available")
-    checks = {name: dispatch[name] for name in names if name in dispatch}
-    dispatch.update(dict.fromkeys(checks, lambda: False))
-    try:
-        yield
-    finally:
-        dispatch.update(checks)
 
 
 def _new_config(model: nn.Module, section: LoraSection, *, excluded: set[int]) -> Any:

@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.compat.modules import forward_pre_hooks
+
 SHARE = 0.15
 IGNORED = -100
 _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
@@ -64,8 +66,9 @@ def mask_padded_batch(model: nn.Module, batch: Any) -> Any:
 
 
 def _masking_hook(model: nn.Module) -> MaskInputs | None:
-    hooks = getattr(getattr(model, "module", model), "_forward_pre_hooks", {})
-    return next((hook for hook in hooks.values() if isinstance(hook, MaskInputs)), None)
+    inner = getattr(model, "module", model)
+    hooks = forward_pre_hooks(inner) if isinstance(inner, nn.Module) else []
+    return next((hook for hook in hooks if isinstance(hook, MaskInputs)), None)
 
 
 def _digest(ids: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:

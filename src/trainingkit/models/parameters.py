@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from trainingkit.compat.modules import buffer_table, child_table, parameter_table
+
 
 def modules_of(model: nn.Module) -> list[nn.Module]:
     """Return the unique modules, in the order of `model.modules()`."""
@@ -26,8 +28,8 @@ def modules_of(model: nn.Module) -> list[nn.Module]:
             continue
         seen.add(id(module))
         modules.append(module)
-        if module._modules:
-            stack.extend(reversed(module._modules.values()))
+        if children := child_table(module):
+            stack.extend(reversed(children.values()))
     return modules
 
 
@@ -35,7 +37,7 @@ def parameters_of(model: nn.Module) -> list[nn.Parameter]:
     """Return the unique parameters, in the order of `model.parameters()`."""
     parameters: dict[int, nn.Parameter] = {}
     for module in modules_of(model):
-        for parameter in module._parameters.values():
+        for parameter in parameter_table(module).values():
             if parameter is not None:
                 parameters.setdefault(id(parameter), parameter)
     return list(parameters.values())
@@ -61,7 +63,7 @@ class ModuleCache:
         if members and len(members) == len(self._members) and all(map(is_, members, self._members)):
             return False
         self.modules, self.parameters = modules_of(self.model), parameters_of(self.model)
-        tables = [table for each in self.modules for table in (each._modules, each._parameters, each._buffers)]
+        tables = [table(each) for each in self.modules for table in (child_table, parameter_table, buffer_table)]
         live = all(isinstance(table, dict) for table in tables)  # TorchScript returns copies, not live views.
         self._views = [table.values() for table in tables] if live else []
         self._members = [*chain.from_iterable(self._views)]

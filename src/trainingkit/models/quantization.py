@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.transformers import fp32_module_names
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import transform, values_of
 from trainingkit.models.freezing import stored_dtypes
@@ -82,7 +83,7 @@ def quantizable_layers(model: Any) -> list[str]:
     """
     from transformers import Conv1D
 
-    heads = (*getattr(model, TASK_MODULES, ()), *(getattr(model, "_keep_in_fp32_modules", None) or ()))
+    heads = (*getattr(model, TASK_MODULES, ()), *fp32_module_names(model))
     output = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     excluded = tied_parameter_ids(model) | {id(each) for each in (output.parameters() if output is not None else ())}
     unused = tuple(f"{name}." for name in getattr(model, UNUSED_MODULES, ()))

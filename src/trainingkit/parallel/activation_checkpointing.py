@@ -17,13 +17,16 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from trainingkit.compat.tensors import never_compiled
+from trainingkit.compat.modules import (
+    buffer_table,
+    non_persistent_buffers,
+    state_containers,
+)
+from trainingkit.compat.tensors import ATTENTION_OPERATORS, never_compiled
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 
 _Contents = list[tuple[Any, Any]]
 """Pairs of a list or dictionary and a shallow copy of it."""
-
-_TORCH_ATTRIBUTES = ("_parameters", "_modules")
 
 
 class ModuleState:
@@ -41,9 +44,9 @@ class ModuleState:
         self._recorded = self._contents()
         self._outside: _Contents = []
         self._buffers = [
-            (module, name, buffer if name in module._non_persistent_buffers_set else buffer.detach().clone())
+            (module, name, buffer if name in non_persistent_buffers(module) else buffer.detach().clone())
             for module in self._modules
-            for name, buffer in module._buffers.items()
+            for name, buffer in buffer_table(module).items()
             if buffer is not None and not buffer.requires_grad
         ]
 
@@ -52,23 +55,14 @@ class ModuleState:
         self._outside += [(container, container.copy()) for container, _ in self._recorded]
         _restore(self._recorded)
         for module, name, buffer in self._buffers:
-            module._buffers[name] = buffer.clone()
+            buffer_table(module)[name] = buffer.clone()
 
     def __exit__(self, *_error: object) -> None:
         _restore(self._outside)
         self._outside = []
 
     def _contents(self) -> _Contents:
-        containers: list[Any] = []
-        for module in self._modules:
-            attributes = module.__dict__
-            containers.append(attributes)
-            containers += [
-                value
-                for name, value in attributes.items()
-                if name == "_buffers" or (type(value) in (list, dict) and name not in _TORCH_ATTRIBUTES)
-            ]
-        return [(container, container.copy()) for container in containers]
+        return [(each, each.copy()) for module in self._modules for each in state_containers(module)]
 
 
 def _restore(contents: _Contents) -> None:
@@ -86,10 +80,7 @@ SAVED_OPERATIONS = (
     torch.ops.aten.addmm.default,
     torch.ops.aten.bmm.default,
     torch.ops.aten.convolution.default,
-    torch.ops.aten._scaled_dot_product_flash_attention.default,
-    torch.ops.aten._scaled_dot_product_cudnn_attention.default,
-    torch.ops.aten._scaled_dot_product_efficient_attention.default,
-    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
+    *ATTENTION_OPERATORS,
 )
 
 

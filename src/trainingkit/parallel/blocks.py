@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.modules import buffer_table, child_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize_parameter
 from trainingkit.parallel.activation_checkpointing import ModuleState
@@ -53,7 +54,7 @@ def outline_model(model: nn.Module) -> ModelOutline | None:
     before, after = [], []
     inner, parent = model, ""
     for part in path.split(".") if path else ():
-        names = list(inner._modules)
+        names = list(child_table(inner))
         for name, module in inner.named_children():
             if name != part and count_parameters(module):
                 (before if names.index(name) < names.index(part) else after).append(parent + name)
@@ -168,7 +169,7 @@ def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[No
 def preserve_buffers(model: nn.Module) -> Iterator[None]:
     """Restore the model's buffers, such as BatchNorm statistics, on exit."""
     saved = [(buffer, buffer.clone()) for buffer in model.buffers()]
-    registered = [(module, dict(module._buffers)) for module in model.modules() if module._buffers]
+    registered = [(module, dict(buffer_table(module))) for module in model.modules() if buffer_table(module)]
     try:
         yield
     finally:
@@ -176,7 +177,7 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
             for buffer, before in saved:
                 buffer.copy_(before)
         for module, buffers in registered:
-            module._buffers.update(buffers)
+            buffer_table(module).update(buffers)
 
 
 def cannot_partition_error(model: nn.Module, why: str) -> ConfigError:

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.distributed.pipelining import PipelineStage
 
 from trainingkit.codec import Codec
+from trainingkit.compat.parallel import WithoutWarmUpToSelf
 from trainingkit.kernels import new_flag
 from trainingkit.sync.transport import compile_on_one_rank
 
@@ -29,7 +30,7 @@ def boundary_codec(kind: str, group: dist.ProcessGroup) -> Codec | None:
     return codec
 
 
-class CompressedStage(PipelineStage):
+class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
     """A PyTorch pipeline stage that encodes what it sends and decodes what it receives.
 
     Args:
@@ -66,10 +67,6 @@ class CompressedStage(PipelineStage):
         """Decode the received gradients, then run the backward pass."""
         self._decode("backward", bwd_chunk_id)
         return super().backward_one_chunk(bwd_chunk_id, *args, **named)
-
-    def _get_init_p2p_neighbors_ops(self) -> list[dist.P2POp]:
-        """Drop the warm-up messages that PyTorch 2.11 sends between two stages of one rank, which Gloo rejects."""
-        return [each for each in super()._get_init_p2p_neighbors_ops() if each.group_peer != self.group_rank]
 
     def _encode_sends(self, operations: list[dist.P2POp]) -> list[dist.P2POp]:
         if self._codec is not None:

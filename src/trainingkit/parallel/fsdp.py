@@ -18,6 +18,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
+from trainingkit.compat.transformers import has_strict_fp32_modules
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk
@@ -97,7 +98,7 @@ def _accepts_bf16_parameters(model: nn.Module) -> bool:
     """Return whether this is a transformers model without BatchNorm or other layers that need fp32 parameters."""
     modules = list(model.modules())
     return any(type(each).__module__.startswith("transformers.models.") for each in modules) and not any(
-        getattr(each, "_keep_in_fp32_modules_strict", None) or hasattr(each, "running_mean") for each in modules
+        has_strict_fp32_modules(each) or hasattr(each, "running_mean") for each in modules
     )
 
 

@@ -14,6 +14,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from trainingkit.compat.modules import child_table, share_buffers
 from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.models.parameters import EmbeddingOrHeadShards, embeddings, head, mark_proxy, parameter_ids
 
@@ -56,9 +57,7 @@ class LocalShards(nn.Module):
             owner, _, leaf = name.rpartition(".")
             _ensure_submodule(self, owner).register_buffer(leaf, buffer)
         for path, module in (buffer_owners or {}).items():
-            mirror = _ensure_submodule(self, path)
-            mirror._buffers = module._buffers
-            mirror._non_persistent_buffers_set = module._non_persistent_buffers_set
+            share_buffers(_ensure_submodule(self, path), module)
 
     def forward(self) -> None:
         """Do nothing. Calling the module tells its hooks that a step begins."""
@@ -132,7 +131,7 @@ def _ensure_submodule(root: nn.Module, path: str, kind: type[nn.Module] = nn.Mod
     """Return the submodule at `path`, creating missing modules. A new leaf has the type `kind`."""
     module, names = root, path.split(".") if path else []
     for depth, name in enumerate(names, 1):
-        if name not in module._modules:
+        if name not in child_table(module):
             module.add_module(name, kind() if depth == len(names) else nn.Module())
         module = module.get_submodule(name)
     return module

@@ -33,6 +33,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.optim import Optimizer
 
+from trainingkit.compat.modules import buffer_table, parameter_table
 from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.core.errors import CheckpointError
 from trainingkit.kernels.reference.adamw import encoded_bytes
@@ -313,7 +314,7 @@ class ShardedState:
             module = self._parts.get_submodule(owner)
         except AttributeError:
             return False
-        return leaf in module._parameters or leaf in module._buffers
+        return leaf in parameter_table(module) or leaf in buffer_table(module)
 
     def _to_dtensor(self, name: str, tensor: Tensor) -> Tensor:
         parameter = self._dtensors.get(_parameter_of(name) or "")

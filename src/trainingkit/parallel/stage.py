@@ -18,10 +18,13 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.compat.modules import child_table, parameter_table
 from trainingkit.parallel.blocks import ModelOutline, model_blocks, preserve_buffers
 
 SEED_STRIDE = 1 << 40
 """The distance between the seeds of two blocks. It exceeds the number of micro-batches in any run."""
+_ORIGINAL = "_trainingkit_original"
+"""The attribute of a stub that holds the module which it replaces."""
 
 
 class Stage(nn.Module):
@@ -162,11 +165,11 @@ class RemoteModule(nn.Module):
         super().__init__()
         self._handler = handler
         for inner in module.modules():
-            for name, parameter in inner._parameters.items():
+            for name, parameter in parameter_table(inner).items():
                 if parameter is not None:  # replace it, because it may be tied to a parameter of this stage
                     empty = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
-                    inner._parameters[name] = nn.Parameter(empty, requires_grad=parameter.requires_grad)
-        self.__dict__["_module"] = module  # not registered, so that its parameters stay hidden
+                    parameter_table(inner)[name] = nn.Parameter(empty, requires_grad=parameter.requires_grad)
+        self.__dict__[_ORIGINAL] = module  # not registered, so that its parameters stay hidden
 
     def forward(self, *args: Any, **named: Any) -> Any:
         """Pass the call to the handler."""
@@ -176,9 +179,9 @@ class RemoteModule(nn.Module):
         try:
             return super().__getattr__(name)
         except AttributeError:
-            if "_module" not in self.__dict__:
+            if _ORIGINAL not in self.__dict__:
                 raise
-            return getattr(self.__dict__["_module"], name)
+            return getattr(self.__dict__[_ORIGINAL], name)
 
 
 class _StageFinished(Exception):
@@ -198,9 +201,9 @@ def _identity(hidden: Any = None, *_args: Any, **_named: Any) -> Any:
 
 
 def _name_of(model: nn.Module, outline: ModelOutline, place: int) -> str:
-    return list(model.get_submodule(outline.blocks)._modules)[place]
+    return list(child_table(model.get_submodule(outline.blocks)))[place]
 
 
 def _replace(model: nn.Module, name: str, other: nn.Module) -> None:
     parent, _, child = name.rpartition(".")
-    model.get_submodule(parent)._modules[child] = other
+    child_table(model.get_submodule(parent))[child] = other

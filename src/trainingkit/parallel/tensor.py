@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+from trainingkit.compat.transformers import parallel_plans
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.degrees import Degrees
@@ -26,7 +27,7 @@ SHARED_NORM = "replicated_with_grad_allreduce"
 
 def has_parallel_plan(model: nn.Module) -> bool:
     """Return whether transformers has a tensor-parallel or expert-parallel plan for the model."""
-    return bool(getattr(model, "_tp_plan", None) or getattr(model, "_ep_plan", None))
+    return bool(getattr(model, "tp_plan", None) or getattr(model, "ep_plan", None))
 
 
 def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
@@ -45,11 +46,11 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
     from transformers.distributed.expert_parallel import apply_expert_parallelism
     from transformers.distributed.tensor_parallel import apply_tensor_parallelism
 
-    whole: Any = model
-    check_heads(getattr(whole, "config", None), degrees.tensor)
+    pretrained: Any = model
+    check_heads(getattr(pretrained, "config", None), degrees.tensor)
     try:
         config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.shard, ep_size=degrees.expert)
-        tensor_plan, expert_plan, _ = whole._resolve_parallel_plans(config)
+        tensor_plan, expert_plan = parallel_plans(model, config)
         if degrees.tensor > 1:
             known = {name for name, _ in (*model.named_modules(), *model.named_parameters())}
             plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once
@@ -60,7 +61,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
             apply_tensor_parallelism(model, mesh.axis("tensor"), rest)
             for name in shared:
                 sum_gradients(modules[name], mesh.group("tensor"))
-            whole.tie_weights()
+            pretrained.tie_weights()
         if degrees.expert > 1:
             apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), expert_plan)
     except (AttributeError, ValueError) as error:

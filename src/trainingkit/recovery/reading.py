@@ -18,6 +18,7 @@ from torch.distributed import ProcessGroup
 from torch.distributed.tensor import DTensor
 
 from trainingkit.compat.parallel import dtensor_like, local_shard
+from trainingkit.compat.tensors import NO_TORCH_FUNCTION, tensor_without_storage
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import jsonstate, layout, manifest, store
@@ -225,11 +226,11 @@ class StoredTensor(Tensor):
     """
 
     _fill: Callable[[Tensor], None]
-    __torch_function__: Any = torch._C._disabled_torch_function_impl
+    __torch_function__ = NO_TORCH_FUNCTION
 
     def __new__(cls, spec: TensorSpec, fill: Callable[[Tensor], None]) -> StoredTensor:
         """Create a tensor without storage."""
-        tensor: Any = Tensor._make_wrapper_subclass(cls, spec.shape, dtype=spec.dtype, device=torch.device("cpu"))
+        tensor = tensor_without_storage(cls, spec.shape, dtype=spec.dtype, device=torch.device("cpu"))
         tensor._fill = fill
         return tensor
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from trainingkit.compat.transformers import plain_tokenizer
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import write_atomic
@@ -83,8 +84,7 @@ def _from_wordpiece_vocab(path: Path) -> Any:
     stated = _config_of(path.parent).get("do_lower_case")
     is_uncased = stated if isinstance(stated, bool) else all(w == w.lower() for w in words if not w.startswith("["))
     vocabulary = {word: number for number, word in enumerate(words)}
-    wordpiece: Any = BertWordPieceTokenizer(vocab=vocabulary, lowercase=is_uncased)
-    return wordpiece._tokenizer  # the plain Tokenizer has no public name
+    return plain_tokenizer(BertWordPieceTokenizer(vocab=vocabulary, lowercase=is_uncased))
 
 
 def _config_of(folder: Path) -> dict[str, Any]:

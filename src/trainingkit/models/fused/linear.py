@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import gelu, linear, silu
 
+from trainingkit.compat.modules import forward_pre_hooks, has_output_hooks
 from trainingkit.models.forward_wrappers import Forward, Slot, wrapped_slots
 from trainingkit.models.fused.fusion import Fusion, forward_code, group_modules, is_plain, maybe_compiled
 
@@ -88,7 +89,7 @@ def _operands(layer: Any) -> _Operands | None:
 
 def _is_unobserved(module: nn.Module) -> bool:
     """Return whether nothing depends on the module being called, such as a hook or a per-layer precision."""
-    has_hooks = module._forward_hooks or module._forward_pre_hooks or module._backward_hooks
+    has_hooks = has_output_hooks(module) or forward_pre_hooks(module)
     return not has_hooks and wrapped_slots(module) <= {Slot.FUSED_KERNEL}
 
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import Field, PrivateAttr
 
+from trainingkit.compat.modules import parameter_table
+from trainingkit.compat.transformers import set_attention_implementation
 from trainingkit.core import hub
 from trainingkit.core.choices import nearest
 from trainingkit.core.datainfo import DataInfo
@@ -272,7 +274,7 @@ class HfSection(ModelSection):
         elif isinstance(quantization, dict) and quantization.get("quant_method") in DEQUANTIZED_METHODS:
             quantization["dequantize"] = True
         if self.attn_implementation in PORTABLE_ATTENTION:
-            config._attn_implementation = self.attn_implementation
+            set_attention_implementation(config, self.attn_implementation)
         if info.classes is not None:
             config.num_labels = info.classes
         if info.label_names:
@@ -379,7 +381,7 @@ def _freeze_other_modalities(model: Any) -> None:
 
 
 def _is_unused(module: nn.Module, used: set[nn.Parameter]) -> bool:
-    return bool(module._parameters) and used.isdisjoint(module.parameters())
+    return bool(parameter_table(module)) and used.isdisjoint(module.parameters())
 
 
 def _record_stored_dtypes(model: Any, *, is_bf16: bool, has_weights: bool) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.transformers import attention_implementation
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
@@ -97,8 +98,8 @@ def _packing_obstacle(model: Any) -> str:
             return "it has recurrent or convolutional layers"
     if getattr(config, "attn_temperature_tuning", False):
         return "its attention temperature depends on the position in the row"
-    if config._attn_implementation not in PORTABLE_ATTENTION:
-        return f"it uses {config._attn_implementation}"
+    if (attention := attention_implementation(config)) not in PORTABLE_ATTENTION:
+        return f"it uses {attention}"
     return ""
 
 

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
-from trainingkit.compat.tensors import never_compiled
+from trainingkit.compat.tensors import never_compiled, view_base
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length
@@ -159,7 +159,7 @@ def register_packed_attention(base: str) -> str:
 
 
 def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:
-    viewed = getattr(attention_mask, "_base", None)  # GPT-2 passes a view of the mask.
+    viewed = view_base(attention_mask)  # GPT-2 passes a view of the mask.
     segments = getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
     if segments is None:
         return base(attention_mask=attention_mask, **options)

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from trainingkit.compat.transformers import attention_implementation, set_attention_implementation
 from trainingkit.device import host_values
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.masking import IGNORED
@@ -65,9 +66,9 @@ class PaddingRemover:
         self._has_encoder = bool(model.config.is_encoder_decoder)
         self._has_dropout = any(map(_has_dropout, model.modules()))
         self._layouts: dict[bool, Layout] = {}
-        self._base_attention: str = model.config.get_text_config()._attn_implementation
+        self._base_attention = attention_implementation(model.config.get_text_config())
         configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
-        self._configs = [c for c in configs.values() if getattr(c, "_attn_implementation", "") == self._base_attention]
+        self._configs = [c for c in configs.values() if attention_implementation(c) == self._base_attention]
         self._max_width = min(map(_rotary_limit, model.modules()))
         self._running = False
         self._stacks = _find_stacks(model)
@@ -85,7 +86,7 @@ class PaddingRemover:
         packs = form in (Form.SHARED, Form.PACKED)
         name = register_packed_attention(self._base_attention) if packs else self._base_attention
         for config in self._configs:
-            config._attn_implementation = {"": name}  # This form leaves nested configurations alone.
+            set_attention_implementation(config, name, nested=False)
 
     def remove(self) -> None:
         """Restore the model."""

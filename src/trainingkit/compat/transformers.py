@@ -1,0 +1,69 @@
+"""The private parts of transformers, tokenizers and peft. Importing this module imports none of them, nor torch."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Collection, Iterator
+from typing import Any
+
+
+def attention_implementation(config: Any) -> str:
+    """Return the attention kernel that a configuration selects, or "" if it has none. There is no public getter."""
+    return getattr(config, "_attn_implementation", "")
+
+
+def set_attention_implementation(config: Any, name: str, *, nested: bool = True) -> None:
+    """Select an attention kernel. The public setter needs a built model, and refuses to switch some classes.
+
+    Args:
+        nested: Whether the configurations inside this one, such as that of a vision tower, change too.
+    """
+    config._attn_implementation = name if nested else {"": name}
+
+
+def fp32_module_names(model: object) -> Collection[str]:
+    """Return the modules that `from_pretrained` neither quantizes nor casts to fp16. It does not report them."""
+    return getattr(model, "_keep_in_fp32_modules", None) or ()
+
+
+def has_strict_fp32_modules(model: object) -> bool:
+    """Return whether `from_pretrained` would keep some of a model's modules in fp32 even in a bf16 model."""
+    return bool(getattr(model, "_keep_in_fp32_modules_strict", None))
+
+
+def unsaved_keys(model: object) -> Collection[str]:
+    """Return the tensors that `save_pretrained` omits. It cannot list them without writing the whole model."""
+    return getattr(model, "_keys_to_ignore_on_save", None) or ()
+
+
+def set_weight_conversions(model: Any, rules: list[Any]) -> None:
+    """Record the renamings and fusions that saving must revert, which otherwise only `from_pretrained` does."""
+    model._weight_conversions = rules
+
+
+def parallel_plans(model: Any, distributed_config: Any) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the tensor-parallel and expert-parallel style of each module. Only `from_pretrained` resolves them."""
+    tensor_plan, expert_plan, _ = model._resolve_parallel_plans(distributed_config)
+    return tensor_plan, expert_plan
+
+
+def plain_tokenizer(implementation: Any) -> Any:
+    """Return the `tokenizers.Tokenizer` inside a class of `tokenizers.implementations`, which has no accessor."""
+    return implementation._tokenizer
+
+
+@contextlib.contextmanager
+def peft_without_bitsandbytes() -> Iterator[None]:
+    """Stop peft from importing bitsandbytes, which takes seconds, to look for layers that cannot exist without it.
+
+    peft has no setting for this, so the checks in one of its modules are replaced. It must have been imported.
+    """
+    dispatch = vars(sys.modules["peft.tuners.lora.model"])
+    names = () if "bitsandbytes" in sys.modules else ("is_bnb_available", "is_bnb_4bit_available")
+    checks = {name: dispatch[name] for name in names if name in dispatch}
+    dispatch.update(dict.fromkeys(checks, lambda: False))
+    try:
+        yield
+    finally:
+        dispatch.update(checks)
