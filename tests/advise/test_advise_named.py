@@ -8,7 +8,7 @@ import pytest
 from torch import nn
 
 from trainingkit.advise.codec_time import RecipeCodec, read_recipe_codec
-from trainingkit.advise.facts import Facts, Numbers, facts_of
+from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
@@ -85,14 +85,14 @@ def test_what_it_sends_is_counted_as_its_own_door_sends_it() -> None:
 
 
 def test_it_is_shown_and_kept_where_it_is_quicker() -> None:
-    facts = facts_of(Numbers(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e5)), LADDER)
+    facts = estimate_inputs(StatedWorkload(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e5)), LADDER)
     before = advise(facts.situation)
     own = named("every(8, tau=8)|all|int2").index_in(LADDER)
     levels = (*LADDER, Level("all|int2(block=256)", every=8, tau=8))
     quickest = replace(facts.situation.loads[-1], bucket_bytes=(1.0,), every=8, lag=8)
     loads = (*facts.situation.loads, quickest)
     facts = replace(facts, situation=replace(facts.situation, levels=levels, loads=loads, own=own))
-    assert Facts.from_json(facts.to_json()) == facts
+    assert ForecastInputs.from_json(facts.to_json()) == facts
     found = advise(facts.situation)
     assert found.rows[:-1] == before.rows and found.best == before.best
     assert found.rows[-1].own == "every(8, tau=8)|all|int2(block=256)" and found.rows[-1].allowed

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from ranks.cli import run_cli
-from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample
-from trainingkit.advise.facts import Facts, Numbers, facts_of
+from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_buckets
+from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
 from trainingkit.advise.link_rate import link_of, stated_link
 from trainingkit.advise.run import failure_line
 from trainingkit.bench.advise.comparison import (
@@ -75,10 +75,10 @@ def test_plain_codes_nothing_and_sends_a_ring():
 
 
 def test_a_sample_of_buckets_is_spread_and_large_enough():
-    assert sample([10] * 20, wanted=1000) == list(range(20))
-    picked = sample([10] * 20, wanted=40)
+    assert sample_buckets([10] * 20, wanted=1000) == list(range(20))
+    picked = sample_buckets([10] * 20, wanted=40)
     assert picked == [2, 7, 12, 17]
-    assert sample([100, 1, 1], wanted=1) == [1]
+    assert sample_buckets([100, 1, 1], wanted=1) == [1]
 
 
 def test_the_link_follows_from_the_largest_all_reduce():
@@ -91,9 +91,9 @@ def test_the_link_follows_from_the_largest_all_reduce():
 
 
 def test_numbers_alone_make_a_situation_that_survives_json():
-    asked = Numbers(params=1_000_000_000, step_s=2.0, ranks=8, link=Link(1e8, 1e-3))
-    facts = facts_of(asked)
-    again = Facts.from_json(facts.to_json())
+    asked = StatedWorkload(params=1_000_000_000, step_s=2.0, ranks=8, link=Link(1e8, 1e-3))
+    facts = estimate_inputs(asked)
+    again = ForecastInputs.from_json(facts.to_json())
     assert again == facts
     plain = facts.situation.loads[0]
     assert plain.sent_bytes == pytest.approx(2 * 7 / 8 * 4e9, rel=1e-3)
@@ -107,8 +107,8 @@ def test_numbers_alone_make_a_situation_that_survives_json():
 
 
 def test_codecs_are_timed_where_that_is_asked_for():
-    asked = Numbers(params=4_000_000, step_s=2.0, ranks=2, link=Link(1e8), code_here=True)
-    situation = facts_of(asked).situation
+    asked = StatedWorkload(params=4_000_000, step_s=2.0, ranks=2, link=Link(1e8), code_here=True)
+    situation = estimate_inputs(asked).situation
     assert situation.window.shared == 1.0
     told = zip(situation.levels, situation.loads, strict=True)
     assert all((load.code_s > 0) == (level.codec != PLAIN) for level, load in told)
@@ -132,7 +132,7 @@ def test_an_error_has_the_bounds_of_the_measured_median():
 
 def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
     """Measured steps that are `factor` times those predicted."""
-    facts = facts_of(Numbers(params=1_000_000, step_s=0.5, ranks=4, link=Link(1e6)), PROVED)
+    facts = estimate_inputs(StatedWorkload(params=1_000_000, step_s=0.5, ranks=4, link=Link(1e6)), PROVED)
     made = Turns()
     for number in range(turns):
         made.add("none", number, 0.5)

@@ -32,10 +32,10 @@ from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
 
 SAMPLE_ELEMENTS = 4 << 20
 """Minimum number of gradient elements in the sample, unless the model has fewer."""
-TRIES = 2
+TRIALS = 2
 CACHE_BYTES = 32 << 20
 """Size of the buffer that evicts a core's share of the last-level cache."""
-MOST_COMMUNICATORS = 2
+MAX_COMMUNICATORS = 2
 
 
 class _Done:
@@ -94,7 +94,7 @@ class CodecBenchmark:
         exempt = Codec(exempt_codec)
         for codec in (*codecs.values(), exempt):
             codec.warm()
-        communicators = [Loopback(ranks) for _ in range(MOST_COMMUNICATORS)]
+        communicators = [Loopback(ranks) for _ in range(MAX_COMMUNICATORS)]
         buckets = Buckets(
             Codecs(codecs, exempt, exchange or pick_exchange(ranks)),
             communicators,
@@ -114,11 +114,11 @@ class CodecBenchmark:
         """Estimate the codec's CPU seconds per step from a sample of the fp32 bucket `gradients`."""
         if level.codec == PLAIN:
             return 0.0
-        picked = sample([gradient.numel() for gradient in gradients])
+        picked = sample_buckets([gradient.numel() for gradient in gradients])
         coded = sum(gradients[index].numel() for index in picked)
         sampled = [(shapes[index], gradients[index]) for index in picked]
         self._try(level, sampled)
-        seconds = statistics.mean(self._try(level, sampled) for _ in range(TRIES))
+        seconds = statistics.mean(self._try(level, sampled) for _ in range(TRIALS))
         return seconds * sum(gradient.numel() for gradient in gradients) / coded
 
     def _try(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
@@ -145,7 +145,7 @@ class CodecBenchmark:
         bucket.commit(0)
 
 
-def sample(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[int]:
+def sample_buckets(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[int]:
     """Return evenly spaced bucket indices that cover at least `wanted` elements, or all indices."""
     for count in range(1, len(sizes)):
         picked = [round((i + 0.5) * len(sizes) / count - 0.5) for i in range(count)]
@@ -154,7 +154,7 @@ def sample(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[int]:
     return list(range(len(sizes)))
 
 
-def code_seconds(
+def time_levels(
     bench: CodecBenchmark,
     shapes: Sequence[BucketShape],
     gradients: Sequence[torch.Tensor],

@@ -24,7 +24,7 @@ from trainingkit.sync.gradients.plain import bucket_size_mb
 
 
 @dataclass(frozen=True)
-class Facts:
+class ForecastInputs:
     """The measured or given numbers, with `notes` on their origin such as the thread count."""
 
     situation: JobProfile
@@ -35,7 +35,7 @@ class Facts:
         return json.dumps(dataclasses.asdict(self))
 
     @staticmethod
-    def from_json(text: str) -> Facts:
+    def from_json(text: str) -> ForecastInputs:
         """Parse the result of `to_json`."""
         found = json.loads(text)
         values: dict[str, Any] = found["situation"]
@@ -49,7 +49,7 @@ class Facts:
             levels=tuple(Level(**level) for level in values["levels"]),
             own=None if own is None else RecipeCodecForecast(**own),
         )
-        return Facts(situation, found["notes"])
+        return ForecastInputs(situation, found["notes"])
 
 
 def _load(values: dict[str, Any]) -> ExchangeLoad:
@@ -64,7 +64,7 @@ MATRIX = "matrix"
 
 
 @dataclass(frozen=True)
-class Numbers:
+class StatedWorkload:
     """The values that the user provides.
 
     Args:
@@ -84,7 +84,7 @@ class Numbers:
     code_here: bool = False
 
 
-def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
+def estimate_inputs(numbers: StatedWorkload, levels: Sequence[Level] | None = None) -> ForecastInputs:
     """Return the forecast inputs for `levels`, by default for all compression levels."""
     levels = all_levels() if levels is None else levels
     elements = min(numbers.params, round(bucket_size_mb(numbers.params, numbers.bucket_mb) * (1 << 20) / 4))
@@ -103,7 +103,9 @@ def facts_of(numbers: Numbers, levels: Sequence[Level] | None = None) -> Facts:
     window = ComputeWindow(numbers.step_s, numbers.step_s * numbers.backward_share, shared)
     situation = JobProfile(numbers.ranks, numbers.link, window, 0.0, tuple(loads), tuple(levels))
     codecs = "timed on this CPU" if numbers.code_here else "assumed to take no time, as on a GPU"
-    return Facts(situation, {"parameters": numbers.params, "buckets": buckets, "codecs": codecs, "link": STATED})
+    return ForecastInputs(
+        situation, {"parameters": numbers.params, "buckets": buckets, "codecs": codecs, "link": STATED}
+    )
 
 
 def _spread_over_buckets(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:

@@ -18,10 +18,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from trainingkit.advise.codec_time import CodecBenchmark, RecipeCodec, code_seconds
-from trainingkit.advise.facts import Facts
+from trainingkit.advise.codec_time import CodecBenchmark, RecipeCodec, time_levels
+from trainingkit.advise.facts import ForecastInputs
 from trainingkit.advise.link_rate import STATED, measure_link
-from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, Stopwatch
+from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, StepTimer
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.codec import Codec
 from trainingkit.core.ring import ring_bytes
@@ -39,12 +39,12 @@ from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import set_up_exchange
 
 CODEC = "all|int8(block=64)"
-LONGEST_S = 4.0
+MAX_PROBE_S = 4.0
 """Limits the data of one trial to what the link can send in this time."""
 ENOUGH_S = 0.5
-MOST_TRIES = 5
-MOST_BYTES = 64 << 20
-LEAST_ELEMENTS = 1 << 10
+MAX_TRIALS = 5
+MAX_PROBE_BYTES = 64 << 20
+MIN_ELEMENTS = 1 << 10
 TIMEOUT_S = 300.0
 
 
@@ -56,13 +56,13 @@ def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float,
     """
     laid = set_up_exchange(group, NO_ISLANDS, timeout_s=TIMEOUT_S, meter=None)
     role = EXCHANGES.get(laid.exchange).role(laid.communicators)
-    elements = max(LEAST_ELEMENTS, int(_limit_probe_bytes(sent_bytes, link) * role.shards / role.copies / buckets))
-    rounds = [_round(laid.exchange, laid.communicators, elements) for _ in range(buckets)]
+    elements = max(MIN_ELEMENTS, int(_limit_probe_bytes(sent_bytes, link) * role.shards / role.copies / buckets))
+    rounds = [_zero_round(laid.exchange, laid.communicators, elements) for _ in range(buckets)]
     queue = OrderedQueue("stretch", stages=max(len(round_.stages) for round_ in rounds))
     before = sum(each.sent_bytes for each in laid.communicators)
-    _run(queue, rounds)
+    _run_rounds(queue, rounds)
     sent = sum(each.sent_bytes for each in laid.communicators) - before
-    seconds = _seconds(group, lambda: _run(queue, rounds))
+    seconds = _median_seconds(group, lambda: _run_rounds(queue, rounds))
     queue.close()
     for communicator in laid.communicators:
         dist.destroy_process_group(communicator.group)
@@ -90,21 +90,21 @@ def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int
             assert work is not None
             work.wait()
 
-    return _stretch(_seconds(group, reduce) - link.latency_s, sent, link)
+    return _stretch(_median_seconds(group, reduce) - link.latency_s, sent, link)
 
 
 def _limit_probe_bytes(sent_bytes: float, link: Link) -> float:
-    return min(sent_bytes, MOST_BYTES, LONGEST_S * link.bytes_per_s)
+    return min(sent_bytes, MAX_PROBE_BYTES, MAX_PROBE_S * link.bytes_per_s)
 
 
 def _stretch(seconds: float, sent_bytes: float, link: Link) -> float:
     return max(1.0, seconds * link.bytes_per_s / sent_bytes)
 
 
-def _seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
+def _median_seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
     """Return the median over several trials of the slowest rank's time."""
     tries: list[float] = []
-    while not tries or (len(tries) < MOST_TRIES and sum(tries) < ENOUGH_S):
+    while not tries or (len(tries) < MAX_TRIALS and sum(tries) < ENOUGH_S):
         dist.barrier(group=group)
         begin = time.perf_counter()
         work()
@@ -112,7 +112,7 @@ def _seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
     return statistics.median(tries)
 
 
-def _round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
+def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
     kind, codec = EXCHANGES.get(exchange), Codec(CODEC)
     role = kind.role(communicators)
     layout = Layout(elements, role.shards, codec.granule, role.owned is not None)
@@ -120,7 +120,7 @@ def _round(exchange: str, communicators: Sequence[Communicator], elements: int) 
     return kind([part], communicators, lambda: 1.0, StageClock())
 
 
-def _run(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
+def _run_rounds(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
     """Put all rounds into the queue at once, and wait for them. Raises what a round raised."""
     left = threading.Semaphore(0)
     errors: list[BaseException] = []
@@ -138,14 +138,14 @@ def _run(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
 
 
 STEPS_S = 6.0
-FEWEST_STEPS, MOST_STEPS = 3, 20
+MIN_STEPS, MAX_STEPS = 3, 20
 
-Report = Callable[[str, float], None]
+ReportProgress = Callable[[str, float], None]
 """A progress callback that takes the name of the phase and the fraction completed."""
 
 
 @dataclass(frozen=True)
-class Costs:
+class ExchangeCosts:
     """The codec and link costs, which are independent of the model's compute time.
 
     Args:
@@ -161,16 +161,16 @@ class Costs:
 
 
 def measure(
-    watch: Stopwatch,
+    watch: StepTimer,
     group: dist.ProcessGroup,
     levels: Sequence[Level],
     *,
     ranks: int,
     link: Link | None,
-    report: Report,
+    report: ReportProgress,
     named: RecipeCodec | None = None,
     embeddings: bool = False,
-) -> Facts:
+) -> ForecastInputs:
     """Measure everything that was not given. All ranks of `group` must call this.
 
     Args:
@@ -181,7 +181,7 @@ def measure(
         embeddings: Whether the `levels` compress embeddings and the output head.
     """
     report("computing", 0.0)
-    steps = _steps(watch, lambda done: report("computing", done))
+    steps = _time_steps(watch, lambda done: report("computing", done))
     model = watch.work.model
     compress_more = compressed_names(model, with_embeddings=embeddings) != compressed_names(model)
     own = None if named is None else named.index_in(levels, compress_more=compress_more)
@@ -189,28 +189,28 @@ def measure(
     costs = measure_costs(
         watch, group, levels, ranks=ranks, link=link, report=report, beside=beside, embeddings=embeddings
     )
-    facts = facts_from(watch, steps, costs, (*levels, *([beside.level] if beside else [])), ranks=ranks)
+    facts = combine_measurements(watch, steps, costs, (*levels, *([beside.level] if beside else [])), ranks=ranks)
     return replace(facts, situation=replace(facts.situation, own=own))
 
 
 def measure_costs(
-    watch: Stopwatch,
+    watch: StepTimer,
     group: dist.ProcessGroup,
     levels: Sequence[Level],
     *,
     ranks: int,
     link: Link | None,
-    report: Report,
+    report: ReportProgress,
     beside: RecipeCodec | None = None,
     embeddings: bool = False,
-) -> Costs:
+) -> ExchangeCosts:
     """Measure the link and the codecs of `levels`, followed by `beside`. All ranks must call this."""
     compressed = compressed_names(watch.work.model, with_embeddings=embeddings)
     benches = [CodecBenchmark.from_levels(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
     benches += [beside.bench(watch.work.model, ranks)] if beside else []
     levels = [level for bench in benches for level in bench.levels]
     shapes, gradients = watch.gradients()
-    code_s = _code_s(benches, shapes, gradients, group, report)
+    code_s = _time_codecs(benches, shapes, gradients, group, report)
     report("link", 0.0)
     several = dist.get_world_size(group) > 1
     found, byte_s = measure_link(group) if several else (link, 0.0)
@@ -221,7 +221,7 @@ def measure_costs(
     if link is None:
         report("exchange", 0.0)
         loads = _add_link_efficiency(loads, levels, shapes, known, group)
-    return Costs(tuple(loads), known, byte_s, link is not None)
+    return ExchangeCosts(tuple(loads), known, byte_s, link is not None)
 
 
 def _add_link_efficiency(
@@ -241,18 +241,18 @@ def _add_link_efficiency(
     ]
 
 
-def facts_from(
-    watch: Stopwatch, steps: Sequence[RankStepTimings], costs: Costs, levels: Sequence[Level], *, ranks: int
-) -> Facts:
+def combine_measurements(
+    watch: StepTimer, steps: Sequence[RankStepTimings], costs: ExchangeCosts, levels: Sequence[Level], *, ranks: int
+) -> ForecastInputs:
     """Combine the measurements, scaling CPU times up if threads share cores. All ranks must call this."""
     found = watch.computing(steps)
     loads = [replace(load, code_s=found.crowding * load.code_s, ready=found.ready) for load in costs.loads]
     window = ComputeWindow(found.compute_s, found.hide_s, 1.0, found.crowding * costs.byte_s)
     situation = JobProfile(ranks, costs.link, window, found.rest_s, tuple(loads), tuple(levels))
-    return Facts(situation, _notes(watch, found, costs))
+    return ForecastInputs(situation, _notes(watch, found, costs))
 
 
-def _notes(watch: Stopwatch, computing: CombinedStepTimings, costs: Costs) -> dict[str, Any]:
+def _notes(watch: StepTimer, computing: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
     here = dist.get_world_size(watch.group)
     return {
         "parameters": sum(p.numel() for p in watch.work.model.parameters()),
@@ -265,24 +265,24 @@ def _notes(watch: Stopwatch, computing: CombinedStepTimings, costs: Costs) -> di
     }
 
 
-def _steps(watch: Stopwatch, report: Callable[[float], None]) -> list[RankStepTimings]:
+def _time_steps(watch: StepTimer, report: Callable[[float], None]) -> list[RankStepTimings]:
     """Time steps for about `STEPS_S` seconds. All ranks run the same number."""
     steps: list[RankStepTimings] = []
     spent_s = 0.0
-    while len(steps) < MOST_STEPS and (len(steps) < FEWEST_STEPS or spent_s < STEPS_S):
+    while len(steps) < MAX_STEPS and (len(steps) < MIN_STEPS or spent_s < STEPS_S):
         begin = time.perf_counter()
         steps.append(watch.step())
         spent_s = max_over_ranks(watch.group, spent_s + time.perf_counter() - begin)[0]
-        report(min(1.0, max(spent_s / STEPS_S, len(steps) / MOST_STEPS)))
+        report(min(1.0, max(spent_s / STEPS_S, len(steps) / MAX_STEPS)))
     return steps
 
 
-def _code_s(
+def _time_codecs(
     benches: Sequence[CodecBenchmark],
     shapes: Sequence[BucketShape],
     gradients: Sequence[torch.Tensor],
     group: dist.ProcessGroup,
-    report: Report,
+    report: ReportProgress,
 ) -> list[float]:
     """Time each level's codec on all ranks at once, and return the mean CPU seconds."""
     turns, levels = itertools.count(), sum(len(bench.levels) for bench in benches)
@@ -291,7 +291,7 @@ def _code_s(
         dist.barrier(group=group)
         report("codecs", next(turns) / levels)
 
-    found = [s for bench in benches for s in code_seconds(bench, shapes, gradients, on_turn)]
+    found = [s for bench in benches for s in time_levels(bench, shapes, gradients, on_turn)]
     seconds = torch.tensor(found, dtype=torch.float64)
     dist.all_reduce(seconds, group=group)
     return (seconds / dist.get_world_size(group)).tolist()

@@ -22,9 +22,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.advise.codec_time import read_recipe_codec
-from trainingkit.advise.facts import Facts
-from trainingkit.advise.measure import Report, measure
-from trainingkit.advise.step_time import Stopwatch, Work
+from trainingkit.advise.facts import ForecastInputs
+from trainingkit.advise.measure import ReportProgress, measure
+from trainingkit.advise.step_time import StepTimer, Workload
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.devices import find_cuda
 from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
@@ -53,7 +53,7 @@ BATCHES = 4
 
 
 @dataclass(frozen=True)
-class Request:
+class MeasurementRequest:
     """What the ranks should measure.
 
     Args:
@@ -69,13 +69,13 @@ class Request:
         return asdict(self)
 
     @staticmethod
-    def from_table(table: dict[str, Any]) -> Request:
+    def from_table(table: dict[str, Any]) -> MeasurementRequest:
         """Parse the result of `to_table`."""
         link = table["link"]
-        return Request(table["ranks"], None if link is None else Link(**link))
+        return MeasurementRequest(table["ranks"], None if link is None else Link(**link))
 
 
-def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Report) -> Facts:
+def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, report: ReportProgress) -> ForecastInputs:
     """Join the other ranks, measure the recipe and leave the job. All ranks must call this.
 
     Raises:
@@ -90,7 +90,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Repor
     assert joined is not None
     try:
         report("warm-up", 0.0)
-        watch = Stopwatch(work_of(recipe, place), joined.group)
+        watch = StepTimer(build_workload(recipe, place), joined.group)
         watch.warm()
         ranks = request.ranks or place.world_size
         levels = all_levels(recipe.sync.max_every)
@@ -109,7 +109,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: Request, report: Repor
         leave()
 
 
-def work_of(recipe: Recipe, place: Place) -> Work:
+def build_workload(recipe: Recipe, place: Place) -> Workload:
     """Build this rank's model, optimizer and batches from the recipe."""
     corpus: Corpus = open_data(recipe)
     seed_all(recipe.run.seed)
@@ -130,7 +130,7 @@ def work_of(recipe: Recipe, place: Place) -> Work:
     def wrapped(module: nn.Module, group: dist.ProcessGroup) -> DistributedDataParallel:
         return wrap(module, group, bucket_mb=recipe.sync.bucket_mb)
 
-    return Work(
+    return Workload(
         model=model.train(),
         optimizer=recipe.optimizer_section().build(model),
         batches=batches,
@@ -167,7 +167,7 @@ def main(folder: str) -> None:
         die_with_parent()
     job = JobFolder(Path(folder))
     capture_output(job.path / f"{LOG}{place.rank}.txt", keep_stdout=True)
-    request = Request.from_table(json.loads(job.spec.read_text(encoding="utf-8")))
+    request = MeasurementRequest.from_table(json.loads(job.spec.read_text(encoding="utf-8")))
 
     def report(part: str, done: float) -> None:
         if place.rank == 0:
@@ -184,7 +184,7 @@ CRASH = "Fatal Python error"
 """The first words of Python's crash report."""
 
 
-def on_this_host(recipe: Recipe, request: Request, *, workers: int, show: Show) -> Facts:
+def measure_on_this_host(recipe: Recipe, request: MeasurementRequest, *, workers: int, show: Show) -> ForecastInputs:
     """Measure with `workers` local processes. Raise ClusterError if one fails."""
 
     def start(folder: Path) -> None:
@@ -194,12 +194,12 @@ def on_this_host(recipe: Recipe, request: Request, *, workers: int, show: Show) 
             raise KeyboardInterrupt
         if result.crashed:
             rank, end = next(iter(result.crashed.items()))
-            raise _failed(f"rank {rank}: {end}", folder, rank)
+            raise _worker_error(f"rank {rank}: {end}", folder, rank)
 
-    return _ask(recipe, request, start, show)
+    return _launch_and_collect(recipe, request, start, show)
 
 
-def in_a_lab(recipe: Recipe, request: Request, spec: LabSpec, *, show: Show) -> Facts:
+def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *, show: Show) -> ForecastInputs:
     """Measure on netlab hosts. Raise ClusterError if the lab cannot be created or a rank fails."""
 
     def start(folder: Path) -> None:
@@ -207,23 +207,25 @@ def in_a_lab(recipe: Recipe, request: Request, spec: LabSpec, *, show: Show) -> 
             result = lab.launch([sys.executable, "-m", WORKER, str(folder)], deadline_s=LAB_DEADLINE_S, check=False)
         if result.first_failed is not None:
             end = result.first_failed
-            raise _failed(f"rank {end.rank}: exit code {end.code}", folder, end.rank)
+            raise _worker_error(f"rank {end.rank}: exit code {end.code}", folder, end.rank)
         result.check()
 
-    return _ask(recipe, request, start, show)
+    return _launch_and_collect(recipe, request, start, show)
 
 
-def _ask(recipe: Recipe, request: Request, start: Callable[[Path], None], show: Show) -> Facts:
+def _launch_and_collect(
+    recipe: Recipe, request: MeasurementRequest, start: Callable[[Path], None], show: Show
+) -> ForecastInputs:
     with job_folder(json.dumps(request.to_table())) as folder:
         write_atomic(folder.path / RECIPE, resolved_text(recipe))
         with folder.followed(Pace(show)):
             start(folder.path)
         if not folder.measured.exists():
-            raise _failed("no measurements were written", folder.path, 0)
-        return Facts.from_json(folder.measured.read_text(encoding="utf-8"))
+            raise _worker_error("no measurements were written", folder.path, 0)
+        return ForecastInputs.from_json(folder.measured.read_text(encoding="utf-8"))
 
 
-def _failed(how: str, folder: Path, rank: int) -> ClusterError:
+def _worker_error(how: str, folder: Path, rank: int) -> ClusterError:
     """Return the error for a failed worker, quoting the relevant line of its log."""
     log = folder / f"{LOG}{rank}.txt"
     text = log.read_text(encoding="utf-8", errors="replace") if log.exists() else ""

@@ -26,13 +26,13 @@ from trainingkit.sync.hooks import register_bucket_hook
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.loss import call_model, find_loss
 
-WARM_STEPS = 3
+WARMUP_STEPS = 3
 """Untimed steps. DDP rebuilds its buckets during the first two."""
 CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True)
-class Work:
+class Workload:
     """One rank's model, optimizer and data.
 
     Args:
@@ -87,10 +87,10 @@ class CombinedStepTimings:
     crowding: float
 
 
-class Stopwatch:
+class StepTimer:
     """Runs and times steps without exchanging gradients. `group` is used only outside the timed sections."""
 
-    def __init__(self, work: Work, group: dist.ProcessGroup) -> None:
+    def __init__(self, work: Workload, group: dist.ProcessGroup) -> None:
         self.work = work
         self.group = group
         self._ddp = work.wrap(work.model, group)
@@ -103,7 +103,7 @@ class Stopwatch:
 
     def warm(self) -> None:
         """Run the untimed warm-up steps."""
-        for _ in range(WARM_STEPS):
+        for _ in range(WARMUP_STEPS):
             self.step()
 
     def step(self) -> RankStepTimings:

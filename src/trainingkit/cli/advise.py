@@ -17,7 +17,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
 
 if TYPE_CHECKING:
-    from trainingkit.advise.facts import Facts, Numbers
+    from trainingkit.advise.facts import ForecastInputs, StatedWorkload
     from trainingkit.config.recipe import Recipe
     from trainingkit.netlab import LabSpec
     from trainingkit.sync.auto.advice import Advice, LevelForecast
@@ -106,9 +106,9 @@ def advise(
     )
     options.check()
     if params is not None:
-        from trainingkit.advise.facts import facts_of
+        from trainingkit.advise.facts import estimate_inputs
 
-        return _report_advice(facts_of(options.numbers()), None, json_)
+        return _report_advice(estimate_inputs(options.numbers()), None, json_)
     from trainingkit.config.recipe import load_recipe, source_overrides
 
     overrides = [*(set_ or []), *([f"workers={workers}"] if workers is not None else [])]
@@ -119,7 +119,7 @@ def advise(
     return 0 if facts is None else _report_advice(facts, loaded, json_)
 
 
-def _run_measurements(recipe: Recipe, options: AdviseOptions) -> Facts | None:
+def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
     """Run the measurements. Under an external launcher, ranks other than 0 return None."""
     from trainingkit.advise import run
     from trainingkit.cli.progress import progress
@@ -131,10 +131,10 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> Facts | None:
         options.check_ranks(recipe.workers if place.alone else place.world_size)
     with progress() as show:
         if options.lab is not None:
-            return run.in_a_lab(recipe, run.Request(), options.lab_spec(), show=show)
-        request = run.Request(options.ranks, options.stated_link())
+            return run.measure_in_lab(recipe, run.MeasurementRequest(), options.lab_spec(), show=show)
+        request = run.MeasurementRequest(options.ranks, options.stated_link())
         if place.alone:
-            return run.on_this_host(recipe, request, workers=recipe.workers, show=show)
+            return run.measure_on_this_host(recipe, request, workers=recipe.workers, show=show)
 
         def report(part: str, done: float) -> None:
             if place.rank == 0:
@@ -144,7 +144,7 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> Facts | None:
     return facts if place.rank == 0 else None
 
 
-def _report_advice(facts: Facts, recipe: Recipe | None, json_path: Path | None) -> int:
+def _report_advice(facts: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH
     from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
@@ -199,13 +199,13 @@ class AdviseOptions:
                 next_step="Use --workers 2, or describe the job that you plan: --ranks 4 --link 100mbit.",
             )
 
-    def numbers(self) -> Numbers:
+    def numbers(self) -> StatedWorkload:
         """Return the workload described by `--params` and the related options."""
-        from trainingkit.advise.facts import Numbers
+        from trainingkit.advise.facts import StatedWorkload
 
         link = self.stated_link()
         assert self.params is not None and self.step is not None and self.ranks is not None and link is not None
-        return Numbers(
+        return StatedWorkload(
             params=round(self.params),
             step_s=parse_seconds(self.step, field="--step"),
             ranks=self.ranks,

@@ -40,7 +40,7 @@ def _convert(kind: Any, text: str) -> Any:
     return cyclopts.convert(kind, [text])
 
 
-SHOWN = 3
+MAX_SUGGESTED_RUNS = 3
 """The maximum number of runs to suggest."""
 
 
@@ -65,8 +65,8 @@ def _suggest_runs(folder: Path) -> str:
             "Look where `trainingkit train` was started: runs are in runs/ there, or at run.folder. "
             "To search: find ~ -name recipe.toml"
         )
-    more = f" and {len(runs) - SHOWN} more" if len(runs) > SHOWN else ""
-    return f"Runs near it, newest first: {', '.join(str(run) for run in runs[:SHOWN])}{more}"
+    more = f" and {len(runs) - MAX_SUGGESTED_RUNS} more" if len(runs) > MAX_SUGGESTED_RUNS else ""
+    return f"Runs near it, newest first: {', '.join(str(run) for run in runs[:MAX_SUGGESTED_RUNS])}{more}"
 
 
 def _nearby_runs(folder: Path) -> Iterator[Path]:

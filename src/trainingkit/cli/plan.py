@@ -226,18 +226,18 @@ def _write_outputs(
 
     lines = []
     if output is not None:
-        put_text(output, toml.dump(plan_table(answer.best)), "--output")
+        _write_output(output, toml.dump(plan_table(answer.best)), "--output")
         lines += [f"Plan: {output}", train_sentence(answer.best)]
     if page is not None:
         from trainingkit.report.plan_page import render_plan
 
-        put_text(page, render_plan(answer, tokens, mtbf_s), "--page")
+        _write_output(page, render_plan(answer, tokens, mtbf_s), "--page")
         lines.append(f"Page: {page}")
     if lines:
         (sys.stderr if quiet else sys.stdout).write("\n".join(lines) + "\n")
 
 
-def put_text(path: Path, text: str, option: str) -> None:
+def _write_output(path: Path, text: str, option: str) -> None:
     """Write a file atomically, raising ConfigError on failure."""
     from trainingkit.core.errors import ConfigError
     from trainingkit.core.files import write_atomic
@@ -288,10 +288,10 @@ def plan_score(
             file, stack=stack.build() if stack else None, show=lambda done: show(Status("scoring", done))
         )
     try:
-        _print(score, rows=rows)
+        _print_score(score, rows=rows)
     finally:  # Write the file even if the output was piped into `head`
         if json is not None:
-            put_text(json, json_module.dumps(score_table(score), indent=1) + "\n", "--json")
+            _write_output(json, json_module.dumps(score_table(score), indent=1) + "\n", "--json")
             sys.stdout.write(f"Result: {json}\n")
     return 0
 
@@ -324,7 +324,7 @@ def _nan_to_none(value: Any) -> Any:
     return None if isinstance(value, float) and math.isnan(value) else value
 
 
-def _print(score: Score, *, rows: bool) -> None:
+def _print_score(score: Score, *, rows: bool) -> None:
     from trainingkit.cli.output import print_table
     from trainingkit.report.score_tables import score_tables
 

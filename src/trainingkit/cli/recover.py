@@ -140,7 +140,7 @@ def _record_decision(folder: RunFolder, step: int, skips: Skips) -> None:
 
 MAX_SPAN_STEPS = 10_000
 """Maximum number of steps in one range. Skipped batches are still loaded, which takes time."""
-SHOWN = 6
+MAX_RANGES_SHOWN = 6
 """How many ranges are printed at each end of a long list."""
 _SPAN = re.compile(r"(\d+)\.\.(\d+)")
 
@@ -232,8 +232,8 @@ def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
 def format_step_ranges(ranges: Sequence[Span]) -> str:
     """Format step ranges, for example "steps 10 to 20, 30". A long list is abbreviated in the middle."""
     texts = [f"{first} to {last}" if first < last else str(first) for first, last in ranges]
-    if len(texts) > 2 * SHOWN + 1:
-        texts[SHOWN:-SHOWN] = [f"{len(texts) - 2 * SHOWN} others"]
+    if len(texts) > 2 * MAX_RANGES_SHOWN + 1:
+        texts[MAX_RANGES_SHOWN:-MAX_RANGES_SHOWN] = [f"{len(texts) - 2 * MAX_RANGES_SHOWN} others"]
     is_single_step = len(ranges) == 1 and ranges[0][0] == ranges[0][1]
     return f"step {texts[0]} only" if is_single_step else f"steps {', '.join(texts)}"
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic import Field
 
-from trainingkit.advise.facts import Facts
+from trainingkit.advise.facts import ForecastInputs
 from trainingkit.bench.network.spec import REFERENCE, NetworkSpec
 from trainingkit.bench.paired import Turns
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
@@ -53,7 +53,7 @@ class Comparison:
     """The measurements on one link.
 
     Args:
-        facts: The inputs of the prediction, from `Facts.to_json`.
+        facts: The inputs of the prediction, from `ForecastInputs.to_json`.
         seconds: Trial times for `REFERENCE` and for each level; see `name_of`.
         said_bytes: For each contender, the bytes that rank 0 reported sending in its last trial.
         failed: The reason why each failed contender was dropped.
@@ -66,7 +66,7 @@ class Comparison:
     failed: dict[str, str] = field(default_factory=dict)
 
     @staticmethod
-    def from_turns(link: str, facts: Facts, turns: Turns, said_bytes: dict[str, float]) -> Comparison:
+    def from_turns(link: str, facts: ForecastInputs, turns: Turns, said_bytes: dict[str, float]) -> Comparison:
         """Build a comparison from one rank's measurements."""
         seconds = {name: list(by_round.values()) for name, by_round in turns.seconds.items()}
         return Comparison(link, facts.to_json(), seconds, said_bytes, dict(turns.failed))
@@ -74,7 +74,7 @@ class Comparison:
     @property
     def advice(self) -> Advice:
         """The advice that `trainingkit advise` gives for these measurements."""
-        return advise(Facts.from_json(self.facts).situation, max_ratio=RELEASED_MAX_RATIO)
+        return advise(ForecastInputs.from_json(self.facts).situation, max_ratio=RELEASED_MAX_RATIO)
 
 
 def to_json(comparisons: list[Comparison]) -> str:
@@ -91,7 +91,7 @@ def summarise(spec: ComparisonSpec, comparisons: list[Comparison], *, command: s
     """Build the benchmark result. Raise `ClusterError` if a level has no trials."""
     for comparison in comparisons:
         _require_all_levels(comparison)
-    notes = Facts.from_json(comparisons[0].facts).notes
+    notes = ForecastInputs.from_json(comparisons[0].facts).notes
     return make_result(
         "advise",
         command=command,

@@ -10,8 +10,8 @@ import json
 import sys
 from pathlib import Path
 
-from trainingkit.advise.measure import facts_from, measure_costs
-from trainingkit.advise.step_time import RankStepTimings, Stopwatch, Work
+from trainingkit.advise.measure import combine_measurements, measure_costs
+from trainingkit.advise.step_time import RankStepTimings, StepTimer, Workload
 from trainingkit.bench.advise.comparison import PROVED, Comparison, ComparisonSpec, name_of, to_json
 from trainingkit.bench.advise.contenders import of_level
 from trainingkit.bench.contenders import REFERENCE, data_parallel
@@ -48,7 +48,7 @@ class Worker:
         """Measure all links. Every rank returns the same comparisons."""
         self._build_contenders()
         self.report("warm-up", 1.0)
-        watch = Stopwatch(self._describe_step(), self._rank.joined.group)
+        watch = StepTimer(self._describe_step(), self._rank.joined.group)
         watch.warm()
         comparisons = [self._compare(link, watch) for link in self._spec.links]
         for entrant in self._entrants.values():
@@ -68,7 +68,7 @@ class Worker:
             for _ in range(WARM_STEPS):
                 self._rank.turn(entrant, 1)
 
-    def _compare(self, link: str, watch: Stopwatch) -> Comparison:
+    def _compare(self, link: str, watch: StepTimer) -> Comparison:
         group = self._rank.joined.group
         self._rank.set_links(self._folder, link)
         ranks = self._rank.world_size
@@ -78,7 +78,7 @@ class Worker:
             steps.append(watch.step())
             for name in order([n for n in self._entrants if n not in turns.failed], number, self._spec.seed):
                 reported_bytes[name] = self._run_trial(name, number, turns)
-        facts = facts_from(watch, steps, costs, PROVED, ranks=ranks)
+        facts = combine_measurements(watch, steps, costs, PROVED, ranks=ranks)
         return Comparison.from_turns(link, facts, turns, reported_bytes)
 
     def _run_trial(self, name: str, number: int, turns: Turns) -> float:
@@ -93,7 +93,7 @@ class Worker:
         turns.add(name, number, turn.seconds)
         return turn.reported_bytes
 
-    def _describe_step(self) -> Work:
+    def _describe_step(self) -> Workload:
         """Describe the network benchmark's training step for the advisor."""
         rank = self._rank
         seed_all(self._spec.seed)
@@ -101,7 +101,7 @@ class Worker:
         size = rank.scale.batch_size
         samples = SampleOrder(len(rank.corpus.train), self._spec.seed)
         offsets = [(number * rank.world_size + rank.joined.rank) * size for number in range(BATCHES)]
-        return Work(
+        return Workload(
             model=model,
             optimizer=choose(OPTIMIZERS, {"kind": "adamw", "lr": PEAK_LR}, field="optimizer").build(model),
             batches=[gather(rank.corpus.train, samples.indices(first, size)) for first in offsets],
