@@ -1,6 +1,6 @@
 """TrainingKit: train PyTorch models on slow links, unequal machines and machines that fail.
 
-The names people type are loaded on first use, so `import trainingkit` is quick and pulls in no torch.
+The public names are loaded on first use, so `import trainingkit` is quick and pulls in no torch.
 """
 
 from __future__ import annotations
@@ -12,14 +12,7 @@ from trainingkit.core import aliases
 from trainingkit.core.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from trainingkit.api import Callback as Callback
-    from trainingkit.api import EarlyStopping as EarlyStopping
-    from trainingkit.api import Trainer as Trainer
-    from trainingkit.api import attach as attach
-    from trainingkit.api import compress as compress
-    from trainingkit.api import muon as muon
-    from trainingkit.api import small_states as small_states
-    from trainingkit.planner import plan as plan
+    from trainingkit.api import Callback, EarlyStopping, Trainer, attach, compress, muon, plan, small_states
 
 __all__ = ["Callback", "EarlyStopping", "Trainer", "attach", "compress", "muon", "plan", "small_states"]
 
@@ -27,10 +20,6 @@ sys.meta_path.insert(0, aliases.AliasFinder(aliases.read_table()))
 
 
 def __getattr__(name: str) -> Any:
-    if name == "plan":
-        from trainingkit import planner
-
-        return planner.plan
     if name in __all__:
         from trainingkit import api
 

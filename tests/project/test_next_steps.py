@@ -11,7 +11,7 @@ from trainingkit.core import errors
 
 SOURCE = Path(__file__).parents[2] / "src" / "trainingkit"
 PACKAGES = (
-    "api.py",
+    "api",
     "bench",
     "cli",
     "cluster",

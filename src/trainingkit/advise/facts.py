@@ -19,8 +19,8 @@ from trainingkit.advise.link_rate import STATED
 from trainingkit.sync.auto.advice import JobProfile, RecipeCodecForecast
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
 from trainingkit.sync.auto.levels import Level, all_levels
+from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.buckets import BucketShape
-from trainingkit.sync.gradients.plain import bucket_size_mb
 
 
 @dataclass(frozen=True)

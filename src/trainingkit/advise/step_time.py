@@ -19,7 +19,7 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.cluster.messages import max_over_ranks
-from trainingkit.compat.distributed import GradBucket
+from trainingkit.compat.ddp import GradBucket
 from trainingkit.precision.compute import forward_context
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.hooks import register_bucket_hook

@@ -14,9 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch._C._distributed_c10d import GradBucket, PrefixStore, ProcessGroupGloo, Store, TCPStore
-from torch._C._distributed_c10d import _broadcast_coalesced as broadcast_coalesced
-from torch._C._distributed_c10d import _register_comm_hook as register_comm_hook
+from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Store, TCPStore
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -24,13 +22,10 @@ if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig
 
 __all__ = [
-    "GradBucket",
     "PrefixStore",
     "ProcessGroupGloo",
     "Store",
     "TCPStore",
-    "broadcast_coalesced",
-    "register_comm_hook",
 ]
 """The classes have public names in `torch.distributed`, which type checkers do not find."""
 

@@ -58,6 +58,11 @@ def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     return tensor._indices(), tensor._values()
 
 
+def local_shard(tensor: Any) -> Tensor:
+    """Return this rank's shard of a DTensor, or a plain tensor unchanged. Unlike `to_local`, it bypasses autograd."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
 def current_backward() -> int:
     """Return the unique ID of the backward pass running on this thread, or -1 outside backward."""
     return torch._C._current_graph_task_id()

@@ -1,9 +1,9 @@
-"""The interface and registry of exchange algorithms, and the automatic choice between them."""
+"""The base class and registry of exchange algorithms, and the automatic choice between them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from trainingkit.core.registry import Registry
 
@@ -36,28 +36,68 @@ class Role(NamedTuple):
     trips: int
 
 
-class Round(Protocol):
-    """One bucket's exchange, reused every step. Its stages run in order, each on its communicator's thread.
+class Round:
+    """One bucket's exchange, reused every step. Each exchange algorithm is a subclass in `exchange.kinds`.
 
-    A stage allocates the buffers that it needs, and drops those that no later stage reads.
+    Its static methods describe the algorithm's process groups. Its stages run in order, each on its communicator's
+    thread. A stage allocates the buffers that it needs, and drops those that no later stage reads.
+
+    Args:
+        parts: The bucket's parts, sharded according to `role`. They hold the input before the round and the mean after.
+        communicators: One for each entry of `groups`.
+        weight: Returns this rank's weight in the mean.
+        each: Number of ranks whose gradients are already summed in the input.
 
     Attributes:
-        parts: Hold the input before the round and the mean after it.
-        stages: Called in order, once per step. Stage i of bucket b runs after stage i of bucket b - 1. Stage i issues
-            its collective on communicator i, and the last stage issues none.
         finite: After the last stage, whether all ranks that counted in the mean had finite values. Equal on all ranks.
         counted: After the last stage, whether this rank counted in the mean. It is False if this rank's weight was zero
             and another rank's was not.
     """
 
-    parts: Sequence[Part]
-    finite: bool
-    counted: bool
+    @staticmethod
+    def fits(islands: Islands) -> bool:
+        """Return whether the algorithm supports this topology. By default it supports any."""
+        return True
+
+    @staticmethod
+    def groups(islands: Islands) -> tuple[Grouping, ...]:
+        """Return the rank groups of each communicator. Flat exchanges use only the world size."""
+        raise NotImplementedError
+
+    @staticmethod
+    def role(communicators: Sequence[Communicator]) -> Role:
+        """Return this rank's role, given its communicators."""
+        raise NotImplementedError
+
+    def __init__(
+        self,
+        parts: Sequence[Part],
+        communicators: Sequence[Communicator],
+        weight: Callable[[], float],
+        clock: StageClock,
+        *,
+        each: int = 1,
+    ) -> None:
+        self.parts = parts
+        self.finite = True
+        self.counted = True
+        self._communicators = communicators
+        self._weight = weight
+        self._clock = clock
+        self._each = each
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Create the algorithm's own attributes."""
 
     @property
-    def stages(self) -> Sequence[Any]:
-        """The round's stages in order, as callables without arguments."""
-        ...
+    def stages(self) -> Sequence[Callable[[], None]]:
+        """The stages, which are called in order once per step. Stage i of bucket b runs after that of bucket b - 1.
+
+        Stage i issues its collective on communicator i, and the last stage issues none. A subclass must not store its
+        stages, because the reference cycle would keep the residuals alive.
+        """
+        raise NotImplementedError
 
     @property
     def launch(self) -> Callable[[], Event] | None:
@@ -65,11 +105,10 @@ class Round(Protocol):
 
         It must run on the thread that launches the model's collectives (see `exchange.queue.first_stage`).
         """
-        ...
+        return None
 
     def release(self) -> None:
-        """Free the messages that remain after the last stage."""
-        ...
+        """Free the messages that remain after the last stage, if there are any."""
 
 
 @runtime_checkable
@@ -86,35 +125,7 @@ class Repeatable(Protocol):
         ...
 
 
-class Exchange(Protocol):
-    """An exchange algorithm, which describes its process groups and builds rounds."""
-
-    def fits(self, islands: Islands) -> bool:
-        """Return whether the algorithm supports this topology."""
-        ...
-
-    def groups(self, islands: Islands) -> tuple[Grouping, ...]:
-        """Return the rank groups of each communicator. Flat exchanges use only the world size."""
-        ...
-
-    def role(self, communicators: Sequence[Communicator]) -> Role:
-        """Return this rank's role, given its communicators."""
-        ...
-
-    def __call__(
-        self,
-        parts: Sequence[Part],
-        communicators: Sequence[Communicator],
-        weight: Callable[[], float],
-        clock: StageClock,
-        *,
-        each: int = 1,
-    ) -> Round:
-        """Build a round for parts that are sharded according to the role."""
-        ...
-
-
-EXCHANGES: Registry[Any] = Registry("exchange", "trainingkit.exchange.kinds")
+EXCHANGES: Registry[type[Round]] = Registry("exchange", "trainingkit.exchange.kinds")
 HIERARCHICAL = "hierarchical"
 
 

@@ -44,11 +44,6 @@ from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
 Replicas = dist.ProcessGroup | DeviceMesh
 
 
-def is_sharded(model: nn.Module) -> bool:
-    """Return whether `fully_shard` was applied to the model or any submodule."""
-    return any(isinstance(module, FSDPModule) for module in model.modules())
-
-
 def compress_sharded(
     model: nn.Module, codec: str, *, replicas: Replicas | None, optimizer: Optimizer | None, **settings: Any
 ) -> Sync:

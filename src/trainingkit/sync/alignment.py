@@ -18,7 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import collective_device, combined_digest, send_tensors, tensor_digest
-from trainingkit.compat.distributed import broadcast_coalesced
+from trainingkit.compat.ddp import broadcast_coalesced, ignored_names, replace_buffer_broadcast, stock_buffer_broadcast
+from trainingkit.compat.tensors import sparse_parts
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
@@ -40,7 +41,7 @@ class _Entry(NamedTuple):
 
 def align_model(model: nn.Module, group: dist.ProcessGroup, *, buffers: bool) -> None:
     """Align a model's parameters, and optionally its buffers, except those that DDP was told to ignore."""
-    ignored = set(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+    ignored = ignored_names(model)
     named = itertools.chain(model.named_parameters(), model.named_buffers() if buffers else ())
     align_tensors({name: tensor for name, tensor in named if name not in ignored}, group)
 
@@ -79,7 +80,7 @@ def _plain_tensors(tensor: Any) -> Iterator[torch.Tensor]:
         for attribute in tensor.__tensor_flatten__()[0]:
             yield from _plain_tensors(getattr(tensor, attribute))
     elif isinstance(tensor, torch.Tensor):
-        yield from (tensor._indices(), tensor._values()) if tensor.is_sparse else (tensor,)
+        yield from sparse_parts(tensor) if tensor.is_sparse else (tensor,)
 
 
 def _layout(tensor: torch.Tensor) -> str:
@@ -172,11 +173,11 @@ def skip_constant_buffers(ddp: DistributedDataParallel, unless: Callable[[], boo
         unless: Returns True, on all ranks alike, while DDP should broadcast them anyway.
     """
     if ddp.broadcast_buffers and not _is_small(ddp.named_module_buffers):
-        vars(ddp)["_default_broadcast_coalesced"] = _DDPBufferBroadcast(ddp, unless)
+        replace_buffer_broadcast(ddp, _DDPBufferBroadcast(ddp, unless))
 
 
 class _DDPBufferBroadcast:
-    """Replaces a private DDP method. DDP's buffer hook is not told which rank is authoritative under `join`."""
+    """Stands in for DDP's own buffer broadcast, and defers to it in special cases such as `join`."""
 
     def __init__(self, ddp: DistributedDataParallel, unless: Callable[[], bool]) -> None:
         self._ddp: Any = ddp
@@ -188,4 +189,4 @@ class _DDPBufferBroadcast:
             broadcast: Any = torch.compiler.disable(self._broadcast.__call__)
             broadcast(self._ddp.named_module_buffers, self._ddp.process_group)
         else:
-            DistributedDataParallel._default_broadcast_coalesced(self._ddp, bufs, bucket_size, authoritative_rank)
+            stock_buffer_broadcast(self._ddp, bufs, bucket_size, authoritative_rank)

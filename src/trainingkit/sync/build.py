@@ -1,15 +1,13 @@
-"""Build the synchronizer that exchanges the gradients of a DDP model, and the policy that chooses its compression.
+"""Build the synchronizer that exchanges the gradients of a DDP model, for a fixed codec or for "auto".
 
-The policy is a fixed codec, "auto", or a replay of an earlier run. `sync.local_steps.build` serves `every(H)` codecs.
+`sync.local_steps.build` does the same for the codecs `every(H)`.
 """
 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -18,8 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import new_group
-from trainingkit.codec import Codec, Spec, parse
+from trainingkit.codec import Codec, parse
 from trainingkit.codec.size import is_low_rank
+from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
@@ -28,173 +27,53 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import warn_once
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
-from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH, Controller
 from trainingkit.sync.auto.levels import (
-    LOCAL_STEPS_WORTH,
     PLAIN,
-    RELEASED_MAX_RATIO,
-    RELEASED_MIN_DENSITY,
     START,
     Level,
-    all_levels,
-    initial_level,
-    read_changes,
-    released_levels,
 )
 from trainingkit.sync.auto.link_probe import Network, probe_network
-from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.auto.policy import AutoPolicy, FixedPolicy, Policy, ReplayPolicy
+from trainingkit.sync.auto.policy import (
+    AutoSettings,
+    Policy,
+    build_policy,
+    check_auto_settings,
+)
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.control import RowExchange, detect_lost_peers
-from trainingkit.sync.every import parse_every
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.buckets import Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess, VectorsLastDDP, trainable_elements
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
-from trainingkit.sync.parameters import sparse_names, unsupported_names
+from trainingkit.sync.parameters import (
+    TINY_ELEMENTS,
+    compressed_names,
+    parameter_names,
+    sparse_names,
+    unsupported_names,
+)
 from trainingkit.sync.reducer import ddp_process_group, has_comm_hook, trainable_parameters
 from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, IslandChoice
-from trainingkit.sync.transport import codec_device, codec_seconds, compile_on_one_rank, model_device, set_up_exchange
+from trainingkit.sync.transport import (
+    EXEMPT_CODEC,
+    codec_device,
+    codec_seconds,
+    compile_on_one_rank,
+    model_device,
+    set_up_exchange,
+)
 from trainingkit.tuning import Tuner
 
-WARMUP_CODEC = "all|int8(block=64)"
-TOPK_WARMUP_STEPS = 40
-COARSE_WARMUP_STEPS = 10
-"""Warm-up for a normalized low-bit codec. Early second moments rest on few gradients, and their errors persist."""
-COARSE_BITS = 3
-
-
-@dataclass(frozen=True)
-class AutoSettings:
-    """Settings of the codec "auto".
-
-    Args:
-        max_ratio, min_density: Compression limits that apply until the run has proved stable, or None.
-        max_every: Maximum steps between exchanges. None allows `levels.MAX_EVERY`, but only for a large speedup.
-        replay: The `decisions.jsonl` of a run whose level changes are replayed.
-        shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
-        for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`sync.switching.script`).
-    """
-
-    max_ratio: float | None = None
-    min_density: float | None = None
-    max_every: int | None = None
-    replay: Path | None = None
-    shared: float = 1.0
-    for_script: bool = False
-
-
-def build_policy(
-    codec: str,
-    *,
-    warmup_steps: int | None,
-    normalise: bool,
-    auto: AutoSettings,
-    group: Callable[[], dist.ProcessGroup],
-    prepare: Callable[[Level], None],
-    probe: Callable[[dist.ProcessGroup], Network] = lambda group: Network(),
-    embeddings: bool | None = None,
-    local_steps: bool = False,
-    on_gpu: bool = False,
-) -> Policy:
-    """Build the policy for a codec string.
-
-    Args:
-        group: Creates a dedicated Gloo group for the controller.
-        prepare: Compiles a level's kernels on all ranks.
-        probe: Measures the network, given that group.
-        embeddings: Whether "auto" compresses embeddings and the output head, or None to let it decide.
-        local_steps: Whether the policy may choose levels with local steps.
-        on_gpu: Whether the model is on a GPU, where "auto" starts as plain DDP unless the link is slow.
-
-    Raises:
-        ConfigError: If the codec or the replay file is invalid, or the limits exclude every level.
-    """
-    if codec != AUTO_CODEC:
-        spec = parse(codec)
-        steps = default_warmup(spec, normalise=normalise) if warmup_steps is None else warmup_steps
-        return FixedPolicy(Level(codec, normalise), Level(WARMUP_CODEC, normalise), steps)
-    if auto.replay is not None:
-        changes = read_changes(auto.replay)
-        # The released levels determine how messages are aligned, whichever of them the run used.
-        levels = tuple(dict.fromkeys((*released_levels(1), *(change.level for change in changes))))
-        for level in levels:
-            _check_known(level, local_steps=local_steps)
-        return ReplayPolicy(changes, levels, prepare, embeddings=embeddings)
-    initial_level(max_ratio=auto.max_ratio, min_density=auto.min_density)  # refuses before anything is sent
-    control = group()
-    controllers = _controllers(auto, probe(control), local_steps=local_steps, on_gpu=on_gpu)
-    return AutoPolicy(*controllers, RowExchange(control, Measurement.width()), prepare, embeddings=embeddings)
-
-
-def _controllers(
-    auto: AutoSettings, network: Network, *, local_steps: bool, on_gpu: bool
-) -> tuple[Controller, Controller]:
-    """Build the controller for a new run, and the one for a run that began in version 0.1."""
-    build = partial(
-        Controller,
-        shared=auto.shared,
-        local_steps_worth=LOCAL_STEPS_WORTH if auto.max_every is None else REQUESTED_LOCAL_STEPS_WORTH,
-        try_local_steps=auto.max_every is not None,
-        on_gpu=on_gpu,
-        network=network,
-        final_local_steps=auto.for_script,
-    )
-    max_every = auto.max_every if local_steps else 1
-    return build(all_levels(max_every), max_ratio=auto.max_ratio, min_density=auto.min_density), build(
-        released_levels(1 if auto.for_script else max_every),
-        max_ratio=auto.max_ratio or RELEASED_MAX_RATIO,
-        min_density=auto.min_density or RELEASED_MIN_DENSITY,
-    )
-
-
-def _check_known(level: Level, *, local_steps: bool) -> None:
-    """Raise ConfigError if a replayed level is unknown, or needs local steps that this loop cannot take."""
-    if level.local_steps and not local_steps:
-        raise ConfigError(
-            "The replayed run took local steps, which needs the optimizer and a loop that commits its steps.",
-            field="sync.replay",
-            found=str(level),
-            expected="a run that changed only between codecs of gradients",
-            next_step="Replay it with trainingkit.attach or a recipe, or record a run with sync.max_every = 1.",
-        )
-    if level.local_steps:
-        parse_every(str(level), field="sync.replay")
-    elif level.codec != PLAIN:
-        parse(level.codec, field="sync.replay")
-
-
-def default_warmup(spec: Spec, *, normalise: bool) -> int:
-    """Return the default number of initial steps that are sent in 8 bits."""
-    if spec.selection.indexed:
-        return TOPK_WARMUP_STEPS
-    return COARSE_WARMUP_STEPS if normalise and spec.quantiser.bits <= COARSE_BITS else 0
-
-
-def check_auto_settings(codec: str, warmup_steps: int | None, *, normalise: bool, auto: AutoSettings | None) -> None:
-    """Raise ConfigError if "auto" is combined with fixed-codec settings, or `sync.replay` with a fixed codec."""
-    if codec != AUTO_CODEC and auto is not None and auto.replay is not None:
-        raise ConfigError(
-            "sync.replay works with codec 'auto' only.",
-            field="sync.replay",
-            found=f"{auto.replay}, with codec {codec!r}",
-            expected=f"codec {AUTO_CODEC!r}",
-            next_step="Leave sync.replay out, or set sync.codec = 'auto'.",
-        )
-    given = [name for name, on in (("warmup_steps", warmup_steps is not None), ("normalise", normalise)) if on]
-    if codec != AUTO_CODEC or not given:
-        return
-    raise ConfigError(
-        "This setting cannot be combined with codec 'auto', which chooses it.",
-        field=f"sync.{given[0]}",
-        found=f"set, with codec {AUTO_CODEC!r}",
-        expected="only with a codec that is fixed",
-        next_step="Leave it out, or name a codec, for example 'all|int4(block=64)'.",
-    )
-
-
-EXEMPT_CODEC = "all|bf16"
 REBUILD_STEPS = 2
+
+NOTHING_COMPRESSED = (
+    "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
+    f"trainable matrix of {TINY_ELEMENTS} elements or more."
+)
+
+
+LARGE_EMBEDDINGS = 1_000_000
+"""Embeddings with fewer trainable elements than this are not worth a notice."""
 
 
 @dataclass(frozen=True)
@@ -284,6 +163,26 @@ def build_sync(
         ranks = dist.get_process_group_ranks(ddp_process_group(model))
         return ScriptSwitchingSync(compressed, optimizer, new_group(ranks, timeout_s))
     return SwitchingSync(compressed, optimizer)
+
+
+def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
+    """Return a notice if the codec applies to no trainable parameter, or skips large embeddings."""
+    if not sync.compresses:
+        return None
+    sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items() if parameter.requires_grad}
+
+    def compressed_elements(embeddings: bool) -> int:
+        return sum(sizes.get(name, 0) for name in compressed_names(model, with_embeddings=embeddings))
+
+    compressed = compressed_elements(sync.describe().get("embeddings", False))
+    exempt = compressed_elements(True) - compressed
+    if exempt >= max(LARGE_EMBEDDINGS, compressed / 4):  # With a 4-bit codec, they are half of the traffic.
+        return (
+            f"Codecs leave embeddings and the output head ({exempt / sum(sizes.values()):.0%} of the trainable "
+            "parameters) in bf16. "
+            "To compress them too, set sync.embeddings = true, or pass embeddings=True to compress()."
+        )
+    return None if compressed else NOTHING_COMPRESSED
 
 
 def _checked_codec(
@@ -406,7 +305,7 @@ def _advice(model: nn.Module) -> str:
             "Under transformers' Trainer call compress(trainer.model_wrapped) in a callback's on_train_begin. In "
             "a loop of your own wrap it first: model = DistributedDataParallel(model)."
         )
-    if isinstance(getattr(model, "_orig_mod", None), DistributedDataParallel):
+    if isinstance(compiled_source(model), DistributedDataParallel):
         return "Call compress before torch.compile: compress(ddp), then model = torch.compile(ddp)."
     return "Wrap it first: model = DistributedDataParallel(model)."
 

@@ -18,21 +18,21 @@ MIN_BUCKET_MB = 2.0
 MAX_BUCKET_MB = 25.0
 TARGET_BUCKETS = 24
 
-
-def bucket_size_mb(parameters: int, asked: float | None = None) -> float:
-    """Return the bucket size in MB of fp32.
-
-    Args:
-        parameters: Number of trainable elements.
-        asked: The user's setting, which takes precedence.
-    """
-    if asked is not None:
-        return asked
-    return min(MAX_BUCKET_MB, max(MIN_BUCKET_MB, 4 * parameters / 2**20 / TARGET_BUCKETS))
-
-
 RECOMPUTE_ELEMENTS = 1 << 25
 """The fragment size from which a blocking sync round recomputes its intermediate results instead of storing them."""
+
+# Bytes per parameter.
+RESIDUAL_BYTES = 4
+"""One copy of a residual. The committed and the pending one exist side by side."""
+MOMENT_BYTES = 12
+"""The second moment of a normalized codec, its proposed successor and the unit."""
+GLOBAL_MODEL_BYTES = 4
+ROUND_BYTES = 4
+"""Each buffer of a sync round in flight: the update, its pending residual, and the weights at its start."""
+STAGING_BYTES = 2
+"""An allowance for the buckets that are being encoded and decoded."""
+ISLAND_BYTES = 10
+"""The fp32 rows that an island exchanges, if all buckets are in flight."""
 
 
 @dataclass(frozen=True)
@@ -83,9 +83,35 @@ class SyncFootprint:
         return self.state + self.working + self.messages
 
 
+def bucket_size_mb(parameters: int, asked: float | None = None) -> float:
+    """Return the bucket size in MB of fp32.
+
+    A model gets about two dozen buckets. More buckets overlap better with backward, because the first starts earlier
+    and the last is shorter. But each costs a collective's latency and a few milliseconds of thread switches.
+
+    Args:
+        parameters: Number of trainable elements.
+        asked: The user's setting, which takes precedence.
+    """
+    if asked is not None:
+        return asked
+    return min(MAX_BUCKET_MB, max(MIN_BUCKET_MB, 4 * parameters / 2**20 / TARGET_BUCKETS))
+
+
 def recomputes_rounds(every: Every, elements: int) -> bool:
     """Return whether the rounds of a fragment with this many elements store only their messages."""
     return not every.lag and elements >= RECOMPUTE_ELEMENTS
+
+
+def device_bytes_per_parameter(*, owners: int | None, islands: bool, normalise: bool, local_steps: bool) -> float:
+    """Return the bytes per parameter to allow for when the state is placed on a GPU, before the buckets are known.
+
+    Args:
+        owners: The number of shards if this rank owns one, otherwise None.
+    """
+    exchange = 2 * RESIDUAL_BYTES + STAGING_BYTES + (2 * RESIDUAL_BYTES / owners if owners else 0)
+    rounds = GLOBAL_MODEL_BYTES + 3 * ROUND_BYTES if local_steps else 0
+    return exchange + (ISLAND_BYTES if islands else 0) + (MOMENT_BYTES if normalise else 0) + rounds
 
 
 def sync_footprint(
@@ -113,13 +139,13 @@ def sync_footprint(
     if codec == PLAIN or ranks == 1:
         return SyncFootprint()
     exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2 or is_low_rank(codec))
-    moment = 4 * parameters.compressed if normalise else 0
+    normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
     return replace(
         exchange,
-        state=exchange.state + 4 * elements + 3 * moment,
+        state=exchange.state + RESIDUAL_BYTES * elements + MOMENT_BYTES * normalized,
         working=exchange.working + staging,
-        saved=exchange.saved + moment,
+        saved=exchange.saved + 4 * normalized,
     )
 
 
@@ -127,24 +153,24 @@ def _exchange(
     codec: str | Spec | None, parameters: SyncedParameters, ranks: int, bucket: int, *, gathers: bool
 ) -> SyncFootprint:
     """Return the memory of the residuals and messages, without the pending copy of this rank's residual."""
-    dense = 4 * parameters.elements
-    message, largest = dense, 4 * bucket
+    residual = RESIDUAL_BYTES * parameters.elements
+    message, largest = 4 * parameters.elements, 4 * bucket
     if codec is not None:
         message = message_bytes(codec, parameters.compressed) + 2 * parameters.exempt
         largest = min(message, message_bytes(codec, bucket) + 2 * min(parameters.largest, parameters.exempt))
     # Gloo's all-gather receives into a temporary copy of its output.
     if gathers:
-        return SyncFootprint(state=dense, messages=ranks * (message + largest), saved=dense)
+        return SyncFootprint(state=residual, messages=ranks * (message + largest), saved=residual)
     return SyncFootprint(
-        state=dense + 2 * dense // ranks,
+        state=residual + 2 * residual // ranks,
         working=4 * bucket // ranks + 2 * largest,
         messages=2 * message + largest,
-        saved=dense + dense // ranks,
+        saved=residual + residual // ranks,
     )
 
 
 def _local_steps(spec: EverySpec, parameters: SyncedParameters, ranks: int, bucket: int) -> SyncFootprint:
-    every, dense = spec.every, 4 * parameters.elements
+    every = spec.every
     if ranks == 1 and every.is_mean:
         return SyncFootprint()
     gathers = every.exchange == "gather" or (ranks == 2 and every.exchange != "sharded")
@@ -153,10 +179,10 @@ def _local_steps(spec: EverySpec, parameters: SyncedParameters, ranks: int, buck
     in_flight = min(
         parameters.elements, fragments_in_flight * parameters.elements // every.fragments + parameters.largest
     )
-    working = 4 * in_flight * (1 + (ranks > 1) + (every.lag > 0))
+    working = ROUND_BYTES * in_flight * (1 + (ranks > 1) + (every.lag > 0))
     if ranks > 1 and recomputes_rounds(every, parameters.elements // every.fragments):
         working = 8 * bucket
-    global_model = dense * (2 if every.outer_momentum else 1)
+    global_model = GLOBAL_MODEL_BYTES * parameters.elements * (2 if every.outer_momentum else 1)
     weights = parameters.element_bytes * parameters.elements
     return SyncFootprint(
         state=global_model + exchange.state,

@@ -1,4 +1,4 @@
-"""Module and optimizer hooks that are safe to copy and do not keep their listeners alive.
+"""Module hooks and DDP's communication hook, in forms that are safe to copy and do not leak the model.
 
 `copy.deepcopy`, `AveragedModel` and `torch.save(model)` keep working on a hooked model. Files written by
 `torch.save(model)` refer to `ModuleHook` and `nothing` by import path, so neither may be moved or renamed.
@@ -11,8 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 
 class ModuleHook:
@@ -55,25 +53,3 @@ def register_bucket_hook(ddp: DistributedDataParallel, on_bucket: Callable[[Any]
 
 def _hand_over(receiver, bucket):  # no annotations, because DDP's signature check rejects postponed ones
     return receiver.held()(bucket)
-
-
-Listener = Callable[[Optimizer], None]
-
-
-def register_step_hooks(before: Listener | None, after: Listener) -> list[Any]:
-    """Call bound methods before and after every `optimizer.step()` in the process. Returns removable handles."""
-    handles = [register_optimizer_step_post_hook(_make_weak_hook(after))]
-    if before is not None:
-        handles.append(register_optimizer_step_pre_hook(_make_weak_hook(before)))
-    return handles
-
-
-def _make_weak_hook(listener: Listener) -> Callable[[Optimizer, Any, Any], None]:
-    reference = weakref.WeakMethod(listener)
-
-    def hook(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-        method = reference()
-        if method is not None:
-            method(optimizer)
-
-    return hook

@@ -1,17 +1,22 @@
-"""Decide which parameters to compress. Large matrices use the codec, and small or sensitive tensors are sent in bf16.
+"""Name and classify a model's parameters: which are trained, which were used, and which are compressed.
 
-Block scaling hurts one-dimensional scale parameters ten to twenty times more than weights (LoongForge issue 231), and
-rows of embeddings and output heads receive few gradients.
+Large matrices use the codec, and small or sensitive tensors are sent in bf16. Block scaling hurts one-dimensional scale
+parameters ten to twenty times more than weights (LoongForge issue 231), and rows of embeddings and output heads receive
+few gradients.
 """
 
 from __future__ import annotations
 
 import itertools
 import operator
+from collections.abc import Callable
 
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
+from trainingkit.compat.ddp import list_exchanged_parameters, used_parameter_map
+from trainingkit.device import HostCopy
 from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
 
 TINY_ELEMENTS = 4096
@@ -49,6 +54,21 @@ def parameter_names(model: nn.Module) -> dict[nn.Parameter, str]:
     return {parameter: name.replace(COMPILED, "") for name, parameter in model.named_parameters()}
 
 
+def trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that currently require gradients, in the model's order."""
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+def trainable_elements(model: nn.Module) -> int:
+    """Return the number of trainable elements in a model."""
+    return sum(p.numel() for p in model.parameters() if p.requires_grad)
+
+
+def trainable_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the currently trainable parameters by name. Sync rounds cover only these."""
+    return {name: parameter for parameter, name in parameter_names(model).items() if parameter.requires_grad}
+
+
 def sparse_names(model: nn.Module) -> list[str]:
     """Return the names of embeddings with sparse gradients, which cannot be compressed."""
     found = ((name, m) for name, m in model.named_modules() if isinstance(m, EMBEDDINGS))
@@ -62,3 +82,24 @@ def unsupported_names(model: nn.Module) -> list[str]:
         for parameter, name in parameter_names(model).items()
         if parameter.requires_grad and parameter.dtype not in SUPPORTED_DTYPES
     ]
+
+
+def unused_by_all_ranks(ddp: DistributedDataParallel) -> Callable[[], list[nn.Parameter]]:
+    """Return a function that lists the parameters which no rank used in the backward pass that has just ended.
+
+    The list is empty if DDP does not track them. DDP's map is on the GPU, so it is copied now and read later. Must not
+    be called from a communication hook: DDP holds the reducer's lock there.
+    """
+    if not ddp.find_unused_parameters or ddp.static_graph:
+        return list
+    used_map = used_parameter_map(ddp)
+    if used_map.is_cpu and bool(used_map.all()):
+        return list
+    used, parameters = HostCopy(used_map.clone()), list_exchanged_parameters(ddp)
+
+    def read() -> list[nn.Parameter]:
+        counts = used.wait().tolist()
+        pairs = zip(parameters, counts, strict=True) if len(parameters) == len(counts) else ()
+        return [parameter for parameter, count in pairs if not count]
+
+    return read

@@ -1,26 +1,155 @@
-"""Record the messages of compressed gradients and of sync rounds, and replay them.
+"""The internal protocols between a synchronizer and the trainer. A script needs none of them.
 
-`CompressedSync.tap` receives each bucket's messages as soon as they are decoded. From those, `mean_again` reproduces
-the optimizer's gradients bitwise, without a forward or backward pass.
+    LoopHooks       weighting, gradient norms, the period of local steps, and state for snapshots
+    PolicyHooks     the policy that chooses the compression level
+    JournalHooks    access to the messages that the journal records: `GradientMessages` or `RoundMessages`
 
-`Rounds.tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
-`LocalStepsSync.apply_again` reproduces the outer step bitwise from the recorded messages.
+`Sync` inherits all three, with defaults for a synchronizer that compresses nothing.
 """
 
 from __future__ import annotations
 
-import zlib
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
+import torch.distributed as dist
+from torch import nn
 
-from trainingkit.exchange.registry import Repeatable
-from trainingkit.sync.auto.levels import Level
-from trainingkit.sync.gradients.buckets import Buckets, BucketShape
-from trainingkit.sync.local_steps.bucket import ModelBucket
-from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.compat.tensors import norms
+from trainingkit.core.plainsum import plain_sum
+from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange
+from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.script.steps import ScriptModel
+
+if TYPE_CHECKING:
+    from trainingkit.sync.auto.policy import Policy
+
+
+class LoopHooks:
+    """What the trainer's loop and snapshots need beyond a script's calls. `Sync` implements the first three members."""
+
+    @property
+    def module(self) -> nn.Module:
+        """The module to call for a forward pass."""
+        raise NotImplementedError
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state to store in a checkpoint."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Remove hooks and stop background threads."""
+        raise NotImplementedError
+
+    @property
+    def weighs(self) -> bool:
+        """Whether the mean uses `weight`. If not, the training loop must scale the losses itself."""
+        return False
+
+    def loss_factor(self, weight: float) -> float | None:
+        """Return the factor for a micro-batch's loss, if every micro-batch is reduced across ranks immediately.
+
+        None means that gradients accumulate locally until the last micro-batch, and the loop weights them itself.
+        """
+        return None
+
+    def named_gradients(self) -> dict[str, torch.Tensor]:
+        """Return this rank's gradients by parameter name. Tied parameters appear once."""
+        model = self.module.module if isinstance(self.module, nn.parallel.DistributedDataParallel) else self.module
+        return {name: each.grad for each, name in parameter_names(model).items() if each.grad is not None}
+
+    def norms(self) -> tuple[dict[str, float], float]:
+        """Return the norm of each full (unsharded) gradient by name, and the total norm."""
+        gradients = self.named_gradients()
+        if not gradients:
+            return {}, 0.0
+        on_several_devices = len({gradient.device for gradient in gradients.values()}) > 1
+        each = [[gradient] for gradient in gradients.values()] if on_several_devices else [list(gradients.values())]
+        values = [norm for together in each for norm in norms(together)]
+        return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
+
+    def sync_period(self) -> tuple[int, int]:
+        """Return the steps between exchanges, and the steps left until the fewest rounds are in flight."""
+        return 1, 0
+
+    def rest(self) -> None:
+        """Wait for sync rounds in flight. They are still applied at their scheduled step."""
+
+    def state_views(self) -> dict[str, Any]:
+        """Return the contents of `state_dict` without copying its tensors.
+
+        They may be on a GPU and may be slices of a larger storage. They are valid until the next step, `settle`,
+        `global_weights` or `load_state_dict`.
+        """
+        return self.state_dict()
+
+    def salvage(self) -> dict[str, Any]:
+        """Close this synchronizer after a rank was lost, and return `state_views` without the exchanges in flight.
+
+        Its collectives must have finished or failed. With local steps, the state also has `landed`, the number of
+        rounds in the global model, and `abandoned`, which describes the rounds that did not arrive.
+        """
+        self.close()
+        return self.state_views()
+
+    def continues(self, state_dict: Mapping[str, Any]) -> bool:
+        """Return whether a state saved during local steps can be loaded without conversion."""
+        return False
+
+    def follow_script(self, group: dist.ProcessGroup | None, model: ScriptModel | None = None) -> None:
+        """Detect steps automatically, for a script that calls neither `commit` nor `abort`.
+
+        Args:
+            group: A dedicated Gloo group of the synchronized ranks. Only local steps on several ranks need it.
+            model: The script's model, if this synchronizer sees only its local shards.
+        """
+
+
+class PolicyHooks:
+    """Compression, and the policy that chooses its level."""
+
+    @property
+    def compresses(self) -> bool:
+        """Whether a codec compresses the weight matrices' gradients or updates."""
+        return False
+
+    @property
+    def policy(self) -> Policy | None:
+        """The policy that chooses each step's compression level, or None."""
+        return None
+
+    @property
+    def exchanges(self) -> int:
+        """The number of steps that the policy has counted."""
+        return 0
+
+    def report_loss(self, loss: float) -> None:
+        """Pass this rank's loss to the policy. Call this before `commit` or `abort`."""
+
+    def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
+        """Set the callbacks that every rank runs before a new compression level or bucket format takes effect."""
+
+
+class JournalHooks:
+    """The messages that the journal records and replays."""
+
+    @property
+    def gradient_messages(self) -> GradientMessages | None:
+        """The journal's access to compressed gradients, or None if they cannot be recorded."""
+        return None
+
+    @property
+    def round_messages(self) -> RoundMessages | None:
+        """The journal's access to sync rounds, or None if they cannot be recorded."""
+        return None
+
+    @property
+    def no_messages(self) -> str:
+        """A phrase that names this kind of run in the notice that it cannot be journaled."""
+        return "a run that sends no compressed gradients"
 
 
 @dataclass(frozen=True)
@@ -47,7 +176,11 @@ BucketTap = Callable[[BucketMessages], None]
 
 
 class GradientMessages(Protocol):
-    """A synchronizer whose gradients can be reconstructed from recorded messages."""
+    """A synchronizer whose gradients can be reconstructed from recorded messages.
+
+    `tap` receives each bucket's messages as soon as they are decoded. From those, `mean_again` reproduces the
+    optimizer's gradients bitwise, without a forward or backward pass.
+    """
 
     @property
     def tap(self) -> BucketTap | None:
@@ -70,40 +203,9 @@ class GradientMessages(Protocol):
         """Restore the state returned by `progress`, without communication."""
         ...
 
-    def mean_again(self, kept: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+    def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         ...
-
-
-def mean_again(
-    buckets: Buckets, kept: Iterable[BucketMessages], sizes: Mapping[str, int], *, rank: int
-) -> dict[str, torch.Tensor]:
-    """Decode one step's messages into flat fp32 gradients by name. Updates second moments but adds no residuals.
-
-    Args:
-        kept: The recorded messages of all buckets, in order.
-        sizes: Element count of each parameter.
-        rank: Index of the shard that this rank owns.
-    """
-    found: dict[str, torch.Tensor] = {}
-    for each in kept:
-        buckets.use(each.level)
-        bucket = buckets.get_or_create(BucketShape(each.names, {name: sizes[name] for name in each.names}))
-        round_ = bucket.round(each.level, rank, each.codec)
-        assert isinstance(round_, Repeatable)
-        flat = torch.zeros(sum(sizes[name] for name in each.names), dtype=torch.float32, device=buckets.device)
-        for part in bucket.parts:
-            part.stage(flat, 1.0)
-        round_.decode_result(each.rows)
-        for part in bucket.parts:
-            part.put(flat, each.scale)
-            part.follow(rank=rank)
-        found |= zip(each.names, flat.split([sizes[name] for name in each.names]), strict=True)
-    return found
-
-
-CHECKSUM_ELEMENTS = 64
-"""Number of elements per bucket that the checksum covers."""
 
 
 @dataclass(frozen=True)
@@ -126,7 +228,11 @@ RoundTap = Callable[[FragmentMessages], None]
 
 
 class RoundMessages(Protocol):
-    """A synchronizer whose global model can be reconstructed from recorded rounds."""
+    """A synchronizer whose global model can be reconstructed from recorded rounds.
+
+    `tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
+    `apply_again` reproduces the outer step bitwise from the recorded messages.
+    """
 
     @property
     def tap(self) -> RoundTap | None:
@@ -137,8 +243,8 @@ class RoundMessages(Protocol):
     def tap(self, tap: RoundTap | None) -> None: ...
 
     @property
-    def fragments(self) -> Sequence[Fragment]:
-        """The groups of layers, each with its own schedule of rounds."""
+    def fragments(self) -> Sequence[Any]:
+        """The groups of layers (`sync.local_steps.fragment.Fragment`), each with its own schedule of rounds."""
         ...
 
     @property
@@ -161,12 +267,3 @@ class RoundMessages(Protocol):
     def apply_again(self, landed: FragmentMessages) -> None:
         """Replay the outer step of a recorded round."""
         ...
-
-
-def sample_crc32(buckets: Iterable[ModelBucket]) -> int:
-    """Return the CRC-32 of evenly spaced global weights from each bucket."""
-    crc = 0
-    for bucket in buckets:
-        stride = max(1, bucket.global_weights.numel() // CHECKSUM_ELEMENTS)
-        crc = zlib.crc32(bucket.global_weights[::stride].contiguous().cpu().numpy().tobytes(), crc)
-    return crc

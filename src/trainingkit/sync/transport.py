@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import datetime
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -33,16 +33,34 @@ from trainingkit.device import is_gpu, synchronize, unreserved_bytes
 from trainingkit.exchange import messages
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.parts import HOST, Layout, Part, Residuals, Values
+from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
-from trainingkit.exchange.timing import WireMeter
+from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.sync.control import max_over_ranks, next_group_key
+from trainingkit.sync.footprint import device_bytes_per_parameter
 from trainingkit.sync.gradients.plain import trainable_elements
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 
+EXEMPT_CODEC = "all|bf16"
+"""The codec for vectors and other parameters that are exempt from compression."""
+
 FIELD = "sync.islands"
 COMPILE_TIMEOUT = datetime.timedelta(minutes=10)
+
+PROBE_ELEMENTS = 1 << 22
+"""About the size of a large model's bucket, so that launches and copies have their usual share."""
+PROBE_TRIALS = 3
+
+UPDATE_BYTES = 12
+"""Bytes per parameter for gradients and Adam's moments, which do not exist before the first step."""
+ADAM_BYTES = 8
+"""The same for Adam's moments, which may be missing even later, because a GradScaler can skip the first steps."""
+SHARE_AFTER_A_STEP = 0.8
+"""The fraction of the free memory that the state may take once the allocator has reserved a whole step's peak."""
+SHARE_AT_START = 1 / 3
+"""The same before the first step, when the size of the activations is unknown."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +83,41 @@ class ExchangeSetup:
         return {"islands": [list(group) for group in self.islands.groups], "islands_reason": self.reason}
 
 
+@dataclass(frozen=True)
+class RoundTransport:
+    """The codecs, communicators and threads that sync rounds use.
+
+    Args:
+        matrices: The codec for the parameters named in `compressed`.
+        exempt: The codec for all other parameters.
+        exchange: The registered name of the exchange algorithm.
+        network: Details of the network for the report.
+        device: Where the global weights and the residuals are kept and the codec runs.
+        notices: Messages about that choice, which the first step reports.
+    """
+
+    matrices: Codec
+    exempt: Codec
+    exchange: str
+    communicators: Sequence[Communicator]
+    compressed: set[str]
+    network: Mapping[str, object]
+    clock: StageClock
+    queue: OrderedQueue
+    device: torch.device = HOST
+    notices: tuple[str, ...] = ()
+
+    @property
+    def named(self) -> tuple[str, str, str]:
+        """The names of the exchange and of both codecs."""
+        return self.exchange, str(self.matrices.spec), str(self.exempt.spec)
+
+    @property
+    def owner(self) -> int:
+        """The index of the shard whose mean this rank re-encodes."""
+        return EXCHANGES.get(self.exchange).role(self.communicators).owned or 0
+
+
 def set_up_exchange(
     group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float, meter: WireMeter | None, low_rank: bool = False
 ) -> ExchangeSetup:
@@ -79,16 +132,18 @@ def set_up_exchange(
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
-    found = _without_islands(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
-    exchange = pick_exchange(found.islands.ranks, found.islands, low_rank=low_rank)
-    if len(found.islands.groups) > 1 and exchange != HIERARCHICAL:
-        reason = f"the islands {found.islands} are of different sizes or of one rank each, so there is one level"
-        found = DetectedIslands(Islands.flat(found.islands.ranks), f"{reason} ({found.reason})")
+    detected = _without_islands(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
+    exchange = pick_exchange(detected.islands.ranks, detected.islands, low_rank=low_rank)
+    if len(detected.islands.groups) > 1 and exchange != HIERARCHICAL:
+        reason = f"the islands {detected.islands} are of different sizes or of one rank each, so there is one level"
+        detected = DetectedIslands(Islands.flat(detected.islands.ranks), f"{reason} ({detected.reason})")
     if dist.get_rank(group) == 0 and exchange == HIERARCHICAL:
-        LOG.info("the exchange has two levels: fp32 inside %s, compressed between; %s", found.islands, found.reason)
+        LOG.info(
+            "the exchange has two levels: fp32 inside %s, compressed between; %s", detected.islands, detected.reason
+        )
     elif dist.get_rank(group) == 0:
-        LOG.info("the exchange has one level: %s", found.reason)
-    groups = EXCHANGES.get(exchange).groups(found.islands)
+        LOG.info("the exchange has one level: %s", detected.reason)
+    groups = EXCHANGES.get(exchange).groups(detected.islands)
     across = range(1, len(groups) - 1) if exchange == HIERARCHICAL else range(len(groups))
     nccl_at = 0 if exchange == HIERARCHICAL and "nccl" in dist.get_backend_config(group) else None
     communicators = [
@@ -97,7 +152,7 @@ def set_up_exchange(
         )
         for number, grouping in enumerate(groups)
     ]
-    return ExchangeSetup(exchange, communicators, found.islands, found.reason)
+    return ExchangeSetup(exchange, communicators, detected.islands, detected.reason)
 
 
 def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float) -> DetectedIslands:
@@ -196,13 +251,11 @@ def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> No
     store.wait([f"{key}/{each}" for each in ranks], COMPILE_TIMEOUT)
 
 
-PROBE_ELEMENTS = 1 << 22
-"""About the size of a large model's bucket, so that launches and copies have their usual share."""
-PROBE_TRIALS = 3
-
-
 def codec_seconds(codec: Codec, elements: int, device: torch.device) -> float:
-    """Estimate the time to encode `elements` gradients, copy the message to the host and back, and decode it."""
+    """Estimate the time to encode `elements` gradients, copy the message to the host and back, and decode it.
+
+    With this, "auto" can forecast compression on a GPU while it still runs as plain DDP.
+    """
     layout = Layout(min(elements, PROBE_ELEMENTS), 1, codec.granule)
     values = torch.linspace(-1.0, 1.0, layout.padded, dtype=torch.float32, device=device)
     parts = [Part(codec, layout, Values.from_tensor(values), Residuals.zeros(layout, device))]
@@ -215,26 +268,6 @@ def codec_seconds(codec: Codec, elements: int, device: torch.device) -> float:
         messages.decode(parts, message)
         seconds.append(time.perf_counter() - begin)
     return min(seconds) * elements / layout.padded
-
-
-# Bytes per trainable parameter.
-CODEC_BYTES = 10
-"""Two copies of the residual, and an allowance for the buckets that are being encoded and decoded."""
-OWNER_BYTES = 8
-"""Two copies of the residual of the shard that a rank owns."""
-ISLAND_BYTES = 10
-"""The fp32 rows that an island exchanges, if all buckets are in flight."""
-MOMENT_BYTES = 12
-LOCAL_STEPS_BYTES = 16
-UPDATE_BYTES = 12
-"""Gradients and Adam's moments, which do not exist before the first step."""
-ADAM_BYTES = 8
-"""Adam's moments, which may be missing even later, because a GradScaler can skip the first steps."""
-
-SHARE_AFTER_A_STEP = 0.8
-"""The fraction of the free memory that the state may take once the allocator has reserved a whole step's peak."""
-SHARE_AT_START = 1 / 3
-"""The same before the first step, when the size of the activations is unknown."""
 
 
 def model_device(model: nn.Module) -> torch.device:
@@ -273,8 +306,7 @@ class StatePlacement:
         self._setting = setting
         self._island = communicators[0].group if exchange == HIERARCHICAL else None
         role = EXCHANGES.get(exchange).role(communicators)
-        owner_bytes = OWNER_BYTES / role.shards if role.owned is not None else 0
-        self._bytes = CODEC_BYTES + owner_bytes + (ISLAND_BYTES if self._island is not None else 0)
+        self._owners = role.shards if role.owned is not None else None
         self._after_a_step = False
         self._notices: tuple[str, ...] = ()
 
@@ -287,16 +319,15 @@ class StatePlacement:
         notices, self._notices = self._notices, ()
         return notices
 
-    def choose(self, extra_bytes: int) -> torch.device:
-        """Return the device for a new state. All ranks must call this, between two exchanges.
-
-        Args:
-            extra_bytes: Bytes per parameter that the caller adds, such as `MOMENT_BYTES`.
-        """
+    def choose(self, *, normalise: bool = False, local_steps: bool = False) -> torch.device:
+        """Return the device for a new state. All ranks must call this, between two exchanges."""
         device, elements = codec_device(self._model, self._setting), trainable_elements(self._model)
         if not is_gpu(model_device(self._model)):
             return HOST
-        needed, free = (self._bytes + extra_bytes) * elements, unreserved_bytes(device)
+        per_parameter = device_bytes_per_parameter(
+            owners=self._owners, islands=self._island is not None, normalise=normalise, local_steps=local_steps
+        )
+        needed, free = per_parameter * elements, unreserved_bytes(device)
         share, reserve = (SHARE_AFTER_A_STEP, ADAM_BYTES) if self._after_a_step else (SHARE_AT_START, UPDATE_BYTES)
         room = share * max(0, free - reserve * elements)
         short = self._setting == "auto" and needed > room

@@ -1,1 +1,1 @@
-"""Exchange algorithms, one per file."""
+"""Exchange algorithms, one per file. Each is a subclass of `exchange.registry.Round`."""

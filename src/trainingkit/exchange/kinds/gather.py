@@ -16,26 +16,12 @@ import torch
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange import messages
 from trainingkit.exchange.communicator import Communicator, Pending
-from trainingkit.exchange.parts import Part
-from trainingkit.exchange.registry import EXCHANGES, Grouping, Role
-from trainingkit.exchange.timing import StageClock
+from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 
 @EXCHANGES.register("gather")
-class GatherRound:
-    """One bucket's all-gather exchange.
-
-    Args:
-        parts: The bucket's parts, laid out with a single owner.
-        communicators: Exactly one communicator.
-        weight: Returns this rank's weight in the mean.
-        each: Number of ranks whose gradients are already summed in the input.
-    """
-
-    @staticmethod
-    def fits(islands: Islands) -> bool:
-        """Return True; this exchange supports any topology."""
-        return True
+class GatherRound(Round):
+    """One bucket's all-gather exchange. Its parts are laid out with a single owner."""
 
     @staticmethod
     def groups(islands: Islands) -> tuple[Grouping, ...]:
@@ -47,42 +33,26 @@ class GatherRound:
         """Return a role without sharding, since no rank re-encodes."""
         return Role(shards=1, owned=None, copies=communicators[0].world_size - 1, trips=1)
 
-    def __init__(
-        self,
-        parts: Sequence[Part],
-        communicators: Sequence[Communicator],
-        weight: Callable[[], float],
-        clock: StageClock,
-        *,
-        each: int = 1,
-    ) -> None:
-        self.parts = parts
-        self.finite = True
-        self.counted = True
-        self.launch = None
-        self._communicators = communicators
-        self._weight = weight
-        self._clock = clock
-        self._each = each
-        self._received = messages.new_messages(parts, 0)
+    def _set_up(self) -> None:
+        self._received = messages.new_messages(self.parts, 0)
         self._sending: Pending | None = None
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
-        """The stages in order. Storing them would create a reference cycle that keeps the residuals alive."""
+        """The stages in order."""
         return self._encode, self._decode
 
     def release(self) -> None:
-        """See `exchange.registry.Round`."""
+        """Free the received messages."""
         self._received = messages.new_messages(self.parts, 0)
 
     @property
     def result_messages(self) -> torch.Tensor:
-        """Return the messages of all ranks."""
+        """The messages of all ranks."""
         return self._received
 
     def decode_result(self, rows: torch.Tensor) -> None:
-        """See `exchange.registry.Repeatable`."""
+        """Decode result messages into the parts' values."""
         self.finite, factors = messages.read_headers(rows)
         self.counted = factors[self._communicators[0].rank] != 0
         pieces = [part.values.pieces for part in self.parts]

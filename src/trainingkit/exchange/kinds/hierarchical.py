@@ -35,19 +35,18 @@ from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values, d
 from trainingkit.exchange.registry import (
     EXCHANGES,
     HIERARCHICAL,
-    Exchange,
     Grouping,
     Repeatable,
     Role,
     Round,
     pick_exchange,
 )
-from trainingkit.exchange.timing import StageClock
 
 
 class InheritedResiduals:
     """The double-buffered residuals of one part that lie outside this rank's own range.
 
+    They come from shards that changed owner on resume, and are kept until they have been sent.
     Buffers that may hold such residuals are tracked by address, because a commit swaps them without notice.
 
     Args:
@@ -107,15 +106,12 @@ WEIGHT = 1
 
 
 @EXCHANGES.register(HIERARCHICAL)
-class HierarchicalRound:
+class HierarchicalRound(Round):
     """Averages one bucket in two stages: first within each island of fast links, then between the islands.
 
-    Args:
-        parts: The bucket's parts, sharded according to `role`. Each rank of an island handles one slice of a part, and
-            the exchange between islands may divide that slice into several consecutive shards.
-        communicators: The first and the last connect the ranks of this island. The others connect the islands.
-        weight: Returns this rank's weight in the mean.
-        each: The number of ranks whose gradients have already been summed into this rank's input.
+    Each rank of an island handles one slice of a part, and the exchange between islands may divide that slice into
+    several consecutive shards. The first and the last communicator connect the ranks of this island, and the others
+    connect the islands.
     """
 
     @staticmethod
@@ -139,28 +135,14 @@ class HierarchicalRound:
         owned = None if across.owned is None else local.rank * across.shards + across.owned
         return across._replace(shards=local.world_size * across.shards, owned=owned)
 
-    def __init__(
-        self,
-        parts: Sequence[Part],
-        communicators: Sequence[Communicator],
-        weight: Callable[[], float],
-        clock: StageClock,
-        *,
-        each: int = 1,
-    ) -> None:
-        island_size = communicators[0].world_size
-        self.parts = parts
-        self.finite = True
-        self.counted = True
-        self._communicators = communicators
-        self._weight = weight
-        self._clock = clock
-        self._columns = _columns(parts, island_size)
+    def _set_up(self) -> None:
+        parts, island = self.parts, self._communicators[0]
+        self._columns = _columns(parts, island.world_size)
         self._device = device_of(parts)
-        self._carried = [_cross_island_part(part, communicators) for part in parts]
-        self._inherited = [InheritedResiduals(part.residuals, _span(part, communicators[0])) for part in parts]
+        self._carried = [_cross_island_part(part, self._communicators) for part in parts]
+        self._inherited = [InheritedResiduals(part.residuals, _span(part, island)) for part in parts]
         self._island_weight = 0.0
-        self._across = self._cross_island_round(each * island_size)
+        self._across = self._cross_island_round(self._each * island.world_size)
         self._sent: torch.Tensor | None = None
         self._received: torch.Tensor | None = None
         self._pending: Pending | None = None
@@ -175,11 +157,8 @@ class HierarchicalRound:
 
     @property
     def launch(self) -> Callable[[], Event] | None:
-        """See `exchange.registry.Round`."""
+        """On a GPU, the function that starts the all-to-all within the island."""
         return self._send_on_gpu if is_gpu(self._device) else None
-
-    def release(self) -> None:
-        """Do nothing, because the last stage leaves no messages."""
 
     def _cross_island_round(self, each: int) -> Round:
         communicators = self._communicators[1:-1]
@@ -288,7 +267,7 @@ class HierarchicalRound:
                 values.copy_(block[row, start : start + values.numel()])
 
 
-def _pick_cross_island_exchange(islands: int) -> Exchange:
+def _pick_cross_island_exchange(islands: int) -> type[Round]:
     """Return the exchange used between islands."""
     return EXCHANGES.get(pick_exchange(islands))
 
@@ -299,11 +278,11 @@ def _bytes(rows: torch.Tensor) -> torch.Tensor:
 
 def _columns(parts: Sequence[Part], island_size: int) -> list[slice]:
     """Return the position of each part's elements within a row."""
-    found, start = [], HEADER
+    columns, start = [], HEADER
     for part in parts:
-        found.append(slice(start, start + part.layout.padded // island_size))
-        start = found[-1].stop
-    return found
+        columns.append(slice(start, start + part.layout.padded // island_size))
+        start = columns[-1].stop
+    return columns
 
 
 def _span(part: Part, local: Communicator) -> slice:

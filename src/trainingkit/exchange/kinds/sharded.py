@@ -17,26 +17,12 @@ import torch
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange import messages
 from trainingkit.exchange.communicator import Communicator, Pending
-from trainingkit.exchange.parts import Part
-from trainingkit.exchange.registry import EXCHANGES, Grouping, Role
-from trainingkit.exchange.timing import StageClock
+from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 
 @EXCHANGES.register("sharded")
-class ShardedRound:
-    """One bucket's owner-sharded exchange.
-
-    Args:
-        parts: The bucket's parts, laid out with one owner per rank.
-        communicators: Exactly two communicators.
-        weight: Returns this rank's weight in the mean.
-        each: Number of ranks whose gradients are already summed in the input.
-    """
-
-    @staticmethod
-    def fits(islands: Islands) -> bool:
-        """Return True; this exchange supports any topology."""
-        return True
+class ShardedRound(Round):
+    """One bucket's owner-sharded exchange. Its parts are laid out with one owner per rank."""
 
     @staticmethod
     def groups(islands: Islands) -> tuple[Grouping, ...]:
@@ -49,44 +35,28 @@ class ShardedRound:
         ranks = communicators[0].world_size
         return Role(shards=ranks, owned=communicators[0].rank, copies=2 * (ranks - 1), trips=2)
 
-    def __init__(
-        self,
-        parts: Sequence[Part],
-        communicators: Sequence[Communicator],
-        weight: Callable[[], float],
-        clock: StageClock,
-        *,
-        each: int = 1,
-    ) -> None:
-        self.parts = parts
-        self.finite = True
-        self.counted = True
-        self.launch = None
-        self._communicators = communicators
-        self._weight = weight
-        self._clock = clock
-        self._each = each
+    def _set_up(self) -> None:
         self._received: torch.Tensor | None = None
-        self._replies = messages.new_messages(parts, 0)
+        self._replies = messages.new_messages(self.parts, 0)
         self._sending: Pending | None = None
         self._replying: Pending | None = None
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
-        """The stages in order. Storing them would create a reference cycle that keeps the residuals alive."""
+        """The stages in order."""
         return self._encode, self._reduce, self._decode
 
     def release(self) -> None:
-        """See `exchange.registry.Round`."""
+        """Free the received messages."""
         self._replies = messages.new_messages(self.parts, 0)
 
     @property
     def result_messages(self) -> torch.Tensor:
-        """Return the replies of all shard owners."""
+        """The replies of all shard owners."""
         return self._replies
 
     def decode_result(self, rows: torch.Tensor) -> None:
-        """See `exchange.registry.Repeatable`."""
+        """Decode result messages into the parts' values."""
         self.finite = messages.decode(self.parts, rows)
 
     def _encode(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -13,17 +13,20 @@ import torch
 from trainingkit.codec import Codec, Spec
 from trainingkit.codec.low_rank import for_matrix
 from trainingkit.codec.size import is_factorized
-from trainingkit.compat.distributed import GradBucket
+from trainingkit.compat.ddp import GradBucket
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.parts import HOST, Layout, Part
-from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Exchange, Role, Round, pick_exchange
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Repeatable, Role, Round, pick_exchange
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.policy import Policy
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, separate, split_bucket
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
@@ -36,6 +39,7 @@ from trainingkit.sync.gradients.residuals import (
     to_gradient_units,
     without_answers,
 )
+from trainingkit.sync.protocols import BucketMessages
 
 APPLY_S = 5e-9
 """Seconds per element that a sync round takes on the training thread (docs/decisions/0007-every-h.md)."""
@@ -90,7 +94,7 @@ class _Scheme(NamedTuple):
     """How buckets are split and exchanged. A low-rank codec has its own, and all other codecs share one."""
 
     low_rank: Spec | None
-    kind: Exchange
+    kind: type[Round]
     communicators: Sequence[Communicator]
     role: Role
 
@@ -350,3 +354,72 @@ class Buckets:
 
 def _id_of(part: BucketPart) -> BucketId:
     return BucketId(part.segments[0].name, part.layout.elements)
+
+
+def mean_again(
+    buckets: Buckets, messages: Iterable[BucketMessages], sizes: Mapping[str, int], *, rank: int
+) -> dict[str, torch.Tensor]:
+    """Decode one step's messages into flat fp32 gradients by name. Updates second moments but adds no residuals.
+
+    Args:
+        messages: The recorded messages of all buckets, in order.
+        sizes: Element count of each parameter.
+        rank: Index of the shard that this rank owns.
+    """
+    gradients: dict[str, torch.Tensor] = {}
+    for each in messages:
+        buckets.use(each.level)
+        bucket = buckets.get_or_create(BucketShape(each.names, {name: sizes[name] for name in each.names}))
+        round_ = bucket.round(each.level, rank, each.codec)
+        assert isinstance(round_, Repeatable)
+        flat = torch.zeros(sum(sizes[name] for name in each.names), dtype=torch.float32, device=buckets.device)
+        for part in bucket.parts:
+            part.stage(flat, 1.0)
+        round_.decode_result(each.rows)
+        for part in bucket.parts:
+            part.put(flat, each.scale)
+            part.follow(rank=rank)
+        gradients |= zip(each.names, flat.split([sizes[name] for name in each.names]), strict=True)
+    return gradients
+
+
+class PolicyFeed:
+    """Reports each step's timings to the policy, with the traffic that every level would cause.
+
+    Attributes:
+        shapes: The shapes of the buckets seen so far in this step.
+    """
+
+    def __init__(self, policy: Policy, buckets: Buckets, ranks: int) -> None:
+        self.shapes: list[BucketShape] = []
+        self._policy = policy
+        self._buckets = buckets
+        self._ranks = ranks
+        self._of: list[BucketShape] = []
+        self._loads: list[ExchangeLoad] = []
+
+    def step_done(self, step: int, measurement: Measurement, *, loads: bool) -> None:
+        """Report a finished step. All ranks must call this.
+
+        Args:
+            step: Number of steps finished so far.
+            loads: Whether the bucket layout is final, so that traffic can be predicted from it.
+
+        Raises:
+            PeerLost: If another rank has failed.
+        """
+        with detect_lost_peers():
+            self._policy.step_done(
+                step, measurement, self._loads_by_level() if loads and self._policy.watches else None
+            )
+
+    def forget_loads(self) -> None:
+        """Recompute the traffic at the next step, because other parameters are compressed now."""
+        self._of = []
+
+    def _loads_by_level(self) -> list[ExchangeLoad]:
+        """Return the traffic at each level, recomputing it if the bucket shapes have changed."""
+        if self._of != self.shapes:
+            self._of = list(self.shapes)
+            self._loads = self._buckets.loads(self.shapes, self._policy.levels, self._ranks)
+        return self._loads

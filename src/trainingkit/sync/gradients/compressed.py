@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.compat.distributed import GradBucket
+from trainingkit.compat.ddp import GradBucket
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import device_clock
@@ -46,8 +46,8 @@ from trainingkit.sync.parameters import compressed_names, matrix_shapes, paramet
 from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessages, mean_again
 from trainingkit.sync.reducer import UnfreezeWatcher, after_backward, ddp_process_group, unused_by_all_ranks
 from trainingkit.sync.script.loop_checks import ExchangeCheck, check_exchanged, check_weight
-from trainingkit.sync.script.steps import GradientTracker, ScriptModel
-from trainingkit.sync.transport import LOCAL_STEPS_BYTES, MOMENT_BYTES, StatePlacement, model_device
+from trainingkit.sync.script.steps import GradientTracker, ScriptModel, StepTracker
+from trainingkit.sync.transport import StatePlacement, model_device
 
 
 class CompressedSync(Sync):
@@ -74,6 +74,7 @@ class CompressedSync(Sync):
         scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
         loss: This rank's loss in the current step, for the policy's guards. NaN if it is not reported.
         steps: Number of exchanges so far.
+        step_tracker: Reports the loop's forward passes and optimizer steps.
     """
 
     def __init__(
@@ -107,11 +108,12 @@ class CompressedSync(Sync):
         self._plain_left = plain_steps
         self._detached = False
         self._names = parameter_names(ddp.module)
-        self._tracker = GradientTracker(ScriptModel(ddp.module), ddp)
+        self.step_tracker = StepTracker()
+        self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker)
         self._unused: Callable[[], list[torch.nn.Parameter]] = list
         self._needs_unused = False
-        self._exchange_check = ExchangeCheck(ddp)
-        self._unfrozen = UnfreezeWatcher(ddp, partial(self._on_reducer_rebuilt, plain_steps))
+        self._exchange_check = ExchangeCheck(ddp, self.step_tracker)
+        self._unfrozen = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
         self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), expected_code_s)
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
@@ -209,8 +211,8 @@ class CompressedSync(Sync):
     def follow_script(self, group: dist.ProcessGroup | None, model: ScriptModel | None = None) -> None:
         """Track the gradients and steps of a sharded model instead of those of its local shards."""
         if model is not None:
-            self._tracker.close()
-            self._tracker = GradientTracker(model, model.module)
+            self._gradients.close()
+            self._gradients = GradientTracker(model, model.module, self.step_tracker)
             self._exchange_check.count_steps_of(model.names())
 
     def begin(self) -> None:
@@ -230,7 +232,7 @@ class CompressedSync(Sync):
     def commit_open_step(self) -> None:
         """Commit an exchange that the loop left open, except for gradients that it discarded."""
         if self._open_step:
-            self._commit_step(self._tracker.find_discarded())
+            self._commit_step(self._gradients.find_discarded())
 
     def abort(self) -> SyncStats:
         """Discard the new residuals and keep the old ones."""
@@ -271,7 +273,7 @@ class CompressedSync(Sync):
         All ranks must call this, or `commit`, after the same steps, because it commits an open exchange. If an
         optimizer may still apply those gradients, the state from before the exchange is returned instead.
         """
-        if not self._tracker.has_pending():
+        if not self._gradients.has_pending():
             self.commit_open_step()
         return {**self.progress(), **self._buckets.state()}
 
@@ -312,17 +314,17 @@ class CompressedSync(Sync):
         layout = [self._codecs.exchange, self._codecs.granule, codecs]
         return [*layout, "embeddings"] if self._embeddings else layout
 
-    def mean_again(self, kept: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+    def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
-        return mean_again(self._buckets, kept, sizes, rank=self._rank)
+        return mean_again(self._buckets, messages, sizes, rank=self._rank)
 
     def wire(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
         matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
         exempt, exchange = self._codecs.exempt, self._codecs.exchange
         self._buckets.release()
-        device = self._placement.choose(LOCAL_STEPS_BYTES)
+        device = self._placement.choose(local_steps=True)
         return RoundTransport(
             matrices,
             exempt,
@@ -357,9 +359,8 @@ class CompressedSync(Sync):
 
     def close(self) -> None:
         """Stop the exchange threads. The communication hook must not run afterwards."""
-        self._unfrozen.close()
-        self._exchange_check.close()
-        self._tracker.close()
+        self._gradients.close()
+        self.step_tracker.close()
         self._queue.close()
         self._timer.close()
 
@@ -376,7 +377,7 @@ class CompressedSync(Sync):
     def _on_reducer_rebuilt(self, plain_steps: int) -> None:
         """Handle a rebuilt DDP reducer, which may reorder its buckets after the next backward pass."""
         self.commit_open_step()
-        self._tracker.track_new_parameters()
+        self._gradients.track_new_parameters()
         self._plain_left = plain_steps
 
     def _on_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
@@ -411,7 +412,7 @@ class CompressedSync(Sync):
         self._names.update(parameter_names(self.ddp.module))
         self._shapes.update(matrix_shapes(self.ddp.module))
         self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
-        self._tracker.track_new_parameters()
+        self._gradients.track_new_parameters()
 
     @property
     def _is_plain(self) -> bool:
@@ -433,7 +434,7 @@ class CompressedSync(Sync):
         elif not self._placed:  # as late as possible, when most is known about the free memory
             self._placed = True
             normalise = any(level.normalise for level in self.policy.levels)
-            self._buckets.move_to(self._placement.choose(MOMENT_BYTES if normalise else 0))
+            self._buckets.move_to(self._placement.choose(normalise=normalise))
         self._compressed_buckets.begin(self.steps, self._level)
 
     def _read_scale(self) -> float:
@@ -443,7 +444,7 @@ class CompressedSync(Sync):
     def _after_backward(self) -> None:
         """Record the parameters that no rank used, which keep their residuals."""
         self._unused = unused_by_all_ranks(self.ddp) if self._needs_unused else list
-        self._tracker.mark_exchanged()
+        self._gradients.mark_exchanged()
 
     def _commit_step(self, discarded: AbstractSet[str] = frozenset()) -> SyncStats:
         finite = self._compressed_buckets.finite and self._plain.finite

@@ -9,8 +9,6 @@ so that they are not lost. With gradient accumulation, they go into the first mi
 from __future__ import annotations
 
 import contextlib
-import logging
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -22,28 +20,25 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
-from trainingkit.sync.alignment import align_model
 from trainingkit.sync.contract import Sync, SyncStats
-from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host, to_gradient_units
+from trainingkit.sync.gradients.step_ddp import silence_unused_parameters_warning
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.reducer import UnfreezeWatcher, ddp_process_group
 from trainingkit.sync.script.loop_checks import ExchangeCheck
-from trainingkit.sync.script.steps import ScriptModel
-
-UNUSED_PARAMETERS_WARNING = "find_unused_parameters=True was specified"
-"""The start of DDP's warning against `find_unused_parameters=True`, which `wrap` sets on purpose."""
+from trainingkit.sync.script.steps import ScriptModel, StepTracker
 
 
 class PlainDDP(Sync):
     """The synchronizer for a DDP model without a communication hook."""
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
-        _quiet_ddp()
+        silence_unused_parameters_warning()
         super().__init__(ddp, ranks=dist.get_world_size(ddp_process_group(ddp)))
         self._ddp = ddp
-        self._exchange_check = ExchangeCheck(ddp)
-        self._unfrozen = UnfreezeWatcher(ddp)
+        self._step_tracker = StepTracker()
+        self._exchange_check = ExchangeCheck(ddp, self._step_tracker)
+        self._unfrozen = UnfreezeWatcher(ddp, self._step_tracker)
 
     @property
     def _step_bytes(self) -> int:
@@ -77,8 +72,7 @@ class PlainDDP(Sync):
 
     def close(self) -> None:
         """Remove the hooks that check the training loop."""
-        self._unfrozen.close()
-        self._exchange_check.close()
+        self._step_tracker.close()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Warn if the state has residuals from a compressed run, which plain DDP drops."""
@@ -86,74 +80,12 @@ class PlainDDP(Sync):
             LOG.warning("the snapshot's residuals were dropped: plain DDP has no use for them")
 
 
-def wrap(
-    model: nn.Module,
-    group: dist.ProcessGroup,
-    *,
-    bucket_mb: float | None,
-    kind: type[VectorsLastDDP] | None = None,
-    bucket_views: bool = True,
-) -> DistributedDataParallel:
-    """Align a model's parameters across ranks, and wrap it in DDP with a fixed bucket layout.
-
-    Buffers are not broadcast. The trainer aligns the persistent ones at the start of each step, where the wait is
-    recorded as a stall. `broadcast_buffers` is deprecated, but older versions of PyTorch lack its replacement.
-
-    Args:
-        kind: The DDP subclass to use, such as `sync.step_ddp.StepDDP`.
-        bucket_views: Keep the gradients in the buckets, if `kind` supports it (`sync.bucket_views`).
-    """
-    _quiet_ddp()
-    align_model(model, group, buffers=False)
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "`broadcast_buffers` is deprecated", FutureWarning)
-        return (kind or VectorsLastDDP)(
-            model,
-            process_group=group,
-            bucket_cap_mb=bucket_size_mb(trainable_elements(model), bucket_mb),
-            init_sync=False,
-            broadcast_buffers=False,
-            find_unused_parameters=True,
-            gradient_as_bucket_view=bucket_views and kind is not None and kind.SUPPORTS_BUCKET_VIEWS,
-        )
-
-
-class VectorsLastDDP(DistributedDataParallel):
-    """DDP with all one-dimensional parameters (norms and biases) in the last buckets.
-
-    DDP fills buckets in reverse parameter order. A layer's norms are often registered last, yet receive their gradients
-    last. They would delay their buckets by a whole layer, and the final layer's buckets could not overlap with
-    backward.
-    """
-
-    SUPPORTS_BUCKET_VIEWS = False
-
-    def _build_params_for_reducer(self) -> tuple[list[nn.Parameter], list[bool]]:
-        parameters, expect_sparse = super()._build_params_for_reducer()
-        order = sorted(range(len(parameters)), key=lambda index: parameters[index].dim() > 1)
-        return [parameters[index] for index in order], [expect_sparse[index] for index in order]
-
-
-class _NoUnusedNoise(logging.Filter):
-    def filter(self, record: logging.LogRecord) -> bool:
-        return UNUSED_PARAMETERS_WARNING not in record.getMessage()
-
-
-def _quiet_ddp() -> None:
-    logging.getLogger("torch.nn.parallel.distributed").addFilter(_NoUnusedNoise())
-
-
-def trainable_elements(model: nn.Module) -> int:
-    """Return the number of trainable elements in a model."""
-    return sum(p.numel() for p in model.parameters() if p.requires_grad)
-
-
 class SingleProcess(Sync):
     """Exchanges nothing, and applies any residuals left by a multi-rank run."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model, ranks=1)
-        self._left: PendingResiduals | None = None
+        self._pending: PendingResiduals | None = None
 
     def describe(self) -> dict[str, Any]:
         """Return the name and the bytes per step for the report."""
@@ -165,14 +97,14 @@ class SingleProcess(Sync):
 
     def state_views(self) -> dict[str, Any]:
         """Return the residuals of a multi-rank run that have not been applied yet."""
-        return {"own": self._left.residuals(), "answer": {}} if self._left is not None else {}
+        return {"own": self._pending.residuals(), "answer": {}} if self._pending is not None else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load residuals from `sync.residual_state.redistribute`, to be added to the next gradients."""
-        if self._left is not None:
-            self._left.forget()
+        if self._pending is not None:
+            self._pending.forget()
         residuals = to_gradient_units(extract_residuals(state_dict))["own"]
-        self._left = PendingResiduals(self.module, residuals, self._scale) if residuals else None
+        self._pending = PendingResiduals(self.module, residuals, self._scale) if residuals else None
 
     def salvage(self) -> dict[str, Any]:
         """Also remove the hooks that would apply the residuals. See `Sync.salvage`."""

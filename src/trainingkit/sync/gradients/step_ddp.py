@@ -21,6 +21,7 @@ DDP.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import warnings
 from collections import Counter
@@ -29,70 +30,82 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.autograd.graph import Node, get_gradient_edge
+from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.device import Event, record_stream
-from trainingkit.sync.gradients.plain import UNUSED_PARAMETERS_WARNING, VectorsLastDDP
-from trainingkit.sync.reducer import (
-    MarkReady,
-    align_parameters,
+from trainingkit.compat.ddp import (
+    CustomReducerDDP,
     ddp_process_group,
+    expect_gradients,
+    has_python_comm_hook,
     rebuild_reducer,
-    trainable_parameters,
 )
+from trainingkit.device import Event, record_stream
+from trainingkit.sync.alignment import align_model, align_tensors
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.parameters import parameter_names, trainable_elements, trainable_parameters
+
+UNUSED_PARAMETERS_WARNING = "find_unused_parameters=True was specified"
+"""The start of DDP's warning against `find_unused_parameters=True`, which `wrap` sets on purpose."""
 
 
-class BucketViews:
-    """The place of each parameter's gradient in the buckets of one reducer.
+def wrap(
+    model: nn.Module,
+    group: dist.ProcessGroup,
+    *,
+    bucket_mb: float | None,
+    kind: type[VectorsLastDDP] | None = None,
+    bucket_views: bool = True,
+) -> DistributedDataParallel:
+    """Align a model's parameters across ranks, and wrap it in DDP with a fixed bucket layout.
+
+    Buffers are not broadcast. The trainer aligns the persistent ones at the start of each step, where the wait is
+    recorded as a stall. `broadcast_buffers` is deprecated, but older versions of PyTorch lack its replacement.
 
     Args:
-        build_reducer: Is called once. A new reducer replaces existing gradients with views of its buckets, which is
-            the only way to get these before the first exchange.
+        kind: The DDP subclass to use, such as `StepDDP`.
+        bucket_views: Keep the gradients in the buckets, if `kind` supports it (`BucketViews`).
+    """
+    silence_unused_parameters_warning()
+    align_model(model, group, buffers=False)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`broadcast_buffers` is deprecated", FutureWarning)
+        return (kind or VectorsLastDDP)(
+            model,
+            process_group=group,
+            bucket_cap_mb=bucket_size_mb(trainable_elements(model), bucket_mb),
+            init_sync=False,
+            broadcast_buffers=False,
+            find_unused_parameters=True,
+            gradient_as_bucket_view=bucket_views and kind is not None and kind.SUPPORTS_BUCKET_VIEWS,
+        )
+
+
+class _UnusedParametersFilter(logging.Filter):
+    def filter(self, record: logging.LogRecord) -> bool:
+        return UNUSED_PARAMETERS_WARNING not in record.getMessage()
+
+
+def silence_unused_parameters_warning() -> None:
+    """Stop DDP from logging that `find_unused_parameters=True` is unnecessary."""
+    logging.getLogger("torch.nn.parallel.distributed").addFilter(_UnusedParametersFilter())
+
+
+class VectorsLastDDP(CustomReducerDDP):
+    """DDP with all one-dimensional parameters (norms and biases) in the last buckets.
+
+    DDP fills buckets in reverse parameter order. A layer's norms are often registered last, yet receive their gradients
+    last. They would delay their buckets by a whole layer, and the final layer's buckets could not overlap with
+    backward.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], build_reducer: Callable[[], object]) -> None:
-        missing = [parameter for parameter in parameters if parameter.grad is None]
-        for parameter in missing:
-            parameter.grad = parameter.new_zeros(()).expand(parameter.shape)
-        before = {parameter: parameter.grad for parameter in parameters}
-        try:
-            build_reducer()
-            # A sparse gradient has no place in a bucket, and is left as it was.
-            self._views = {p: p.grad for p in parameters if p.grad is not None and p.grad is not before[p]}
-        finally:
-            for parameter in missing:
-                parameter.grad = None
+    SUPPORTS_BUCKET_VIEWS = False
 
-    @contextlib.contextmanager
-    def accumulating(self) -> Iterator[None]:
-        """Move each new gradient into its bucket during a backward pass that exchanges nothing."""
-        with contextlib.ExitStack() as hooks:
-            for parameter, view in self._views.items():
-                if parameter.grad is None and parameter.requires_grad:
-                    node = get_gradient_edge(parameter).node
-                    hooks.enter_context(node.register_hook(partial(_move_in, parameter, view)))
-            yield
-
-    @contextlib.contextmanager
-    def separating(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-        """Copy each of these gradients out of its bucket just before a backward pass reaches it."""
-        with contextlib.ExitStack() as hooks:
-            for parameter in parameters:
-                if parameter.grad is not None and parameter.grad is self._views.get(parameter):
-                    node = get_gradient_edge(parameter).node
-                    hooks.enter_context(node.register_prehook(partial(_move_out, parameter)))
-            yield
-
-
-def _move_in(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
-    if parameter.grad is not None and parameter.grad is not view and not parameter.grad.is_sparse:
-        parameter.grad = view.copy_(parameter.grad)
-
-
-def _move_out(parameter: nn.Parameter, _gradients: object) -> None:
-    if parameter.grad is not None:
-        parameter.grad = parameter.grad.clone()
+    def reducer_order(self, parameters: list[nn.Parameter]) -> list[int]:
+        """Return the indices of the vectors, followed by those of the matrices."""
+        return sorted(range(len(parameters)), key=lambda index: parameters[index].dim() > 1)
 
 
 class StepDDP(VectorsLastDDP):
@@ -109,7 +122,7 @@ class StepDDP(VectorsLastDDP):
         self._times_reached: Counter[nn.Parameter] = Counter()
         self._overlaps: bool | None = None
         self._expects = False
-        self._quiet = False
+        self._warning_filtered = False
         self._watch(trainable_parameters(self.module))
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
@@ -176,9 +189,8 @@ class StepDDP(VectorsLastDDP):
         if missing:
             self.ready(dict.fromkeys(missing, Event(missing[0].device)))
 
-    def _ddp_init_helper(self, parameters: list[nn.Parameter], *args: Any, **kwargs: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def build_reducer(self, parameters: list[nn.Parameter], build: Callable[[], object]) -> None:
         """Build the reducer, and record where it keeps each gradient."""
-        build = partial(super()._ddp_init_helper, parameters, *args, **kwargs)
         self._views = BucketViews(parameters if self.gradient_as_bucket_view else (), build)
 
     def _exchange_context(self, parameters: Iterable[nn.Parameter]) -> contextlib.AbstractContextManager[None]:
@@ -187,7 +199,7 @@ class StepDDP(VectorsLastDDP):
         Without a communication hook, DDP divides a gradient that is already in its bucket by N, but multiplies any
         other by 1/N. These round differently unless N is a power of two, so such a gradient is moved out first.
         """
-        if self._comm_hooks or ddp_process_group(self).size().bit_count() == 1:
+        if has_python_comm_hook(self) or ddp_process_group(self).size().bit_count() == 1:
             return contextlib.nullcontext()
         return self._views.separating(parameters)
 
@@ -202,19 +214,22 @@ class StepDDP(VectorsLastDDP):
         self._expects = True
         with torch.enable_grad():
             output = MarkReady.apply(*trainable)
-        if self._quiet:
-            self.reducer.prepare_for_backward([output])
+        if self._warning_filtered:
+            expect_gradients(self, output)
             return
-        self._quiet = True
+        self._warning_filtered = True
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", UNUSED_PARAMETERS_WARNING, UserWarning)
-            PythonWarnings.apply(partial(self.reducer.prepare_for_backward, [output]))
+            PythonWarnings.apply(partial(expect_gradients, self, output))
 
     def _trainable_now(self) -> list[nn.Parameter]:
+        """Return the trainable parameters. New ones get the values of rank 0 and a place in a rebuilt reducer."""
         trainable = trainable_parameters(self.module)
         new = [parameter for parameter in trainable if parameter not in self._nodes]
         if new:
-            align_parameters(self, [parameter for parameter in new if parameter not in self._aligned])
+            if added := [parameter for parameter in new if parameter not in self._aligned]:
+                names = parameter_names(self.module)
+                align_tensors({names[parameter]: parameter for parameter in added}, ddp_process_group(self))
             self._aligned.update(new)
             rebuild_reducer(self, self._nodes.keys())
             self._watch(new)
@@ -237,6 +252,80 @@ def spoil(module: nn.Module) -> None:
     """Call `StepDDP.spoil` on a module that must be a `StepDDP`."""
     assert isinstance(module, StepDDP)
     module.spoil()
+
+
+class BucketViews:
+    """Keeps gradients in the buckets of one reducer, so that a rank holds them only once.
+
+    With `gradient_as_bucket_view`, DDP moves a gradient into its bucket when it is exchanged. Under `no_sync`, which
+    covers gradient accumulation and local steps, all gradients would still exist beside the buckets. The hooks of this
+    class move them there.
+
+    Args:
+        build_reducer: Is called once. A new reducer replaces existing gradients with views of its buckets, which is
+            the only way to get these before the first exchange.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], build_reducer: Callable[[], object]) -> None:
+        missing = [parameter for parameter in parameters if parameter.grad is None]
+        for parameter in missing:
+            parameter.grad = parameter.new_zeros(()).expand(parameter.shape)
+        before = {parameter: parameter.grad for parameter in parameters}
+        try:
+            build_reducer()
+            # A sparse gradient has no place in a bucket, and is left as it was.
+            self._views = {p: p.grad for p in parameters if p.grad is not None and p.grad is not before[p]}
+        finally:
+            for parameter in missing:
+                parameter.grad = None
+
+    @contextlib.contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Move each new gradient into its bucket during a backward pass that exchanges nothing."""
+        with contextlib.ExitStack() as hooks:
+            for parameter, view in self._views.items():
+                if parameter.grad is None and parameter.requires_grad:
+                    node = get_gradient_edge(parameter).node
+                    hooks.enter_context(node.register_hook(partial(_move_in, parameter, view)))
+            yield
+
+    @contextlib.contextmanager
+    def separating(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+        """Copy each of these gradients out of its bucket just before a backward pass reaches it."""
+        with contextlib.ExitStack() as hooks:
+            for parameter in parameters:
+                if parameter.grad is not None and parameter.grad is self._views.get(parameter):
+                    node = get_gradient_edge(parameter).node
+                    hooks.enter_context(node.register_prehook(partial(_move_out, parameter)))
+            yield
+
+
+def _move_in(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
+    if parameter.grad is not None and parameter.grad is not view and not parameter.grad.is_sparse:
+        parameter.grad = view.copy_(parameter.grad)
+
+
+def _move_out(parameter: nn.Parameter, _gradients: object) -> None:
+    if parameter.grad is not None:
+        parameter.grad = parameter.grad.clone()
+
+
+class MarkReady(torch.autograd.Function):
+    """A scalar zero whose backward pass reaches the given parameters without adding to their gradients.
+
+    DDP then marks each parameter as ready, with whatever gradient it already has.
+    """
+
+    @staticmethod
+    def forward(ctx, *parameters):
+        """Return a scalar zero."""
+        ctx.count = len(parameters)
+        return torch.zeros(())
+
+    @staticmethod
+    def backward(ctx, *_gradients):
+        """Return no gradient for any parameter."""
+        return (None,) * ctx.count
 
 
 class NanGradients(torch.autograd.Function):

@@ -10,26 +10,21 @@ one. A bucket either stores them meanwhile, or keeps only its messages and compu
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
-from trainingkit.codec import Codec
-from trainingkit.core.errors import StepError
-from trainingkit.core.logging import LOG
-from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.parts import HOST, Part
-from trainingkit.exchange.queue import OrderedQueue, first_stage
+from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Repeatable, Round
-from trainingkit.exchange.timing import StageClock
 from trainingkit.kernels import new_flag
 from trainingkit.sync.every import Every
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
+from trainingkit.sync.transport import RoundTransport
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
@@ -45,13 +40,8 @@ def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor
     weights.sub_(mean)
 
 
-AllAgree = Callable[[bool], bool]
-"""Returns whether a condition holds on all ranks of one replica, so that they skip steps and rounds together."""
-
-
-def decide_alone(yes: bool) -> bool:
-    """Return the condition unchanged. This is the `AllAgree` function for a replica on a single rank."""
-    return yes
+CHECKSUM_ELEMENTS = 64
+"""Number of elements per bucket that the checksum covers."""
 
 
 def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
@@ -59,90 +49,6 @@ def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
     tensors = [parameter.detach() for parameter in parameters]
     sums = [tensor.sum().isfinite().to(tensors[0].device) for tensor in tensors]
     return not sums or bool(torch.stack(sums).all()) or all(bool(tensor.isfinite().all()) for tensor in tensors)
-
-
-def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tensor]) -> int:
-    """Zero the optimizer state of parameters whose state has NaN or Inf, keeping the step counters.
-
-    Returns:
-        The number of affected parameters.
-    """
-    broken = 0
-    for parameter in parameters:
-        moments = [v for v in optimizer.state.get(parameter, {}).values() if isinstance(v, torch.Tensor) and v.dim()]
-        if not all_finite(moments):
-            broken += 1
-            for moment in moments:
-                moment.zero_()
-    return broken
-
-
-def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> int:
-    """Zero NaN and Inf residuals, which would make every round fail. Returns their number, and logs it."""
-    forgotten = 0
-    for residuals in (each.residuals for each in parts):
-        for values in (residuals.own, residuals.reply):
-            if values is not None and not all_finite([values]):
-                broken = ~values.isfinite()
-                forgotten += int(broken.sum())
-                values[broken] = 0.0
-    if forgotten:
-        LOG.warning("%d elements of this rank's residuals were not finite and were dropped", forgotten)
-    return forgotten
-
-
-def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
-    """Raise StepError if the optimizer trains a parameter of the module that sync rounds do not cover."""
-    known = {id(parameter) for parameter in covered}
-    stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    names = [
-        name
-        for name, parameter in module.named_parameters()
-        if parameter.requires_grad and id(parameter) in stepped and id(parameter) not in known
-    ]
-    if names:
-        raise StepError(
-            "Parameters were unfrozen after local steps began, so they would not be synchronized.",
-            field="optimizer.param_groups",
-            found=", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else ""),
-            expected="parameters that could be trained when the model was compressed",
-            next_step="Unfreeze them before the model is compressed, or restart from a checkpoint.",
-        )
-
-
-@dataclass(frozen=True)
-class RoundTransport:
-    """The codecs, communicators and threads that sync rounds use.
-
-    Args:
-        matrices: The codec for the parameters named in `compressed`.
-        exempt: The codec for all other parameters.
-        exchange: The registered name of the exchange algorithm.
-        network: Details of the network for the report.
-        device: Where the global weights and the residuals are kept and the codec runs.
-        notices: Messages about that choice, which the first step reports.
-    """
-
-    matrices: Codec
-    exempt: Codec
-    exchange: str
-    communicators: Sequence[Communicator]
-    compressed: set[str]
-    network: Mapping[str, object]
-    clock: StageClock
-    queue: OrderedQueue
-    device: torch.device = HOST
-    notices: tuple[str, ...] = ()
-
-    @property
-    def named(self) -> tuple[str, str, str]:
-        """The names of the exchange and of both codecs."""
-        return self.exchange, str(self.matrices.spec), str(self.exempt.spec)
-
-    @property
-    def owner(self) -> int:
-        """The index of the shard whose mean this rank re-encodes."""
-        return EXCHANGES.get(self.exchange).role(self.communicators).owned or 0
 
 
 class ModelBucket:
@@ -461,3 +367,12 @@ class ModelBucket:
                 self.parts.append(part)
                 coded.append(part.coded(codec))
         return kind(coded, wire.communicators, weight, wire.clock)
+
+
+def sample_crc32(buckets: Iterable[ModelBucket]) -> int:
+    """Return the CRC-32 of evenly spaced global weights from each bucket."""
+    crc = 0
+    for bucket in buckets:
+        stride = max(1, bucket.global_weights.numel() // CHECKSUM_ELEMENTS)
+        crc = zlib.crc32(bucket.global_weights[::stride].contiguous().cpu().numpy().tobytes(), crc)
+    return crc

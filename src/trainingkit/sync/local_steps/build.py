@@ -28,11 +28,11 @@ from trainingkit.sync.gradients.plain import SingleProcess, trainable_elements
 from trainingkit.sync.local_steps.bucket import AllAgree, RoundTransport, decide_alone
 from trainingkit.sync.local_steps.fragment import Fragment, assign_layers
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
-from trainingkit.sync.parameters import compressed_names, parameter_names, unsupported_names
+from trainingkit.sync.parameters import compressed_names, trainable_by_name, unsupported_names
 from trainingkit.sync.reducer import ddp_process_group
 from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
 from trainingkit.sync.transport import (
-    LOCAL_STEPS_BYTES,
+    EXEMPT_CODEC,
     StatePlacement,
     codec_device,
     compile_on_one_rank,
@@ -41,7 +41,6 @@ from trainingkit.sync.transport import (
 )
 from trainingkit.tuning import Tuner
 
-EXEMPT_CODEC = "all|bf16"
 DENSE_CODEC = "all|fp32"
 
 
@@ -105,11 +104,6 @@ def build_local_steps(
     return assemble_sync(
         model, named, optimizer, spec, wire, ranks=ranks, bucket_bytes=bucket_bytes, all_agree=all_agree
     )
-
-
-def trainable_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the currently trainable parameters by name. Sync rounds cover only these."""
-    return {name: parameter for parameter, name in parameter_names(model).items() if parameter.requires_grad}
 
 
 def assemble_sync(
@@ -187,7 +181,7 @@ def _wire(
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
-    device = placement.choose(LOCAL_STEPS_BYTES)
+    device = placement.choose(local_steps=True)
     return RoundTransport(
         matrices,
         exempt,

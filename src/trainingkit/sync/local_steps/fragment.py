@@ -6,7 +6,7 @@ Layers are assigned round-robin, so that every fragment spans the model's depth.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from torch import Tensor, nn
 
@@ -15,7 +15,15 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.models.parameters import is_tied
 from trainingkit.sync.every import Every
 from trainingkit.sync.footprint import recomputes_rounds
-from trainingkit.sync.local_steps.bucket import AllAgree, ModelBucket, RoundTransport, all_finite, decide_alone
+from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport, all_finite
+
+AllAgree = Callable[[bool], bool]
+"""Returns whether a condition holds on all ranks of one replica, so that they skip steps and rounds together."""
+
+
+def decide_alone(yes: bool) -> bool:
+    """Return the condition unchanged. This is the `AllAgree` function for a replica on a single rank."""
+    return yes
 
 
 class Fragment:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -23,17 +23,12 @@ from torch.optim import Optimizer
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
-from trainingkit.core.errors import PeerLost
+from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.local_steps.bucket import (
-    ModelBucket,
-    RoundTransport,
-    check_all_synchronized,
-    zero_non_finite_residuals,
-    zero_non_finite_state,
-)
+from trainingkit.sync.gradients.bucket_parts import BucketPart
+from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 
@@ -93,84 +88,6 @@ class StatusExchange:
         self.sent_bytes += NOTICE_BYTES
         values = torch.tensor([training, steps, replaced], dtype=torch.int64)
         return PendingStatus(values, dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True))
-
-
-SAMPLE = 64
-"""Number of evenly spaced elements compared per parameter."""
-
-REPLACED_FACTOR = 10.0
-"""A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
-
-
-class ReplacementDetector:
-    """Keeps a sample of the weights between steps, to detect replaced parameters.
-
-    After the first step, parameters that `optimizer` does not hold are ignored, because another optimizer may update
-    them.
-    """
-
-    def __init__(self, named: Mapping[str, nn.Parameter], optimizer: Optimizer) -> None:
-        self._named = named
-        self._optimizer = optimizer
-        self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
-        counts = [_sample(parameter).numel() for parameter in named.values()]
-        self._seen = self._samples()
-        device = self._seen.device
-        self._counts = torch.tensor(counts, device=device)
-        self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
-        self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
-        self._begun = False
-
-    def remember(self) -> None:
-        """Take the current weights as the reference."""
-        self._seen = self._samples()
-
-    def after_step(self) -> None:
-        """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
-        now = self._samples()
-        self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
-        self._seen, self._begun = now, True
-
-    def detect_replaced(self) -> set[str]:
-        """Return the names of replaced parameters, and take the current weights as the reference."""
-        now = self._samples()
-        if _same_bits(now, self._seen):
-            return set()
-        far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
-        self._seen = now
-        held = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
-        return {
-            name
-            for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
-            if moved and (id(parameter) in held or not self._begun)
-        }
-
-    def is_touched(self, parameter: nn.Parameter) -> bool:
-        """Return whether the script has changed a parameter at all since the last step."""
-        index = self._index[id(parameter)]
-        seen = self._seen[self._owner == index]
-        return not _same_bits(_sample(parameter).float(), seen)
-
-    def _samples(self) -> torch.Tensor:
-        """Return the samples of all parameters as one flat fp32 tensor."""
-        return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
-
-    def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
-        """Return each parameter's mean absolute difference from the reference."""
-        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._seen).abs())
-        return total / self._counts
-
-
-def _sample(parameter: nn.Parameter) -> torch.Tensor:
-    """Return a view of evenly spaced elements in storage order."""
-    elements = parameter.numel()
-    count = min(SAMPLE, elements)
-    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE),))
-
-
-def _same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Compare two fp32 tensors bitwise, so that NaN equals NaN."""
-    return torch.equal(one.view(torch.int32), other.view(torch.int32))
 
 
 def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
@@ -466,3 +383,52 @@ class StepCosts:
         self._wire.clock.reset()
         exposed.pop("wire")
         return SyncStats(sent, hidden, exposed, waited_s=waited_s, alone=alone, events=events, intervals=intervals)
+
+
+def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tensor]) -> int:
+    """Zero the optimizer state of parameters whose state has NaN or Inf, keeping the step counters.
+
+    Returns:
+        The number of affected parameters.
+    """
+    broken = 0
+    for parameter in parameters:
+        moments = [v for v in optimizer.state.get(parameter, {}).values() if isinstance(v, torch.Tensor) and v.dim()]
+        if not all_finite(moments):
+            broken += 1
+            for moment in moments:
+                moment.zero_()
+    return broken
+
+
+def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> int:
+    """Zero NaN and Inf residuals, which would make every round fail. Returns their number, and logs it."""
+    forgotten = 0
+    for residuals in (each.residuals for each in parts):
+        for values in (residuals.own, residuals.reply):
+            if values is not None and not all_finite([values]):
+                broken = ~values.isfinite()
+                forgotten += int(broken.sum())
+                values[broken] = 0.0
+    if forgotten:
+        LOG.warning("%d elements of this rank's residuals were not finite and were dropped", forgotten)
+    return forgotten
+
+
+def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
+    """Raise StepError if the optimizer trains a parameter of the module that sync rounds do not cover."""
+    known = {id(parameter) for parameter in covered}
+    stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    names = [
+        name
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad and id(parameter) in stepped and id(parameter) not in known
+    ]
+    if names:
+        raise StepError(
+            "Parameters were unfrozen after local steps began, so they would not be synchronized.",
+            field="optimizer.param_groups",
+            found=", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else ""),
+            expected="parameters that could be trained when the model was compressed",
+            next_step="Unfreeze them before the model is compressed, or restart from a checkpoint.",
+        )

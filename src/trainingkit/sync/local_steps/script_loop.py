@@ -7,6 +7,7 @@ puts the global model into saved ones. In `settle`, a rank that has run out of b
 from __future__ import annotations
 
 import weakref
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import torch
@@ -22,53 +23,15 @@ from trainingkit.sync.every import EverySpec
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.fragment import Fragment
-from trainingkit.sync.local_steps.rounds import ReplacementDetector, Rounds, StatusExchange
+from trainingkit.sync.local_steps.rounds import Rounds, StatusExchange
 from trainingkit.sync.script.steps import ScriptModel, StepCounter, local_shard
 
+SAMPLE = 64
+"""Number of evenly spaced elements compared per parameter."""
 
-class GlobalStateDict:
-    """Substitutes the global weights in the state dicts of a model and its submodules.
 
-    Attributes:
-        active: Whether local steps are in progress. If not, state dicts are left unchanged.
-    """
-
-    def __init__(self, model: ScriptModel, rounds: Rounds, weights: ReplacementDetector) -> None:
-        self.active = True
-        self._rounds = rounds
-        self._weights = weights
-        parameters = {name: parameter for parameter, name in model.names().items()}
-        self._places: dict[int, tuple[Fragment, ModelBucket, str]] = {
-            id(parameters[name]): (fragment, bucket, name)
-            for fragment in rounds.fragments
-            for bucket in fragment.buckets
-            for name in bucket.named
-        }
-        self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
-        for part in model.module.modules():
-            if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
-                part.register_state_dict_post_hook(ModuleHook(self._fill))
-
-    def _fill(self, part: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
-        if not self.active:
-            return
-        for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
-            held = state.get(prefix + name)
-            if isinstance(held, torch.Tensor) and held is not parameter and id(parameter) in self._places:
-                state[prefix + name] = self._global_value(parameter, held)
-
-    def _global_value(self, parameter: nn.Parameter, held: torch.Tensor) -> torch.Tensor:
-        """Return a parameter's global value, or `held` if that is up to date. Tied parameters share one tensor."""
-        fragment, bucket, name = self._places[id(parameter)]
-        if (not fragment.since and not fragment.in_flight) or self._weights.is_touched(bucket.named[name]):
-            return held
-        key = (id(parameter), self._rounds.started)
-        found = self._cache.get(key)
-        if found is None:
-            found = self._cache[key] = torch.empty_like(held, memory_format=torch.contiguous_format)
-            local_shard(found).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
-        return found
-
+REPLACED_FACTOR = 10.0
+"""A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
 
 FIRST_STEP = (
     "Ranks now take local steps and synchronize every %d steps. After the last step, call sync.settle() "
@@ -210,3 +173,118 @@ class ScriptLoop:
             self._before_step()  # weights loaded just before a skipped step would otherwise pass for training
         self._sync.end_step(taken=taken, weight=self._model.replica_weight(self._sync.weight))
         self.remember()
+
+
+class GlobalStateDict:
+    """Substitutes the global weights in the state dicts of a model and its submodules.
+
+    Attributes:
+        active: Whether local steps are in progress. If not, state dicts are left unchanged.
+    """
+
+    def __init__(self, model: ScriptModel, rounds: Rounds, weights: ReplacementDetector) -> None:
+        self.active = True
+        self._rounds = rounds
+        self._weights = weights
+        parameters = {name: parameter for parameter, name in model.names().items()}
+        self._places: dict[int, tuple[Fragment, ModelBucket, str]] = {
+            id(parameters[name]): (fragment, bucket, name)
+            for fragment in rounds.fragments
+            for bucket in fragment.buckets
+            for name in bucket.named
+        }
+        self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
+        for part in model.module.modules():
+            if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
+                part.register_state_dict_post_hook(ModuleHook(self._fill))
+
+    def _fill(self, part: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
+        if not self.active:
+            return
+        for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
+            held = state.get(prefix + name)
+            if isinstance(held, torch.Tensor) and held is not parameter and id(parameter) in self._places:
+                state[prefix + name] = self._global_value(parameter, held)
+
+    def _global_value(self, parameter: nn.Parameter, held: torch.Tensor) -> torch.Tensor:
+        """Return a parameter's global value, or `held` if that is up to date. Tied parameters share one tensor."""
+        fragment, bucket, name = self._places[id(parameter)]
+        if (not fragment.since and not fragment.in_flight) or self._weights.is_touched(bucket.named[name]):
+            return held
+        key = (id(parameter), self._rounds.started)
+        found = self._cache.get(key)
+        if found is None:
+            found = self._cache[key] = torch.empty_like(held, memory_format=torch.contiguous_format)
+            local_shard(found).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
+        return found
+
+
+class ReplacementDetector:
+    """Keeps a sample of the weights between steps, to detect replaced parameters.
+
+    After the first step, parameters that `optimizer` does not hold are ignored, because another optimizer may update
+    them.
+    """
+
+    def __init__(self, named: Mapping[str, nn.Parameter], optimizer: Optimizer) -> None:
+        self._named = named
+        self._optimizer = optimizer
+        self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
+        counts = [_sample(parameter).numel() for parameter in named.values()]
+        self._seen = self._samples()
+        device = self._seen.device
+        self._counts = torch.tensor(counts, device=device)
+        self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
+        self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
+        self._begun = False
+
+    def remember(self) -> None:
+        """Take the current weights as the reference."""
+        self._seen = self._samples()
+
+    def after_step(self) -> None:
+        """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
+        now = self._samples()
+        self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
+        self._seen, self._begun = now, True
+
+    def detect_replaced(self) -> set[str]:
+        """Return the names of replaced parameters, and take the current weights as the reference."""
+        now = self._samples()
+        if _same_bits(now, self._seen):
+            return set()
+        far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
+        self._seen = now
+        held = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
+        return {
+            name
+            for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
+            if moved and (id(parameter) in held or not self._begun)
+        }
+
+    def is_touched(self, parameter: nn.Parameter) -> bool:
+        """Return whether the script has changed a parameter at all since the last step."""
+        index = self._index[id(parameter)]
+        seen = self._seen[self._owner == index]
+        return not _same_bits(_sample(parameter).float(), seen)
+
+    def _samples(self) -> torch.Tensor:
+        """Return the samples of all parameters as one flat fp32 tensor."""
+        return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
+
+    def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
+        """Return each parameter's mean absolute difference from the reference."""
+        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._seen).abs())
+        return total / self._counts
+
+
+def _sample(parameter: nn.Parameter) -> torch.Tensor:
+    """Return a view of evenly spaced elements in storage order."""
+    elements = parameter.numel()
+    count = min(SAMPLE, elements)
+    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE),))
+
+
+def _same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Compare two fp32 tensors bitwise, so that NaN equals NaN."""
+    return torch.equal(one.view(torch.int32), other.view(torch.int32))

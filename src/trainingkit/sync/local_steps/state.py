@@ -26,6 +26,7 @@ import torch
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.exchange.messages import mean_factors
+from trainingkit.sync.contract import was_detached
 from trainingkit.sync.every import Every, EverySpec, parse_every
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
@@ -194,29 +195,6 @@ def _named_views(bucket: ModelBucket, flat: torch.Tensor | None) -> Iterator[tup
 Stored = Mapping[str, Any]
 GRADIENTS = "gradients"
 """The key of the gradient synchronizer's state, in a run that switched to local steps (`sync.switching`)."""
-
-
-def is_local_steps(state: Stored) -> bool:
-    """Return whether a state was saved during local steps."""
-    return "agreed" in state
-
-
-def was_detached(state: Stored) -> bool:
-    """Return whether a state was saved after `detach` had switched to plain DDP."""
-    return bool(state.get("detached", False))
-
-
-def log_detached(state: Stored) -> None:
-    """Warn that a detached state is resumed with the other kind of synchronizer, which turns compression back on.
-
-    `detach` persists only for the same kind (local steps or gradients). Choosing the other kind overrides it.
-    """
-    before, now = "gradients", "ranks take local steps"
-    if is_local_steps(state):
-        before, now = "local steps", "gradients are compressed"
-    left = any(bool(values.any()) for values in state.get("update", {}).get("own", {}).values())
-    dropped = "; its residuals are dropped" if left else ""
-    LOG.warning("the snapshot's synchronizer (%s) was detached, but from now on %s%s", before, now, dropped)
 
 
 def outstanding_updates(states: Sequence[Stored]) -> Tensors:

@@ -23,6 +23,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.ddp import is_under_join
 from trainingkit.core.errors import StepError
 from trainingkit.optim.check_optimizer import describe_missing_parameters
 from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange, is_released
@@ -34,86 +35,15 @@ from trainingkit.sync.every import EverySpec, parse_every
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.residuals import on_host
-from trainingkit.sync.hooks import ModuleHook, register_step_hooks
 from trainingkit.sync.local_steps.build import assemble_sync, trainable_by_name
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
 from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps, log_detached, was_detached
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync, enable_gradient_sync
 from trainingkit.sync.protocols import GradientMessages
 from trainingkit.sync.reducer import ddp_process_group
+from trainingkit.sync.script.steps import StepListener
 
-
-class Transitions:
-    """Switches one model between modes. Rounds cover the parameters that were trainable at construction."""
-
-    def __init__(self, gradients: CompressedSync, optimizer: Optimizer) -> None:
-        self._gradients = gradients
-        self._ddp = gradients.ddp
-        self._optimizer = optimizer
-        self._named = trainable_by_name(self._ddp.module)
-
-    def check(self) -> None:
-        """Check that the optimizer states so far could be merged. All ranks must call this before local steps.
-
-        Raises:
-            StepError: On every rank, if the states cannot be merged.
-            PeerLost: If another rank has failed.
-        """
-        with detect_lost_peers():
-            merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
-
-    def refusal(self) -> str:
-        """Return the reason why local steps are not possible, or "". All ranks must call this."""
-        try:
-            self.check()
-        except StepError as error:
-            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
-            return f"no local steps in this run, because the optimizer states could not be merged afterwards. {why}"
-        return ""
-
-    def start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
-        """Start local steps from the next step."""
-        rounds = assemble_sync(
-            self._ddp,
-            self._named,
-            self._optimizer,
-            spec,
-            self._gradients.wire(str(spec.codec)),
-            ranks=ddp_process_group(self._ddp).size(),
-            bucket_bytes=int(self._ddp.bucket_bytes_cap),
-        )
-        rounds.weight = self._gradients.weight
-        rounds.adopt()
-        return rounds
-
-    def change(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
-        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
-
-        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
-        """
-        every = old.spec.every
-        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
-        if settles:
-            with detect_lost_peers():
-                old.settle()
-        new = self.start_local_steps(spec)
-        with detect_lost_peers():
-            new.load_state_dict(old.state_views())
-        if settles:
-            new.adopt()
-        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
-        return new
-
-    def end_local_steps(self, rounds: LocalStepsSync) -> None:
-        """End local steps, and exchange gradients from the next step.
-
-        Raises:
-            StepError: On every rank, if the optimizer states cannot be merged. Local steps then stay active.
-            PeerLost: If another rank has failed.
-        """
-        rounds.join(ddp_process_group(self._ddp), next(self._ddp.parameters()).device)
-        enable_gradient_sync(self._ddp)
-        self._gradients.rejoin()
+NO_LOCAL_STEPS = "no local steps in this run, because "
 
 
 class SwitchingSync(Sync):
@@ -372,11 +302,85 @@ def _shapes(rounds: LocalStepsSync) -> list[BucketShape]:
     return [BucketShape(tuple(each), each) for each in sizes]
 
 
-NO_LOCAL_STEPS = "no local steps in this run, because "
+class Transitions:
+    """Switches one model between modes. Rounds cover the parameters that were trainable at construction."""
+
+    def __init__(self, gradients: CompressedSync, optimizer: Optimizer) -> None:
+        self._gradients = gradients
+        self._ddp = gradients.ddp
+        self._optimizer = optimizer
+        self._named = trainable_by_name(self._ddp.module)
+
+    def check(self) -> None:
+        """Check that the optimizer states so far could be merged. All ranks must call this before local steps.
+
+        Raises:
+            StepError: On every rank, if the states cannot be merged.
+            PeerLost: If another rank has failed.
+        """
+        with detect_lost_peers():
+            merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
+
+    def refusal(self) -> str:
+        """Return the reason why local steps are not possible, or "". All ranks must call this."""
+        try:
+            self.check()
+        except StepError as error:
+            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
+            return f"{NO_LOCAL_STEPS}the optimizer states could not be merged afterwards. {why}"
+        return ""
+
+    def start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
+        """Start local steps from the next step."""
+        rounds = assemble_sync(
+            self._ddp,
+            self._named,
+            self._optimizer,
+            spec,
+            self._gradients.wire(str(spec.codec)),
+            ranks=ddp_process_group(self._ddp).size(),
+            bucket_bytes=int(self._ddp.bucket_bytes_cap),
+        )
+        rounds.weight = self._gradients.weight
+        rounds.adopt()
+        return rounds
+
+    def change(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
+        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
+
+        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
+        """
+        every = old.spec.every
+        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
+        if settles:
+            with detect_lost_peers():
+                old.settle()
+        new = self.start_local_steps(spec)
+        with detect_lost_peers():
+            new.load_state_dict(old.state_views())
+        if settles:
+            new.adopt()
+        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
+        return new
+
+    def end_local_steps(self, rounds: LocalStepsSync) -> None:
+        """End local steps, and exchange gradients from the next step.
+
+        Raises:
+            StepError: On every rank, if the optimizer states cannot be merged. Local steps then stay active.
+            PeerLost: If another rank has failed.
+        """
+        rounds.join(ddp_process_group(self._ddp), next(self._ddp.parameters()).device)
+        enable_gradient_sync(self._ddp)
+        self._gradients.rejoin()
 
 
-class ScriptSwitchingSync(SwitchingSync):
-    """The synchronizer of `compress(model, optimizer=optimizer)`.
+class ScriptSwitchingSync(SwitchingSync, StepListener):
+    """The synchronizer of `compress(model, optimizer=optimizer)`, for a loop that calls neither `commit` nor `abort`.
+
+    The switch happens at the first training forward pass after `optimizer.step()`. From then on the run behaves like
+    one with a fixed `every(H)` codec (`script_loop`), and the level no longer changes: ranks may take unequal numbers
+    of local steps, so they cannot exchange measurements at every step.
 
     Args:
         group: A dedicated Gloo group of the same ranks, on which local steps exchange their step counts.
@@ -388,11 +392,8 @@ class ScriptSwitchingSync(SwitchingSync):
         self._stepped = False
         super().__init__(gradients, optimizer)
         gradients.policy.ask(self._refusal)
-        # The hook keeps this object alive as long as the model, even if the script drops the result of `compress`.
-        self._handles = [
-            self._ddp.register_forward_pre_hook(ModuleHook(self._before_forward), prepend=True),
-            *register_step_hooks(None, self._after_step),
-        ]
+        # The tracker keeps this object alive as long as the model, even if the script drops the result of `compress`.
+        gradients.step_tracker.add(self, self._ddp, prepend=True)
 
     @property
     def scaler(self) -> Any:
@@ -445,11 +446,20 @@ class ScriptSwitchingSync(SwitchingSync):
 
     def close(self) -> None:
         """Remove the hooks and stop the exchange threads."""
-        for handle in self._handles:
-            handle.remove()
         if self.rounds is not None:
             self.rounds.leave_script()
         super().close()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Note a step of the model's optimizer."""
+        self._stepped |= optimizer is self._optimizer
+
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Start local steps if a step has ended and the policy asks for them."""
+        if module.training:
+            compiling = torch.compiler.is_compiling()
+            between_steps: Any = torch.compiler.disable(self._between_steps) if compiling else self._between_steps
+            between_steps()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle as None, so that a copied or saved model has no synchronizer."""
@@ -462,25 +472,16 @@ class ScriptSwitchingSync(SwitchingSync):
             rounds.scaler = self.scaler
 
     def _refusal(self) -> str:
-        if self._ddp._join_config.enable:
+        if is_under_join(self._ddp):
             return NO_LOCAL_STEPS + "the loop uses DDP's join"
         if describe_missing_parameters(self._ddp.module, self._optimizer):
             return NO_LOCAL_STEPS + "the optimizer that was passed to compress lacks some trainable parameters"
         return self._transitions.refusal()
 
-    def _after_step(self, optimizer: Optimizer) -> None:
-        self._stepped |= optimizer is self._optimizer
-
-    def _before_forward(self, module: nn.Module, _args: Any) -> None:
-        if torch.is_grad_enabled() and module.training:
-            compiling = torch.compiler.is_compiling()
-            between_steps: Any = torch.compiler.disable(self._between_steps) if compiling else self._between_steps
-            between_steps()
-
     def _between_steps(self) -> None:
         stepped, self._stepped = self._stepped, False
         # Under `join`, a rank without batches runs no forward pass, and commits in its communication hook instead.
-        if stepped and self.rounds is None and not self._ddp._join_config.enable:
+        if stepped and self.rounds is None and not is_under_join(self._ddp):
             with cpu_default_device():
                 self.gradients.commit_open_step()
                 self._follow_policy()

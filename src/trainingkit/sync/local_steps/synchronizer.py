@@ -24,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.ddp import first_exchange_done, forget_used_parameters, set_first_exchange_done
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
@@ -51,48 +52,7 @@ from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import ScriptModel
 
 OFF = "_trainingkit_exchange_off"
-"""The attribute set on DDP during local steps. It holds the hook's handle and the result of `_first_exchanged`."""
-
-
-def disable_gradient_sync(module: nn.Module) -> None:
-    """Stop a DDP module from exchanging gradients. Other modules are left unchanged."""
-    if not isinstance(module, DistributedDataParallel) or hasattr(module, OFF):
-        return
-    setattr(module, OFF, (module.register_forward_pre_hook(_clear_flag, prepend=True), _first_exchanged(module)))
-    module.require_backward_grad_sync = False
-    if module.static_graph:
-        module._static_graph_delay_allreduce_enqueued = True
-
-
-def never_exchanged(module: nn.Module) -> bool:
-    """Return whether a static-graph DDP missed its first backward pass, and so can never exchange gradients."""
-    return (
-        isinstance(module, DistributedDataParallel) and module.static_graph and not getattr(module, OFF, (0, True))[1]
-    )
-
-
-def enable_gradient_sync(module: nn.Module) -> None:
-    """Resume DDP's gradient exchange. Call this between steps."""
-    if not isinstance(module, DistributedDataParallel):
-        return
-    if hasattr(module, OFF):
-        handle, first_exchanged = getattr(module, OFF)
-        handle.remove()
-        delattr(module, OFF)
-        if module.static_graph:
-            module._static_graph_delay_allreduce_enqueued = first_exchanged
-    module.require_backward_grad_sync = True
-    if module.find_unused_parameters:
-        module.reducer._reset_state()
-
-
-def _clear_flag(module: DistributedDataParallel, _inputs: object) -> None:
-    module.require_backward_grad_sync = False
-
-
-def _first_exchanged(module: DistributedDataParallel) -> bool:
-    """Return whether a static-graph DDP has run its first exchange, which ignores `no_sync`."""
-    return bool(module.static_graph and module._static_graph_delay_allreduce_enqueued)
+"""The attribute set on DDP during local steps. It holds the hook's handle and the result of `first_exchange_done`."""
 
 
 class LocalStepsSync(Sync):
@@ -446,3 +406,45 @@ class LocalStepsSync(Sync):
         self._rounds.step_done(self.steps, weight if taken else 0.0)
         self._last = self._costs.close_step(alone=not taken)
         return self._last
+
+
+def disable_gradient_sync(module: nn.Module) -> None:
+    """Stop a DDP module from exchanging gradients. Other modules are left unchanged.
+
+    A script may set `require_backward_grad_sync` itself for gradient accumulation, so a hook clears the flag before
+    every forward pass.
+    """
+    if not isinstance(module, DistributedDataParallel) or hasattr(module, OFF):
+        return
+    setattr(module, OFF, (module.register_forward_pre_hook(_clear_flag, prepend=True), first_exchange_done(module)))
+    module.require_backward_grad_sync = False
+    set_first_exchange_done(module, True)
+
+
+def enable_gradient_sync(module: nn.Module) -> None:
+    """Resume DDP's gradient exchange. Call this between steps.
+
+    DDP treats local steps as one long accumulation. It would expect a gradient for every parameter used in any of them,
+    so its record of used parameters is reset.
+    """
+    if not isinstance(module, DistributedDataParallel):
+        return
+    if hasattr(module, OFF):
+        handle, first_exchanged = getattr(module, OFF)
+        handle.remove()
+        delattr(module, OFF)
+        set_first_exchange_done(module, first_exchanged)
+    module.require_backward_grad_sync = True
+    if module.find_unused_parameters:
+        forget_used_parameters(module)
+
+
+def never_exchanged(module: nn.Module) -> bool:
+    """Return whether a static-graph DDP missed its first backward pass, and so can never exchange gradients."""
+    return (
+        isinstance(module, DistributedDataParallel) and module.static_graph and not getattr(module, OFF, (0, True))[1]
+    )
+
+
+def _clear_flag(module: DistributedDataParallel, _inputs: object) -> None:
+    module.require_backward_grad_sync = False

@@ -7,7 +7,7 @@ at that step. Steps under `no_sync` are taken to be deliberate. `sync.drift` det
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -16,16 +16,25 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from trainingkit.compat.ddp import (
+    can_detect_exchanges,
+    is_under_join,
+    last_exchange_times,
+    list_exchanged_parameters,
+    rebuild_reducer,
+)
 from trainingkit.core.errors import ConfigError, StepError
-from trainingkit.sync.hooks import ModuleHook, register_step_hooks
-from trainingkit.sync.reducer import can_detect_exchanges, last_exchange_times
+from trainingkit.core.logging import LOG
+from trainingkit.sync.hooks import nothing
+from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.script.drift import DriftCheck
+from trainingkit.sync.script.steps import StepListener, StepTracker
 
 
-class ExchangeCheck:
+class ExchangeCheck(StepListener):
     """Checks that DDP exchanged gradients before each `optimizer.step()`, and runs the drift check."""
 
-    def __init__(self, ddp: DistributedDataParallel) -> None:
+    def __init__(self, ddp: DistributedDataParallel, steps: StepTracker) -> None:
         self._ddp = ddp
         self._parameters = set(ddp.module.parameters())
         self._first = self._last = last_exchange_times(ddp)
@@ -35,22 +44,15 @@ class ExchangeCheck:
         self._steps = 0
         self._checked_steps = -1
         self._drift = DriftCheck(ddp)
-        self._handles = [
-            ddp.register_forward_pre_hook(ModuleHook(self._before_forward)),
-            *register_step_hooks(None, self._after_step),
-        ]
+        steps.add(self, ddp)
 
     def count_steps_of(self, parameters: Iterable[nn.Parameter]) -> None:
         """Also count the steps of optimizers that hold these parameters, whose local shards DDP exchanges."""
         self._parameters.update(parameters)
 
-    def close(self) -> None:
-        """Remove the hooks."""
-        for handle in self._handles:
-            handle.remove()
-
-    def _before_forward(self, _module: nn.Module, _args: Any) -> None:
-        if torch.compiler.is_compiling() or not (torch.is_grad_enabled() and self._ddp.training):
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Note whether this pass will exchange gradients, and run the drift check if it is due."""
+        if torch.compiler.is_compiling() or not self._ddp.training:
             return
         self._forward |= self._ddp.require_backward_grad_sync
         self._local |= not self._ddp.require_backward_grad_sync
@@ -58,7 +60,7 @@ class ExchangeCheck:
 
     def check_drift(self) -> None:
         """Compare the replicas, at most once per step. Raises StepError on all ranks if they have drifted apart."""
-        self._drift_check_off |= self._ddp._join_config.enable  # under `join`, ranks take different numbers of steps
+        self._drift_check_off |= is_under_join(self._ddp)  # under `join`, ranks take different numbers of steps
         if self._steps == self._checked_steps or self._drift_check_off:
             return
         self._checked_steps = self._steps
@@ -67,7 +69,8 @@ class ExchangeCheck:
         except (RuntimeError, ValueError):  # the job's store or default group is gone, and training needs neither
             self._drift_check_off = True
 
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count the step if it followed an exchange, and raise StepError if it should have."""
         own = [each for group in optimizer.param_groups for each in group["params"] if each in self._parameters]
         if not own or not can_detect_exchanges(self._ddp) or dist.get_world_size(self._ddp.process_group) == 1:
             return
@@ -95,6 +98,49 @@ class ExchangeCheck:
                 "a forward through the bare model, so that each rank trains a model of its own",
                 "Call the DistributedDataParallel object itself, not its .module, for the loss.",
             )
+
+
+class UnfreezeWatcher(StepListener):
+    """Rebuilds DDP's reducer before the forward pass that follows an unfreezing. All ranks must unfreeze alike.
+
+    DDP exchanges only the gradients of parameters that were trainable when it was constructed, so a layer that is
+    unfrozen later would silently diverge between ranks.
+
+    Args:
+        on_rebuild: Called after each rebuild.
+    """
+
+    def __init__(
+        self, ddp: DistributedDataParallel, steps: StepTracker, on_rebuild: Callable[[], None] = nothing
+    ) -> None:
+        self._ddp = ddp
+        self._on_rebuild = on_rebuild
+        self._left_out: list[nn.Parameter] = []
+        if not getattr(ddp, "EXCHANGES_ALL", False):  # StepDDP rebuilds its own reducer
+            known, in_reducer = list_exchanged_parameters(ddp), len(last_exchange_times(ddp))
+            self._left_out = self._find_other_parameters(known if len(known) == in_reducer else [])
+            steps.add(self, ddp)
+
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Rebuild the reducer if a parameter that it leaves out has become trainable."""
+        if torch.compiler.is_compiling():
+            return
+        unfrozen = [parameter for parameter in self._left_out if parameter.requires_grad]
+        if not unfrozen:
+            return
+        names = parameter_names(self._ddp.module)
+        listed = ", ".join(names[each] for each in unfrozen[:3])
+        more = f" and {len(unfrozen) - 3} more" if len(unfrozen) > 3 else ""
+        LOG.info("now exchanging the gradients of unfrozen parameters: %s%s", listed, more)
+        rebuild_reducer(self._ddp, ())
+        self._left_out = self._find_other_parameters(list_exchanged_parameters(self._ddp))
+        self._on_rebuild()
+
+    def _find_other_parameters(self, known: list[nn.Parameter]) -> list[nn.Parameter]:
+        """Return the parameters that are neither in `known` nor ignored by DDP."""
+        ignored, exchanged = self._ddp.parameters_to_ignore, set(known)
+        named = self._ddp.module.named_parameters()
+        return [parameter for name, parameter in named if parameter not in exchanged and name not in ignored]
 
 
 def _nothing_exchanged(found: str, next_step: str) -> StepError:

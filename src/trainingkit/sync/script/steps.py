@@ -1,28 +1,36 @@
 """Detect the steps of a training script, and what it does with its gradients: apply, accumulate or discard them.
 
-ScriptModel        hides whether the script's model is sharded
-GradientTracker    finds out which gradients were applied or discarded
-StepCounter        turns those events into taken and skipped steps
+    ScriptModel        hides whether the script's model is sharded
+    StepTracker        reports forward passes and optimizer steps to its listeners
+    GradientTracker    finds out which gradients were applied or discarded
+    StepCounter        turns those events into taken and skipped steps
+
+The other listeners are the checks in `loop_checks`, and the switch to local steps in `sync.local_steps.switching`.
 """
 
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from trainingkit.compat.tensors import current_backward
-from trainingkit.sync.hooks import ModuleHook, register_step_hooks
+from trainingkit.compat.tensors import current_backward, local_shard, version
+from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.parameters import parameter_names
 
 BeforeGradient = Callable[[nn.Parameter], None]
+
+FRAMES = 16
+"""Number of stack frames above `optimizer.step` that are searched for a GradScaler."""
 
 
 class ScriptModel:
@@ -64,22 +72,75 @@ class ScriptModel:
         return weight
 
 
-def local_shard(tensor: Any) -> torch.Tensor:
-    """Return this rank's shard of a DTensor, or a plain tensor unchanged."""
-    return getattr(tensor, "_local_tensor", tensor)
+class StepListener:
+    """Receives the events of a `StepTracker`. By default it ignores them."""
+
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Handle the start of a forward pass with gradients enabled."""
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Handle the start of `optimizer.step()`. The optimizer may belong to another model."""
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Handle the end of `optimizer.step()`. The optimizer may belong to another model."""
 
 
-class LoopListener(Protocol):
-    """Receives the events of a training loop from a `GradientTracker`."""
+class StepTracker:
+    """Reports a model's forward passes, and the steps of every optimizer in the process, to its listeners in order.
 
-    def on_forward(self) -> None:
-        """Handle the start of a forward pass in training mode."""
+    The model's hooks keep the tracker and the listeners alive. The process-wide optimizer hooks do not.
+    """
 
-    def on_backward(self, *, cleared: bool) -> None:
-        """Handle the start of a backward pass. `cleared` means that earlier gradients were cleared without a step."""
+    def __init__(self) -> None:
+        self._forward_hooks: dict[StepListener, RemovableHandle] = {}
+        self._step_hooks = [
+            register_optimizer_step_pre_hook(_weak_hook(self._before_step)),
+            register_optimizer_step_post_hook(_weak_hook(self._after_step)),
+        ]
 
-    def on_optimizer_step(self) -> None:
-        """Handle the end of `optimizer.step()`."""
+    def add(self, listener: StepListener, entry: nn.Module, *, prepend: bool = False) -> None:
+        """Start reporting to a listener.
+
+        Args:
+            entry: The module that the script calls.
+            prepend: Report a forward pass before the module's other hooks run.
+        """
+        hook = ModuleHook(partial(self._before_forward, listener))
+        self._forward_hooks[listener] = entry.register_forward_pre_hook(hook, prepend=prepend)
+
+    def remove(self, listener: StepListener) -> None:
+        """Stop reporting to a listener, unless that has happened already."""
+        if listener in self._forward_hooks:
+            self._forward_hooks.pop(listener).remove()
+
+    def close(self) -> None:
+        """Remove all listeners and hooks."""
+        for handle in (*self._forward_hooks.values(), *self._step_hooks):
+            handle.remove()
+        self._forward_hooks = {}
+
+    def _before_forward(self, listener: StepListener, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        if torch.is_grad_enabled():
+            listener.before_forward(module, inputs)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        for listener in list(self._forward_hooks):
+            listener.before_step(optimizer)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        for listener in list(self._forward_hooks):
+            listener.after_step(optimizer)
+
+
+def _weak_hook(method: Callable[[Optimizer], None]) -> Callable[[Optimizer, Any, Any], None]:
+    reference = weakref.WeakMethod(method)
+
+    def hook(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+        alive = reference()
+        if alive is not None:
+            alive(optimizer)
+
+    return hook
 
 
 class _Exchanged(NamedTuple):
@@ -87,16 +148,30 @@ class _Exchanged(NamedTuple):
     parameter_version: int
 
 
-class GradientTracker:
-    """Observes a model's forward and backward passes, and the steps of every optimizer in the process.
+class GradientTracker(StepListener):
+    """Finds out what a script does with a model's gradients.
+
+    A script skips a step by clearing the gradients instead of calling `optimizer.step()`. The compression error of such
+    a gradient must not be fed back into a later step. An exchanged gradient counts as discarded if all of these hold:
+
+    - No optimizer has stepped with it, and its parameter has not changed.
+    - It was set to None or zero before the next backward pass. Otherwise it is still being accumulated.
+    - An optimizer has applied this parameter's gradient before. Alternatively, the backward pass continued into another
+      model although this one also has passes of its own, like a GAN's discriminator in the generator's step.
+
+    All other gradients count as applied. That covers manual updates, closures and gradients that the script combines.
 
     Args:
         entry: The module that the script calls, which may be a wrapper of `model.module`.
+        counter: Is told of forward passes, backward passes and steps.
     """
 
-    def __init__(self, model: ScriptModel, entry: nn.Module, listener: LoopListener | None = None) -> None:
+    def __init__(
+        self, model: ScriptModel, entry: nn.Module, steps: StepTracker, counter: StepCounter | None = None
+    ) -> None:
         self._model = model
-        self._listener = listener
+        self._steps = steps
+        self._counter = counter
         self._names: dict[nn.Parameter, str] = {}
         self._backward_id = -1
         self._last_accumulated: tuple[nn.Parameter, int] | None = None
@@ -111,8 +186,8 @@ class GradientTracker:
         self._cleared: set[nn.Parameter] = set()
         self._reached_again: set[nn.Parameter] = set()
         self._passed_through = False
-        self._handles = register_step_hooks(self._before_step, self._after_step)
-        self._handles.append(entry.register_forward_pre_hook(ModuleHook(self._before_forward)))
+        self._handles: list[RemovableHandle] = []
+        steps.add(self, entry)
         self.track_new_parameters()
 
     def track_new_parameters(self) -> None:
@@ -120,11 +195,12 @@ class GradientTracker:
         new = {p: name for p, name in self._model.names().items() if p.requires_grad and p not in self._names}
         self._names |= new
         self._handles += self._model.hook_gradients(list(new), self._before_gradient)
-        if self._listener is not None:
+        if self._counter is not None:
             self._handles += [parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in new]
 
     def close(self) -> None:
-        """Remove all hooks."""
+        """Stop listening, and remove the gradient hooks."""
+        self._steps.remove(self)
         for handle in self._handles:
             handle.remove()
 
@@ -132,7 +208,7 @@ class GradientTracker:
         """Record the gradients that an exchange has just written."""
         self._applied = {parameter for parameters in self._stepping.values() for parameter in parameters}
         self._cleared, self._reached_again = set(), set()
-        self._exchanged = {p: _Exchanged(_address(p), p._version) for p in self._names if p.grad is not None}
+        self._exchanged = {p: _Exchanged(_address(p), version(p)) for p in self._names if p.grad is not None}
         self._passed_through = self._input_has_graph and self._has_own_passes
         self._has_own_passes |= not self._input_has_graph
 
@@ -144,50 +220,15 @@ class GradientTracker:
         """Return whether an optimizer may still apply gradients of the last exchange."""
         return any(not self._was_cleared(parameter) for parameter in self._find_unapplied())
 
-    def _find_unapplied(self) -> list[nn.Parameter]:
-        if self._script_combines:
-            return []
-        return [
-            parameter
-            for parameter, exchanged in self._exchanged.items()
-            if parameter not in self._applied
-            and parameter._version == exchanged.parameter_version
-            and (parameter in self._ever_applied or self._passed_through)
-        ]
-
-    def _was_cleared(self, parameter: nn.Parameter) -> bool:
-        return parameter in self._cleared or (parameter not in self._reached_again and _are_clear([parameter]))
-
-    def _before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        if not torch.is_grad_enabled():
-            return
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Note whether the backward pass will continue into another model."""
         if not torch.compiler.is_compiling():
             self._input_has_graph = any(isinstance(value, torch.Tensor) and not value.is_leaf for value in inputs)
-        if self._listener is not None and module.training:
-            self._listener.on_forward()
+        if self._counter is not None and module.training:
+            self._counter.on_forward()
 
-    def _before_gradient(self, parameter: nn.Parameter) -> None:
-        if self._listener is not None and self._backward_id != current_backward():
-            self._backward_id = current_backward()
-            self._listener.on_backward(cleared=self._all_were_cleared())
-            self._last_accumulated = None
-        if parameter in self._exchanged and parameter not in self._applied:
-            if _are_clear([parameter]):
-                self._cleared.add(parameter)
-            self._reached_again.add(parameter)
-
-    def _after_gradient(self, parameter: nn.Parameter) -> None:
-        if parameter.grad is not None:
-            self._last_accumulated = parameter, parameter.grad._version
-
-    def _all_were_cleared(self) -> bool:
-        if self._last_accumulated is None:
-            return False
-        parameter, version = self._last_accumulated
-        untouched = parameter.grad is not None and parameter.grad._version == version  # it may have been zero all along
-        return not untouched and _are_clear(self._names)
-
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Mark the exchanged gradients that the optimizer is about to apply."""
         parameters = [p for group in optimizer.param_groups for p in group["params"] if p in self._names]
         self._stepping[id(optimizer)] = parameters
         given = [parameter for parameter in parameters if parameter in self._exchanged and parameter.grad is not None]
@@ -198,11 +239,47 @@ class GradientTracker:
         self._ever_applied.update(given)
         self._script_combines |= any(self._exchanged[p].gradient_address != _address(p) for p in given)
 
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Report a step of the model's own optimizer to the counter."""
         self._stepping.pop(id(optimizer), None)
-        if self._listener is not None and optimizer is self._model.optimizer:
+        if self._counter is not None and optimizer is self._model.optimizer:
             self._last_accumulated = None
-            self._listener.on_optimizer_step()
+            self._counter.on_optimizer_step()
+
+    def _find_unapplied(self) -> list[nn.Parameter]:
+        if self._script_combines:
+            return []
+        return [
+            parameter
+            for parameter, exchanged in self._exchanged.items()
+            if parameter not in self._applied
+            and version(parameter) == exchanged.parameter_version
+            and (parameter in self._ever_applied or self._passed_through)
+        ]
+
+    def _was_cleared(self, parameter: nn.Parameter) -> bool:
+        return parameter in self._cleared or (parameter not in self._reached_again and _are_clear([parameter]))
+
+    def _before_gradient(self, parameter: nn.Parameter) -> None:
+        if self._counter is not None and self._backward_id != current_backward():
+            self._backward_id = current_backward()
+            self._counter.on_backward(cleared=self._all_were_cleared())
+            self._last_accumulated = None
+        if parameter in self._exchanged and parameter not in self._applied:
+            if _are_clear([parameter]):
+                self._cleared.add(parameter)
+            self._reached_again.add(parameter)
+
+    def _after_gradient(self, parameter: nn.Parameter) -> None:
+        if parameter.grad is not None:
+            self._last_accumulated = parameter, version(parameter.grad)
+
+    def _all_were_cleared(self) -> bool:
+        if self._last_accumulated is None:
+            return False
+        parameter, written = self._last_accumulated
+        untouched = parameter.grad is not None and version(parameter.grad) == written  # it may have been all zeros
+        return not untouched and _are_clear(self._names)
 
 
 def _address(parameter: nn.Parameter) -> int:
@@ -215,12 +292,16 @@ def _are_clear(parameters: Iterable[nn.Parameter]) -> bool:
     return not any(gradient.is_sparse or bool(gradient.any()) for gradient in gradients)
 
 
-FRAMES = 16
-"""Number of stack frames above `optimizer.step` that are searched for a GradScaler."""
-
-
 class StepCounter:
-    """Reports the end of each step of `model.optimizer`.
+    """Reports the end of each taken or skipped step of `model.optimizer`.
+
+        optimizer.step()          a taken step
+        scaler.step(optimizer)    a step, which is skipped if the GradScaler does not call the optimizer
+        discarded gradients       a skipped step
+        an unused loss            a skipped step, if the loop has one backward pass per step
+
+    With local steps a rank can skip a step on its own. That step must still count, or the rank's sync rounds would be
+    paired with later rounds of the other ranks. A skipped step is reported at the latest when the next step ends.
 
     Args:
         on_step_end: Called with True for a taken step and False for a skipped one.
@@ -236,7 +317,8 @@ class StepCounter:
         self._forwards_per_backward = 0
         self._backwards = 0
         self._backwards_per_step = 0
-        self._tracker = GradientTracker(model, model.module, self)
+        self._steps = StepTracker()
+        self._gradients = GradientTracker(model, model.module, self._steps, self)
 
     def set_scaler(self, scaler: Any) -> None:
         """End each step at `scaler.update()`, or at `optimizer.step()` if `scaler` is None."""
@@ -269,14 +351,15 @@ class StepCounter:
     def close(self) -> None:
         """Remove all hooks."""
         self.set_scaler(None)
-        self._tracker.close()
+        self._gradients.close()
+        self._steps.close()
 
     def on_forward(self) -> None:
         """Count a forward pass."""
         self._forwards += 1
 
     def on_backward(self, *, cleared: bool) -> None:
-        """Count a backward pass, and any step that was skipped since the previous one."""
+        """Count a backward pass, and any step skipped before it. `cleared`: gradients were cleared without a step."""
         if self._backwards and cleared:
             self._skipped += not self._current_reported
             self._backwards, self._current_reported = 0, False
@@ -321,8 +404,8 @@ def _calling_scaler() -> GradScaler | None:
     frame = sys._getframe(1)
     for _ in range(FRAMES):
         if frame.f_code is GradScaler.step.__code__:
-            found = frame.f_locals["self"]
-            return found if found.is_enabled() else None
+            scaler = frame.f_locals["self"]
+            return scaler if scaler.is_enabled() else None
         if frame.f_back is None:
             return None
         frame = frame.f_back

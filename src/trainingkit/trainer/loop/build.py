@@ -29,7 +29,8 @@ from trainingkit.sync.build import AutoSettings, build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.gradients.plain import SingleProcess, bucket_size_mb, trainable_elements, wrap
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.gradients.plain import SingleProcess, trainable_elements, wrap
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.local_steps.bucket import AllAgree, decide_alone
 from trainingkit.sync.local_steps.build import build_local_steps

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from torch import nn
-
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import is_gpu
@@ -21,43 +19,17 @@ from trainingkit.sync.auto.levels import (
     write_format_choice,
     write_resume,
 )
+from trainingkit.sync.build import unused_codec_notice
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.parameters import TINY_ELEMENTS, compressed_names, parameter_names
 from trainingkit.sync.transport import model_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.rank_state import short_run_notice
 from trainingkit.trainer.state.train_state import TrainState
 
-NOTHING_COMPRESSED = (
-    "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
-    f"trainable matrix of {TINY_ELEMENTS} elements or more."
-)
 CODEC_ON_HOST = (
     "With memory.budget, compression runs on the CPU, which is slower. "
     'Set sync.residuals = "device" to use the GPU anyway.'
 )
-LARGE_EMBEDDINGS = 1_000_000
-"""Embeddings with fewer trainable elements than this are not worth a notice."""
-
-
-def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
-    """Return a notice if the codec applies to no trainable parameter, or skips large embeddings."""
-    if not sync.compresses:
-        return None
-    sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items() if parameter.requires_grad}
-
-    def compressed_elements(embeddings: bool) -> int:
-        return sum(sizes.get(name, 0) for name in compressed_names(model, with_embeddings=embeddings))
-
-    compressed = compressed_elements(sync.describe().get("embeddings", False))
-    exempt = compressed_elements(True) - compressed
-    if exempt >= max(LARGE_EMBEDDINGS, compressed / 4):  # With a 4-bit codec, they are half of the traffic.
-        return (
-            f"Codecs leave embeddings and the output head ({exempt / sum(sizes.values()):.0%} of the trainable "
-            "parameters) in bf16. "
-            "To compress them too, set sync.embeddings = true, or pass embeddings=True to compress()."
-        )
-    return None if compressed else NOTHING_COMPRESSED
 
 
 def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: bool) -> None:

@@ -1,0 +1,38 @@
+"""The public functions and classes that `import trainingkit` provides. Each is imported on first use."""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from trainingkit.api.attachment import attach
+    from trainingkit.api.compression import compress
+    from trainingkit.optim.optimizers import muon
+    from trainingkit.optim.small_states import small_states
+    from trainingkit.planner import plan
+    from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
+    from trainingkit.trainer.trainer import Trainer
+
+__all__ = ["Callback", "EarlyStopping", "Trainer", "attach", "compress", "muon", "plan", "small_states"]
+
+_MODULES = {
+    "Callback": "trainingkit.trainer.callbacks.base",
+    "EarlyStopping": "trainingkit.trainer.callbacks.base",
+    "Trainer": "trainingkit.trainer.trainer",
+    "attach": "trainingkit.api.attachment",
+    "compress": "trainingkit.api.compression",
+    "muon": "trainingkit.optim.optimizers",
+    "plan": "trainingkit.planner",
+    "small_states": "trainingkit.optim.small_states",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module 'trainingkit.api' has no attribute {name!r}")
+    return getattr(importlib.import_module(_MODULES[name]), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -1,0 +1,88 @@
+"""`attach`, which adds the trainer's services to a script's own training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.core import outcome
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters
+from trainingkit.trainer.callbacks.base import Callback
+from trainingkit.trainer.callbacks.dispatch import check_callbacks
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.session.session import open_session
+from trainingkit.trainer.setup.prepare_model import prepare_model
+
+if TYPE_CHECKING:
+    from torch import nn
+    from torch.optim import Optimizer
+
+    from trainingkit.trainer.state.lr_schedule import LrSchedule
+
+
+@cpu_default_device()
+def attach(
+    model: nn.Module,
+    optimizer: Optimizer,
+    config: str | Path | Mapping[str, Any] | KitConfig | None = None,
+    *,
+    scheduler: LrSchedule | None = None,
+    callbacks: Iterable[Callback] = (),
+) -> Kit:
+    """Add gradient synchronization, snapshots (checkpoints), signal handling and reports to your own training loop.
+
+    Run the script directly, or on several ranks with torchrun or srun. Each rank then needs its own part of the data,
+    as from `DistributedSampler(data, kit.world_size, kit.rank)`. If `run.folder` holds snapshots, training resumes from
+    the newest; use `kit.epochs` instead of `range`, so that the epoch count resumes too. At the end, the paths of the
+    run folder and the HTML report are printed.
+
+    Args:
+        model: Any module, compiled or not. Use `kit.model` in the loss function.
+        optimizer: A PyTorch optimizer or `trainingkit.muon(model)`. Trainable parameters that it lacks are reported.
+        config: A TOML file, a mapping, or None for the defaults. See docs/recipes.md.
+        scheduler: A learning-rate scheduler. The kit steps it once per committed step.
+        callbacks: Instances of `trainingkit.Callback`. See docs/callbacks.md.
+
+    Returns:
+        The kit. Use it as a context manager, or call `kit.close()` at the end.
+
+    Raises:
+        ConfigError, ClusterError, RunFolderError, CheckpointError: If the run cannot start. Each names a next step.
+
+    Example:
+        with tk.attach(model, optimizer, {"run": {"steps": 100}}) as kit:
+            for batch in kit.batches(loader):
+                kit.step(lambda model, batch: loss(model(batch[0]), batch[1]), batch)
+    """
+    check_optimizer(optimizer)
+    callbacks = check_callbacks(callbacks)
+    settings = load_kit_config(config)
+    session = open_session(settings, optimizer=optimizer)
+    try:
+        missing = describe_missing_parameters(model, optimizer)
+        session = prepare_model(model, settings, session).session
+        return Kit(
+            session,
+            model,
+            optimizer,
+            settings,
+            rate=scheduler,
+            callbacks=callbacks,
+            on_close=_conclude,
+            notes=[("optimizer", missing)] if missing else [],
+        )
+    except BaseException as error:
+        outcome.leave_failure(session.run, session.rank, 0, error)
+        session.fail()
+        raise
+
+
+def _conclude(run: RunFolder) -> None:
+    """Write the HTML report, and print its path and that of the run folder."""
+    from trainingkit.report.page import print_where
+
+    print_where(run)
