@@ -8,7 +8,7 @@ from torch import nn
 
 from ranks import Context, Pool
 from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, StepTimer, Workload
-from trainingkit.sync.gradients.plain import wrap
+from trainingkit.sync.gradients.step_ddp import wrap
 
 
 def computing(context: Context) -> CombinedStepTimings:

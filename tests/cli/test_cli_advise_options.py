@@ -11,7 +11,7 @@ from trainingkit.advise.codec_time import read_recipe_codec
 from trainingkit.cli.advise import list_settings_to_delete, paste_line
 from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.levels import LOCAL_STEPS, Level, all_levels
-from trainingkit.sync.build import AutoSettings, check_auto_settings
+from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
 
 ALL_LEVELS = all_levels(max(level.every for level in LOCAL_STEPS))
 OTHERWISE = ["sync.codec=all|int2", "sync.normalise=true", "sync.adaptive=true", "sync.replay=moves.jsonl"]

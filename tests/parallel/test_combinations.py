@@ -21,8 +21,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.gradients.plain import wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
 
 SHARD, TENSOR, PIPELINE = ({f"parallel.{axis}": 2} for axis in ("shard", "tensor", "pipeline"))
 FULL, SELECTIVE = ({"parallel.recompute": mode} for mode in ("full", "selective"))

@@ -15,8 +15,8 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.gradients.plain import SingleProcess, wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.gradients.plain import SingleProcess
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
 from trainingkit.trainer.loss import StepWeights
 
 ROWS = 16

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_leaves
 import trainingkit as tk
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.alignment import BufferBroadcast
-from trainingkit.sync.gradients.plain import wrap
+from trainingkit.sync.gradients.step_ddp import wrap
 
 LARGE = 1 << 20
 

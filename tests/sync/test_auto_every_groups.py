@@ -12,7 +12,8 @@ from compressed_models import batch, digest, loss_of, net, wrapped
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.switching import SwitchingSync
 
 TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)

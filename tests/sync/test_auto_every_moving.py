@@ -14,7 +14,8 @@ from compressed_models import batch, digest, loss_of, net, wrapped
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelChange, all_levels, read_changes, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.switching import SwitchingSync
 
 STEPS = 30

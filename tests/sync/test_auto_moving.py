@@ -26,7 +26,7 @@ from trainingkit.sync.auto.levels import (
     write_change,
     write_resume,
 )
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.gradients.residuals import sum_pending_error
 
 STEPS = 30

@@ -21,7 +21,7 @@ from trainingkit.sync.auto import policy
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelSchedule, read_changes
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, StepTimer, combine_measurements
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoSettings
 
 SETTINGS = AutoSettings(max_ratio=8.0, max_every=1)
 

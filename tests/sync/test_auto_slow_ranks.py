@@ -23,7 +23,7 @@ from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoSettings
 
 VOCABULARY, WIDTH = 512, 128
 FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH

@@ -18,7 +18,8 @@ from trainingkit.sync.auto.levels import (
     initial_level,
     within_limits,
 )
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 
 INT8, BF16 = "all|int8(block=64)", "all|bf16"
 

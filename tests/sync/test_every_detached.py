@@ -14,7 +14,8 @@ from log_lines import log_lines
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.state import final_model, outstanding_updates
 from trainingkit.sync.local_steps.switching import SwitchingSync
 

@@ -15,7 +15,8 @@ from torch import nn
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.merge_optimizers import merge_optimizer_states
 
 CPU = torch.device("cpu")

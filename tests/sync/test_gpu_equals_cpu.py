@@ -21,7 +21,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.device import allocated_bytes
 from trainingkit.sync import transport
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoSettings
 
 ISLANDS = [[0, 1], [2, 3]]
 DILOCO = f"every(2, tau=1, outer_lr=0.7, outer_momentum=0.9, decay=0.5)|{INT4}"

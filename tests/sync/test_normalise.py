@@ -21,7 +21,7 @@ from torch import nn
 from ranks import Context, Pool, RankFailed
 from trainingkit.codec import Codec, parse
 from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors, dumps, loads
-from trainingkit.sync.build import default_warmup
+from trainingkit.sync.auto.policy import default_warmup
 from trainingkit.sync.gradients.bucket_parts import FLOOR, BucketPart, SecondMoment, Segment, normalization_unit
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.residuals import (

@@ -11,7 +11,7 @@ from compressed_models import batch, compressed, digest, gradients, loss_of, net
 
 from ranks import Context, Pool
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoSettings
 
 STEPS = 4
 

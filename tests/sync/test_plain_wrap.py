@@ -9,7 +9,7 @@ from torch import nn
 from torch.futures import Future
 
 from ranks import Context, Pool
-from trainingkit.sync.gradients.plain import wrap
+from trainingkit.sync.gradients.step_ddp import wrap
 
 LAYERS = 4
 

@@ -16,7 +16,8 @@ from trainingkit.sync.auto.controller import LOCAL_STEPS_WORTH, REQUESTED_LOCAL_
 from trainingkit.sync.auto.forecast import SLACK, forecast, pick_least_lossy
 from trainingkit.sync.auto.levels import START, Level, LevelChange, read_changes, released_levels, write_change
 from trainingkit.sync.auto.measurement import Measurement
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.state import outstanding_updates
 from trainingkit.sync.local_steps.switching import SwitchingSync
 

@@ -20,11 +20,12 @@ from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.replica_sync import ReplicaSync
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.compressed import CompressedSync
-from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess, wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.local_steps.switching import SwitchingSync
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync

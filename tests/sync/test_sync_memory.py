@@ -21,11 +21,11 @@ from ranks import Context, Pool
 from ranks.polling import until
 from trainingkit.sync import footprint
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.footprint import SyncedParameters, sync_footprint
-from trainingkit.sync.gradients.plain import wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP, backward
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward, wrap
 from trainingkit.sync.local_steps.build import build_local_steps
 
 WIDTH, LAYERS, BUCKET_MB = 192, 12, 0.1

@@ -24,8 +24,9 @@ from trainingkit.codec.size import granule
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.models.kinds.llama import LlamaSection
-from trainingkit.sync.build import EXEMPT_CODEC, build_sync
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.parameters import compressed_names
+from trainingkit.sync.transport import EXEMPT_CODEC
 
 RANKS = 4
 STEPS = 2

@@ -14,8 +14,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
+from trainingkit.sync.build import unused_codec_notice
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.notices import unused_codec_notice
 
 INT4 = "all|int4(block=64)"
 VOCABULARY, WIDTH, USED_TOKENS = 1001, 100, 50

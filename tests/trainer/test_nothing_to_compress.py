@@ -12,8 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
 from ranks import Context, Pool
+from trainingkit.sync.build import NOTHING_COMPRESSED
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.loop.notices import NOTHING_COMPRESSED
 
 
 class Heard(logging.Handler):

@@ -44,7 +44,7 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
-from trainingkit.sync.gradients.plain import wrap
+from trainingkit.sync.gradients.step_ddp import wrap
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.state.rng import seed_all
 

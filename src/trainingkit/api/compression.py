@@ -15,13 +15,13 @@ from trainingkit.codec.spec import split_flags
 from trainingkit.config.rules import Feature, check_features
 from trainingkit.core.logging import LOG
 from trainingkit.optim.check_optimizer import unwrap_optimizer
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync, unused_codec_notice
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.local_steps.build import build_for_script
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.transport import check_residuals
-from trainingkit.trainer.loop.notices import unused_codec_notice
 
 if TYPE_CHECKING:
     from torch import nn

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
+from trainingkit.compat.ddp import after_backward
 from trainingkit.compat.distributed import root_mesh
 from trainingkit.compat.parallel import local_shard, scale_reductions
 from trainingkit.compat.tensors import current_backward
@@ -32,12 +33,10 @@ from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.gradients.plain import wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.reducer import after_backward
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
 

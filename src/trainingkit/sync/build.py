@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from trainingkit.cluster.groups import new_group
 from trainingkit.codec import Codec, parse
 from trainingkit.codec.size import is_low_rank
+from trainingkit.compat.ddp import ddp_process_group, has_comm_hook
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
@@ -43,16 +44,18 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.buckets import Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
-from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess, VectorsLastDDP, trainable_elements
+from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
+from trainingkit.sync.gradients.step_ddp import VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
     TINY_ELEMENTS,
     compressed_names,
     parameter_names,
     sparse_names,
+    trainable_elements,
+    trainable_parameters,
     unsupported_names,
 )
-from trainingkit.sync.reducer import ddp_process_group, has_comm_hook, trainable_parameters
 from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, IslandChoice
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,

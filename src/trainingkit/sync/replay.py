@@ -13,13 +13,13 @@ from trainingkit.codec import Codec
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.timing import StageClock
-from trainingkit.sync.build import EXEMPT_CODEC
 from trainingkit.sync.every import parse_every
-from trainingkit.sync.gradients.buckets import Buckets, Codecs
+from trainingkit.sync.gradients.buckets import Buckets, Codecs, mean_again
 from trainingkit.sync.gradients.residuals import ResidualState
-from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport
+from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
-from trainingkit.sync.protocols import BucketMessages, mean_again
+from trainingkit.sync.protocols import BucketMessages
+from trainingkit.sync.transport import EXEMPT_CODEC, RoundTransport
 
 
 class GradientDecoder:

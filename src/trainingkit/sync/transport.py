@@ -39,7 +39,7 @@ from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import device_bytes_per_parameter
-from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.parameters import trainable_elements
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 

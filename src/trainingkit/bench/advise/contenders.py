@@ -10,7 +10,7 @@ from trainingkit.bench.contenders import Builder, Contender, Setting, data_paral
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.footprint import bucket_size_mb
-from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.parameters import trainable_elements
 
 
 def of_level(level: Level) -> Builder:

@@ -25,7 +25,7 @@ from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.models import MODELS
 from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.sync.footprint import bucket_size_mb
-from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.parameters import trainable_elements
 from trainingkit.trainer.state.rng import seed_all
 
 WARM_STEPS = 3

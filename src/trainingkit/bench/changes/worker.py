@@ -25,8 +25,7 @@ from trainingkit.launch.jobfolder import JobFolder
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import write_change
-from trainingkit.sync.auto.policy import AutoPolicy
-from trainingkit.sync.build import AutoSettings
+from trainingkit.sync.auto.policy import AutoPolicy, AutoSettings
 
 
 class Worker:

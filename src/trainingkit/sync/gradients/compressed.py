@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.compat.ddp import GradBucket
+from trainingkit.compat.ddp import GradBucket, after_backward, ddp_process_group
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import device_clock
@@ -32,22 +32,24 @@ from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.bucket_formats import BucketFormats
 from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
 from trainingkit.sync.auto.measurement import Measurement, StepTimer
-from trainingkit.sync.auto.policy import Policy, PolicyFeed
-from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.auto.policy import Policy
+from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainAllReduce, PlainBuckets
-from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
-from trainingkit.sync.gradients.plain import trainable_elements
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyFeed, mean_again
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import register_bucket_hook
-from trainingkit.sync.local_steps.bucket import RoundTransport
-from trainingkit.sync.local_steps.state import is_local_steps, log_detached, was_detached
-from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
-from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessages, mean_again
-from trainingkit.sync.reducer import UnfreezeWatcher, after_backward, ddp_process_group, unused_by_all_ranks
-from trainingkit.sync.script.loop_checks import ExchangeCheck, check_exchanged, check_weight
+from trainingkit.sync.parameters import (
+    compressed_names,
+    matrix_shapes,
+    parameter_names,
+    trainable_elements,
+    unused_by_all_ranks,
+)
+from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessages
+from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher, check_exchanged, check_weight
 from trainingkit.sync.script.steps import GradientTracker, ScriptModel, StepTracker
-from trainingkit.sync.transport import StatePlacement, model_device
+from trainingkit.sync.transport import RoundTransport, StatePlacement, model_device
 
 
 class CompressedSync(Sync):

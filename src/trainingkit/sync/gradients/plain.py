@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
@@ -24,8 +25,7 @@ from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host, to_gradient_units
 from trainingkit.sync.gradients.step_ddp import silence_unused_parameters_warning
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.reducer import UnfreezeWatcher, ddp_process_group
-from trainingkit.sync.script.loop_checks import ExchangeCheck
+from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher
 from trainingkit.sync.script.steps import ScriptModel, StepTracker
 
 

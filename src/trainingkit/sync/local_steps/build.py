@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
+from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.core.errors import ConfigError
 from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
@@ -24,15 +25,14 @@ from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import AUTO, EverySpec, parse_every
 from trainingkit.sync.footprint import bucket_size_mb
-from trainingkit.sync.gradients.plain import SingleProcess, trainable_elements
-from trainingkit.sync.local_steps.bucket import AllAgree, RoundTransport, decide_alone
-from trainingkit.sync.local_steps.fragment import Fragment, assign_layers
+from trainingkit.sync.gradients.plain import SingleProcess
+from trainingkit.sync.local_steps.fragment import AllAgree, Fragment, assign_layers, decide_alone
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
-from trainingkit.sync.parameters import compressed_names, trainable_by_name, unsupported_names
-from trainingkit.sync.reducer import ddp_process_group
+from trainingkit.sync.parameters import compressed_names, trainable_by_name, trainable_elements, unsupported_names
 from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,
+    RoundTransport,
     StatePlacement,
     codec_device,
     compile_on_one_rank,

@@ -15,7 +15,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.models.parameters import is_tied
 from trainingkit.sync.every import Every
 from trainingkit.sync.footprint import recomputes_rounds
-from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport, all_finite
+from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
+from trainingkit.sync.transport import RoundTransport
 
 AllAgree = Callable[[bool], bool]
 """Returns whether a condition holds on all ranks of one replica, so that they skip steps and rounds together."""

@@ -28,9 +28,10 @@ from trainingkit.core.logging import LOG
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
-from trainingkit.sync.local_steps.bucket import ModelBucket, RoundTransport, all_finite
+from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
+from trainingkit.sync.transport import RoundTransport
 
 NOTICE_BYTES = 24
 

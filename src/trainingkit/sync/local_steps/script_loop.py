@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.tensors import local_shard
 from trainingkit.core.logging import LOG
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
@@ -24,7 +25,7 @@ from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.local_steps.rounds import Rounds, StatusExchange
-from trainingkit.sync.script.steps import ScriptModel, StepCounter, local_shard
+from trainingkit.sync.script.steps import ScriptModel, StepCounter
 
 SAMPLE = 64
 """Number of evenly spaced elements compared per parameter."""

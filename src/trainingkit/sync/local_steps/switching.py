@@ -23,24 +23,24 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.compat.ddp import is_under_join
+from trainingkit.compat.ddp import ddp_process_group, is_under_join
 from trainingkit.core.errors import StepError
 from trainingkit.optim.check_optimizer import describe_missing_parameters
 from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange, is_released
 from trainingkit.sync.auto.measurement import Measurement, RoundTimer
 from trainingkit.sync.auto.policy import Policy
-from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec, parse_every
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.residuals import on_host
-from trainingkit.sync.local_steps.build import assemble_sync, trainable_by_name
+from trainingkit.sync.local_steps.build import assemble_sync
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
-from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps, log_detached, was_detached
+from trainingkit.sync.local_steps.state import GRADIENTS
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync, enable_gradient_sync
+from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.protocols import GradientMessages
-from trainingkit.sync.reducer import ddp_process_group
 from trainingkit.sync.script.steps import StepListener
 
 NO_LOCAL_STEPS = "no local steps in this run, because "

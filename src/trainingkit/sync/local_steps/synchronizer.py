@@ -24,32 +24,29 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.compat.ddp import first_exchange_done, forget_used_parameters, set_first_exchange_done
+from trainingkit.compat.ddp import (
+    ddp_process_group,
+    first_exchange_done,
+    forget_used_parameters,
+    set_first_exchange_done,
+)
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
-from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
 from trainingkit.sync.gradients.residuals import on_host
-from trainingkit.sync.local_steps.bucket import RoundTransport
+from trainingkit.sync.local_steps.bucket import sample_crc32
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
 from trainingkit.sync.local_steps.script_loop import ScriptLoop
-from trainingkit.sync.local_steps.state import (
-    GRADIENTS,
-    check_model,
-    collect_state_views,
-    is_local_steps,
-    load_fragments,
-    log_detached,
-    was_detached,
-)
-from trainingkit.sync.protocols import FragmentMessages, RoundMessages, RoundTap, sample_crc32
-from trainingkit.sync.reducer import ddp_process_group
+from trainingkit.sync.local_steps.state import GRADIENTS, check_model, collect_state_views, load_fragments
+from trainingkit.sync.protocols import FragmentMessages, RoundMessages, RoundTap
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import ScriptModel
+from trainingkit.sync.transport import RoundTransport
 
 OFF = "_trainingkit_exchange_off"
 """The attribute set on DDP during local steps. It holds the hook's handle and the result of `first_exchange_done`."""

@@ -25,13 +25,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from trainingkit.compat.ddp import list_exchanged_parameters
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.device import HostCopy
 from trainingkit.sync.control import next_group_key
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.reducer import list_exchanged_parameters
 
 SAMPLE_ELEMENTS = 16
 CHECK_EVERY = 256

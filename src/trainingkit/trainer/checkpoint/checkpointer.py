@@ -50,8 +50,8 @@ from trainingkit.recovery.reading import IMPROVEMENTS, VALIDATION, materialize
 from trainingkit.recovery.snapshots import between_failures_s
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
-from trainingkit.sync.contract import Sync
-from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
+from trainingkit.sync.contract import Sync, is_local_steps
+from trainingkit.sync.local_steps.state import GRADIENTS
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements

@@ -30,10 +30,10 @@ from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
-from trainingkit.sync.contract import Sync
+from trainingkit.sync.contract import Sync, is_local_steps
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
-from trainingkit.sync.local_steps.state import final_model, gradient_state, is_local_steps, redistribute
+from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.state.train_state import TENSORS

@@ -25,16 +25,17 @@ from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates
-from trainingkit.sync.build import AutoSettings, build_sync
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import bucket_size_mb
-from trainingkit.sync.gradients.plain import SingleProcess, trainable_elements, wrap
-from trainingkit.sync.gradients.step_ddp import StepDDP
-from trainingkit.sync.local_steps.bucket import AllAgree, decide_alone
+from trainingkit.sync.gradients.plain import SingleProcess
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
 from trainingkit.sync.local_steps.build import build_local_steps
-from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
+from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trainingkit.compat.ddp import remove_reducer
 from trainingkit.config.recipe import Recipe
 from trainingkit.device import is_gpu
 from trainingkit.recovery.journal import slots
-from trainingkit.sync.reducer import remove_reducer
 from trainingkit.trainer.balance.build import record_split
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.callbacks.dispatch import Dispatcher

@@ -43,11 +43,10 @@ from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
 from trainingkit.sync.auto.levels import PLAIN, START
-from trainingkit.sync.build import EXEMPT_CODEC
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
-from trainingkit.sync.transport import codec_device
+from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
 from trainingkit.trainer.callbacks.recording import ID_FILE, stored_run_id
 from trainingkit.trainer.checkpoint.backlog import Backlog, tensor_bytes
 from trainingkit.trainer.loop.runtime import Runtime

@@ -40,8 +40,9 @@ from trainingkit.recovery.journal import Step, cover, scan, slots
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
+from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
-from trainingkit.sync.local_steps.state import GRADIENTS, is_local_steps
+from trainingkit.sync.local_steps.state import GRADIENTS
 from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
 from trainingkit.trainer.checkpoint.optimizer_settings import (

@@ -38,7 +38,7 @@ from trainingkit.planner.search import Space
 from trainingkit.planner.search.space import trainer_space
 from trainingkit.planner.stack import Stack
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, read_changes
-from trainingkit.sync.build import WARMUP_CODEC
+from trainingkit.sync.auto.policy import WARMUP_CODEC
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_ISLANDS
