@@ -117,11 +117,11 @@ class CodecBenchmark:
         picked = sample_buckets([gradient.numel() for gradient in gradients])
         coded = sum(gradients[index].numel() for index in picked)
         sampled = [(shapes[index], gradients[index]) for index in picked]
-        self._try(level, sampled)
-        seconds = statistics.mean(self._try(level, sampled) for _ in range(TRIALS))
+        self._time_trial(level, sampled)
+        seconds = statistics.mean(self._time_trial(level, sampled) for _ in range(TRIALS))
         return seconds * sum(gradient.numel() for gradient in gradients) / coded
 
-    def _try(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
+    def _time_trial(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
         """Return the CPU seconds of one round per bucket. Caches are evicted before each, as backward would do."""
         other = torch.zeros(CACHE_BYTES // 4)
         seconds = 0.0
@@ -158,14 +158,14 @@ def time_levels(
     bench: CodecBenchmark,
     shapes: Sequence[BucketShape],
     gradients: Sequence[torch.Tensor],
-    on_turn: Callable[[Level], None],
+    before_level: Callable[[Level], None],
 ) -> list[float]:
-    """Return the codec time of each level, calling `on_turn` before each measurement."""
-    found = []
+    """Return the codec time of each level, calling `before_level` before each measurement."""
+    seconds = []
     for level in bench.levels:
-        on_turn(level)
-        found.append(bench.code_s(level, shapes, gradients))
-    return found
+        before_level(level)
+        seconds.append(bench.code_s(level, shapes, gradients))
+    return seconds
 
 
 @dataclass(frozen=True)
@@ -193,8 +193,8 @@ class RecipeCodec:
         text = str(self.level) if self.local_steps is None else self.setting
         if compress_more and not self.embeddings and self.level.codec not in (NO_CODEC, DENSE_CODEC):
             return RecipeCodecForecast(f"{text}, embeddings in bf16", len(levels), added=True)
-        found = next((index for index, level in enumerate(levels) if self._is(level)), None)
-        return RecipeCodecForecast(text, len(levels) if found is None else found, added=found is None)
+        position = next((index for index, level in enumerate(levels) if self._matches(level)), None)
+        return RecipeCodecForecast(text, len(levels) if position is None else position, added=position is None)
 
     def bench(self, model: nn.Module, ranks: int) -> CodecBenchmark:
         """Build the codecs and buckets that training with this setting would use."""
@@ -207,7 +207,7 @@ class RecipeCodec:
             [self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange
         )
 
-    def _is(self, level: Level) -> bool:
+    def _matches(self, level: Level) -> bool:
         return SyncSection(codec=level.setting).codec == self.setting and level.normalise == self.level.normalise
 
 

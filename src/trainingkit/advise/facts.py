@@ -37,22 +37,22 @@ class ForecastInputs:
     @staticmethod
     def from_json(text: str) -> ForecastInputs:
         """Parse the result of `to_json`."""
-        found = json.loads(text)
-        values: dict[str, Any] = found["situation"]
+        table = json.loads(text)
+        values: dict[str, Any] = table["situation"]
         own = values["own"]
         situation = JobProfile(
             ranks=values["ranks"],
             link=Link(**values["link"]),
             window=ComputeWindow(**values["window"]),
             rest_s=values["rest_s"],
-            loads=tuple(_load(load) for load in values["loads"]),
+            loads=tuple(_parse_load(load) for load in values["loads"]),
             levels=tuple(Level(**level) for level in values["levels"]),
             own=None if own is None else RecipeCodecForecast(**own),
         )
-        return ForecastInputs(situation, found["notes"])
+        return ForecastInputs(situation, table["notes"])
 
 
-def _load(values: dict[str, Any]) -> ExchangeLoad:
+def _parse_load(values: dict[str, Any]) -> ExchangeLoad:
     return ExchangeLoad(**{**values, "bucket_bytes": tuple(values["bucket_bytes"]), "ready": tuple(values["ready"])})
 
 

@@ -54,17 +54,17 @@ def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float,
     Args:
         sent_bytes: Bytes per rank and step. The measurement sends fewer if this would take too long.
     """
-    laid = set_up_exchange(group, NO_ISLANDS, timeout_s=TIMEOUT_S, meter=None)
-    role = EXCHANGES.get(laid.exchange).role(laid.communicators)
+    transport = set_up_exchange(group, NO_ISLANDS, timeout_s=TIMEOUT_S, meter=None)
+    role = EXCHANGES.get(transport.exchange).role(transport.communicators)
     elements = max(MIN_ELEMENTS, int(_limit_probe_bytes(sent_bytes, link) * role.shards / role.copies / buckets))
-    rounds = [_zero_round(laid.exchange, laid.communicators, elements) for _ in range(buckets)]
+    rounds = [_zero_round(transport.exchange, transport.communicators, elements) for _ in range(buckets)]
     queue = OrderedQueue("stretch", stages=max(len(round_.stages) for round_ in rounds))
-    before = sum(each.sent_bytes for each in laid.communicators)
+    before = sum(each.sent_bytes for each in transport.communicators)
     _run_rounds(queue, rounds)
-    sent = sum(each.sent_bytes for each in laid.communicators) - before
+    sent = sum(each.sent_bytes for each in transport.communicators) - before
     seconds = _median_seconds(group, lambda: _run_rounds(queue, rounds))
     queue.close()
-    for communicator in laid.communicators:
+    for communicator in transport.communicators:
         dist.destroy_process_group(communicator.group)
     return _stretch(seconds - role.trips * link.latency_s, sent, link)
 
@@ -103,13 +103,13 @@ def _stretch(seconds: float, sent_bytes: float, link: Link) -> float:
 
 def _median_seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
     """Return the median over several trials of the slowest rank's time."""
-    tries: list[float] = []
-    while not tries or (len(tries) < MAX_TRIALS and sum(tries) < ENOUGH_S):
+    trials: list[float] = []
+    while not trials or (len(trials) < MAX_TRIALS and sum(trials) < ENOUGH_S):
         dist.barrier(group=group)
         begin = time.perf_counter()
         work()
-        tries += max_over_ranks(group, time.perf_counter() - begin)
-    return statistics.median(tries)
+        trials += max_over_ranks(group, time.perf_counter() - begin)
+    return statistics.median(trials)
 
 
 def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
@@ -121,7 +121,7 @@ def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: 
 
 
 def _run_rounds(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
-    """Put all rounds into the queue at once, and wait for them. Raises what a round raised."""
+    """Put all rounds into the queue at once, and wait for them. Raise the first error of any round."""
     left = threading.Semaphore(0)
     errors: list[BaseException] = []
 
@@ -185,11 +185,11 @@ def measure(
     model = watch.work.model
     compress_more = compressed_names(model, with_embeddings=embeddings) != compressed_names(model)
     own = None if named is None else named.index_in(levels, compress_more=compress_more)
-    beside = named if own is not None and own.added else None
+    extra = named if own is not None and own.added else None
     costs = measure_costs(
-        watch, group, levels, ranks=ranks, link=link, report=report, beside=beside, embeddings=embeddings
+        watch, group, levels, ranks=ranks, link=link, report=report, extra=extra, embeddings=embeddings
     )
-    facts = combine_measurements(watch, steps, costs, (*levels, *([beside.level] if beside else [])), ranks=ranks)
+    facts = combine_measurements(watch, steps, costs, (*levels, *([extra.level] if extra else [])), ranks=ranks)
     return replace(facts, situation=replace(facts.situation, own=own))
 
 
@@ -201,20 +201,20 @@ def measure_costs(
     ranks: int,
     link: Link | None,
     report: ReportProgress,
-    beside: RecipeCodec | None = None,
+    extra: RecipeCodec | None = None,
     embeddings: bool = False,
 ) -> ExchangeCosts:
-    """Measure the link and the codecs of `levels`, followed by `beside`. All ranks must call this."""
+    """Measure the link and the codecs of `levels`, followed by `extra`. All ranks must call this."""
     compressed = compressed_names(watch.work.model, with_embeddings=embeddings)
     benches = [CodecBenchmark.from_levels(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
-    benches += [beside.bench(watch.work.model, ranks)] if beside else []
+    benches += [extra.bench(watch.work.model, ranks)] if extra else []
     levels = [level for bench in benches for level in bench.levels]
     shapes, gradients = watch.gradients()
     code_s = _time_codecs(benches, shapes, gradients, group, report)
     report("link", 0.0)
     several = dist.get_world_size(group) > 1
-    found, byte_s = measure_link(group) if several else (link, 0.0)
-    known = link or found
+    measured, byte_s = measure_link(group) if several else (link, 0.0)
+    known = link or measured
     assert known is not None
     sent = [load for bench in benches for load in bench.loads(shapes)]
     loads = [replace(load, code_s=s) for load, s in zip(sent, code_s, strict=True)]
@@ -245,11 +245,11 @@ def combine_measurements(
     watch: StepTimer, steps: Sequence[RankStepTimings], costs: ExchangeCosts, levels: Sequence[Level], *, ranks: int
 ) -> ForecastInputs:
     """Combine the measurements, scaling CPU times up if threads share cores. All ranks must call this."""
-    found = watch.computing(steps)
-    loads = [replace(load, code_s=found.crowding * load.code_s, ready=found.ready) for load in costs.loads]
-    window = ComputeWindow(found.compute_s, found.hide_s, 1.0, found.crowding * costs.byte_s)
-    situation = JobProfile(ranks, costs.link, window, found.rest_s, tuple(loads), tuple(levels))
-    return ForecastInputs(situation, _notes(watch, found, costs))
+    timings = watch.computing(steps)
+    loads = [replace(load, code_s=timings.crowding * load.code_s, ready=timings.ready) for load in costs.loads]
+    window = ComputeWindow(timings.compute_s, timings.hide_s, 1.0, timings.crowding * costs.byte_s)
+    situation = JobProfile(ranks, costs.link, window, timings.rest_s, tuple(loads), tuple(levels))
+    return ForecastInputs(situation, _notes(watch, timings, costs))
 
 
 def _notes(watch: StepTimer, computing: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
@@ -285,13 +285,13 @@ def _time_codecs(
     report: ReportProgress,
 ) -> list[float]:
     """Time each level's codec on all ranks at once, and return the mean CPU seconds."""
-    turns, levels = itertools.count(), sum(len(bench.levels) for bench in benches)
+    started, levels = itertools.count(), sum(len(bench.levels) for bench in benches)
 
-    def on_turn(_: Level) -> None:
+    def before_level(_: Level) -> None:
         dist.barrier(group=group)
-        report("codecs", next(turns) / levels)
+        report("codecs", next(started) / levels)
 
-    found = [s for bench in benches for s in time_levels(bench, shapes, gradients, on_turn)]
-    seconds = torch.tensor(found, dtype=torch.float64)
+    local_s = [s for bench in benches for s in time_levels(bench, shapes, gradients, before_level)]
+    seconds = torch.tensor(local_s, dtype=torch.float64)
     dist.all_reduce(seconds, group=group)
     return (seconds / dist.get_world_size(group)).tolist()

@@ -73,7 +73,7 @@ class RankStepTimings:
 
 @dataclass(frozen=True)
 class CombinedStepTimings:
-    """Step timings combined over all ranks. See `Window`.
+    """Step timings combined over all ranks. See `ComputeWindow`.
 
     Args:
         ready: The fraction of `hide_s` after which each bucket is ready.
@@ -95,9 +95,9 @@ class StepTimer:
         self.group = group
         self._ddp = work.wrap(work.model, group)
         self._names = parameter_names(self._ddp.module)
-        register_bucket_hook(self._ddp, self._note)
+        register_bucket_hook(self._ddp, self._record_bucket)
         self._begin_s = self._begin_cpu_s = 0.0
-        self._kept: list[torch.Tensor] | None = None
+        self._gradients: list[torch.Tensor] | None = None
         self._timed = RankStepTimings()
         self._taken = 0
 
@@ -122,10 +122,10 @@ class StepTimer:
 
     def gradients(self) -> tuple[list[BucketShape], list[torch.Tensor]]:
         """Run another step and return the shapes and copies of its gradient buckets."""
-        self._kept = kept = []
+        self._gradients = gradients = []
         shapes = self.step().shapes
-        self._kept = None
-        return shapes, kept
+        self._gradients = None
+        return shapes, gradients
 
     def computing(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
         """Combine timed steps over all ranks. A bucket counts as ready when the last rank has it."""
@@ -157,12 +157,12 @@ class StepTimer:
             torch.nn.utils.clip_grad_norm_(self.work.model.parameters(), self.work.clip_norm)
         self.work.optimizer.step()
 
-    def _note(self, bucket: GradBucket) -> Future[torch.Tensor]:
+    def _record_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
         self._timed.ready_s.append(time.perf_counter() - self._begin_s)
         self._timed.cpu_s = time.process_time() - self._begin_cpu_s
         self._timed.shapes.append(BucketShape.from_ddp_bucket(bucket, self._names))
-        if self._kept is not None:
-            self._kept.append(bucket.buffer().clone())
+        if self._gradients is not None:
+            self._gradients.append(bucket.buffer().clone())
         done: Future[torch.Tensor] = Future()
         done.set_result(bucket.buffer())
         return done

@@ -1,6 +1,6 @@
 """Answer `trainingkit plan`: resolve the model and the cluster, and print the ranked plans with their explanation.
 
-It is apart from the command so that other commands do not import the planner.
+This is separate from the command's module so that other commands do not import the planner.
 """
 
 from __future__ import annotations

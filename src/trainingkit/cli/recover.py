@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from trainingkit.cli.next_step import resume_command
+from trainingkit.cli.options import run_folder
 from trainingkit.core import toml
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import CheckpointError, ConfigError
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 
 if TYPE_CHECKING:
-    from trainingkit.core.runfolder import RunFolder
     from trainingkit.recovery.journal import RecoveryPoint, Rollback, Scan, Survey
     from trainingkit.trainer.state.skipped_batches import Span
 
@@ -60,8 +61,6 @@ def recover(
         A copy of another host's run folder, whose shards are added to this run's snapshots. Use it to export a model
         that is sharded across hosts with separate disks. May be repeated.
     """
-    from trainingkit.cli.options import run_folder
-
     folder = run_folder(run)
     spans = [parse_skip_span(text, to_step) for text in skip_batches or ()]
     if collect:
@@ -75,7 +74,6 @@ def recover(
 
 
 def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
-    from trainingkit.core.runfolder import RunFolder
     from trainingkit.recovery.locate import collect_shards
 
     if not alone:
@@ -98,10 +96,10 @@ def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
     print_survey(inventory, folder)
     if step is None:
         return
-    lead = snapshot_for_step(inventory, step)
-    if lead is None:
+    point = snapshot_for_step(inventory, step)
+    if point is None:
         raise unrecoverable_step_error(inventory, folder, step)
-    print_rollback_preview(inventory, lead, folder, step, Skips.at(step, read_skips(folder), spans))
+    print_rollback_preview(inventory, point, folder, step, Skips.at(step, read_skips(folder), spans))
 
 
 def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None:
@@ -109,16 +107,15 @@ def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None
 
     before = read_skips(folder)
     skips = Skips.at(step, before, spans)
-    done = _roll_back(folder, step, lambda: write_skips(folder, [*before, *skips.listed]) if spans else None)
+    rollback = _roll_back(folder, step, lambda: write_skips(folder, [*before, *skips.listed]) if spans else None)
     if skips.dropped or spans:
         write_skips(folder, [*skips.kept, *skips.listed])
     _record_decision(folder, step, skips)
-    print_rollback(done, folder, skips)
+    print_rollback(rollback, folder, skips)
 
 
 def _roll_back(folder: RunFolder, step: int, ready: Callable[[], object]) -> Rollback:
     """Roll the run back. If the step is not recoverable, raise a ConfigError that lists the steps that are."""
-    from trainingkit.core.errors import CheckpointError
     from trainingkit.recovery.journal import roll_back, survey
 
     try:
@@ -199,8 +196,8 @@ def parse_skip_span(text: str, to_step: int | None) -> Span:
 
 def snapshot_for_step(survey: Survey, step: int) -> RecoveryPoint | None:
     """Return the newest intact snapshot from which `step` can be recovered, or None."""
-    good = (lead for lead in survey.leads if lead.found.problem is None)
-    return next((lead for lead in good if lead.reaches(step)), None)
+    good = (point for point in survey.leads if point.found.problem is None)
+    return next((point for point in good if point.reaches(step)), None)
 
 
 def unrecoverable_step_error(survey: Survey, run: RunFolder, step: int) -> ConfigError:
@@ -225,7 +222,7 @@ def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
     """Return advice for a run that has no intact snapshot."""
     from trainingkit.trainer.resume_advice import restart_advice
 
-    taken = any(not lead.found.unfinished for lead in survey.leads)
+    taken = any(not point.found.unfinished for point in survey.leads)
     return f"{restart_advice(run, taken=taken)}{', or restore the folder from a backup' if taken else ''}."
 
 
@@ -266,7 +263,7 @@ def past_end_notice(asked: Span, listed: Span, length: int | None) -> str | None
 def print_survey(survey: Survey, run: RunFolder) -> None:
     """Print the snapshots, the journal segments, any damage and the recoverable steps."""
     lines = [f"Run: {run.root}", "", "Snapshots, newest first"]
-    lines += [f"  {_describe_snapshot(lead)}" for lead in survey.leads] or ["  none"]
+    lines += [f"  {_describe_snapshot(point)}" for point in survey.leads] or ["  none"]
     lines += ["", "Journal"]
     lines += [f"  {_describe_segment(each)}" for each in survey.scans] or ["  none"]
     if survey.in_memory:
@@ -275,25 +272,25 @@ def print_survey(survey: Survey, run: RunFolder) -> None:
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _describe_snapshot(lead: RecoveryPoint) -> str:
-    snapshot = lead.found
+def _describe_snapshot(point: RecoveryPoint) -> str:
+    snapshot = point.found
     if snapshot.problem is not None:
         return f"step {snapshot.step}: {'not finished' if snapshot.unfinished else 'damaged'}: {snapshot.problem}"
     intact = (
         f"step {snapshot.step}: intact, written by {snapshot.world_size} rank{'s' if snapshot.world_size != 1 else ''}"
     )
-    if lead.base is None:
+    if point.base is None:
         return f"{intact}; the journal was off"
-    if not lead.covered.steps:
-        return f"{intact}; the journal has no complete step after it{_reason_suffix(lead)}"
-    rank_count = f" of {lead.base.world_size} ranks" if lead.base.world_size != snapshot.world_size else ""
-    lost = ", ".join(str(rank) for rank in lead.covered.lost)
+    if not point.covered.steps:
+        return f"{intact}; the journal has no complete step after it{_reason_suffix(point)}"
+    rank_count = f" of {point.base.world_size} ranks" if point.base.world_size != snapshot.world_size else ""
+    lost = ", ".join(str(rank) for rank in point.covered.lost)
     without = f", without the records of rank {lost}" if lost else ""
-    return f"{intact}; the journal{rank_count} extends to step {lead.end}{without}{_reason_suffix(lead)}"
+    return f"{intact}; the journal{rank_count} extends to step {point.end}{without}{_reason_suffix(point)}"
 
 
-def _reason_suffix(lead: RecoveryPoint) -> str:
-    return f" ({lead.covered.why})" if lead.covered.why else ""
+def _reason_suffix(point: RecoveryPoint) -> str:
+    return f" ({point.covered.why})" if point.covered.why else ""
 
 
 def _describe_segment(scan: Scan) -> str:
@@ -325,23 +322,25 @@ def _describe_recoverable_steps(survey: Survey, run: RunFolder) -> list[str]:
     return lines
 
 
-def print_rollback_preview(survey: Survey, lead: RecoveryPoint, run: RunFolder, step: int, skips: Skips) -> None:
+def print_rollback_preview(survey: Survey, point: RecoveryPoint, run: RunFolder, step: int, skips: Skips) -> None:
     """Print what a rollback would do."""
-    moved = [f"the snapshot of step {each.found.step}" for each in survey.leads if each.found.step > lead.found.step]
+    moved = [f"the snapshot of step {each.found.step}" for each in survey.leads if each.found.step > point.found.step]
     if any(scan.entries and scan.entries[-1].step > step for scan in survey.scans):
         moved.append(f"the journal's records after step {step}")
     moved += [f"the snapshot of step {each} in this host's memory" for each in survey.in_memory]
     lines = ["", f"With --to-step {step} and without --inspect (nothing has changed now):"]
     lines += [f"  It would move to {run.root}/aside: {', '.join(moved)}."] if moved else []
-    lines.append(f"  {_describe_resume(step, lead.found.step, step - lead.found.step, 'would resume')}")
+    lines.append(f"  {_describe_resume(step, point.found.step, step - point.found.step, 'would resume')}")
     lines += [f"  {line}" for line in _describe_skips(skips, total_steps(run), "would skip", "would be")]
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def print_rollback(done: Rollback, run: RunFolder, skips: Skips) -> None:
+def print_rollback(rollback: Rollback, run: RunFolder, skips: Skips) -> None:
     """Print what a rollback has done."""
-    lines = [f"Moved aside: {', '.join(done.moved)}", f"  in {done.aside}"] if done.aside is not None else []
-    lines.append(_describe_resume(done.step, done.snapshot_step, done.replayed, "resumes"))
+    lines = (
+        [f"Moved aside: {', '.join(rollback.moved)}", f"  in {rollback.aside}"] if rollback.aside is not None else []
+    )
+    lines.append(_describe_resume(rollback.step, rollback.snapshot_step, rollback.replayed, "resumes"))
     lines += _describe_skips(skips, total_steps(run), "skips", "is")
     lines.append(f"Continue:  {resume_command(run)}")
     sys.stdout.write("\n".join(lines) + "\n")

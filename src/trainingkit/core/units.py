@@ -218,9 +218,9 @@ def parse_rate(text: str, *, field: str) -> float:
 def parse_share(text: str, *, field: str) -> float:
     """Parse a fraction such as '1%', '0.01', '1 percent' or '1/100'."""
     over, slash, under = text.partition("/")
-    found = split_quantity(over)
+    quantity = split_quantity(over)
     below = parse_number(under) if slash else None
-    if found is None or found[1].lower() not in ("", "%", "percent", "per cent") or (slash and not below):
+    if quantity is None or quantity[1].lower() not in ("", "%", "percent", "per cent") or (slash and not below):
         raise _parse_error(
             "This is not a valid fraction.",
             field,
@@ -228,7 +228,7 @@ def parse_share(text: str, *, field: str) -> float:
             "for example '1%' or '0.01'",
             "Write a decimal number or a percentage.",
         )
-    return float(found[0] / (below or 1) / (100 if found[1] else 1))
+    return float(quantity[0] / (below or 1) / (100 if quantity[1] else 1))
 
 
 def _parse(
@@ -242,13 +242,13 @@ def _parse(
     next_step: str | None = None,
 ) -> float:
     """Multiply the number in `text` by its unit. Integer results are exact."""
-    found = split_quantity(text)
-    size = unit_of(found[1]) if found else None
-    if found is None or size is None or found[0] < 0:
+    quantity = split_quantity(text)
+    size = unit_of(quantity[1]) if quantity else None
+    if quantity is None or size is None or quantity[0] < 0:
         raise _parse_error(
             problem, field, text, expected, next_step or f"Use a number and one of these units: {units}."
         )
-    value = Fraction(found[0]) * size
+    value = Fraction(quantity[0]) * size
     return int(value) if value.denominator == 1 else float(value)
 
 
