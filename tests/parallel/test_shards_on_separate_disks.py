@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 HOST_SCRIPT = """
 import os, runpy
-from trainingkit.trainer.setup import session
+from trainingkit.trainer.session import session
 
 session.host_key = os.getcwd  # ranks on one host would agree on one run folder
 runpy.run_module("trainingkit", run_name="__main__")

@@ -25,7 +25,7 @@ RANK = """
 import sys
 import torch
 import trainingkit as tk
-from trainingkit.trainer.setup import session
+from trainingkit.trainer.session import session
 session.RELEASE_WAIT_S = 0.0
 model = torch.nn.Linear(2, 2)
 try:
