@@ -43,7 +43,9 @@ class Trained:
         if kind == "Adam":
             self.optimizer = small_states(self.optimizer)
         names = parameter_names(self.model)
-        self.updates = make_updates(self.optimizer, names, weights=weights, seed=3, notify=self.notes.append)
+        self.updates = (
+            make_updates(self.optimizer, names, weights=weights, seed=3, notify=self.notes.append) or self.optimizer
+        )
 
     def take(self, steps: int) -> list[torch.Tensor]:
         for _ in range(steps):
@@ -73,7 +75,7 @@ def test_muon_takes_weights_in_bf16_for_the_same_matrices() -> None:
             model.get_parameter("qkv.weight"),
         )
         before, weight.grad = weight.detach().float().clone(), torch.randn(96, 32).to(weight.dtype)
-        make_updates(optimizer, parameter_names(model), weights=weights, seed=0, notify=print).step()
+        (make_updates(optimizer, parameter_names(model), weights=weights, seed=0, notify=print) or optimizer).step()
         moved.append(weight.detach().float() - before)
     assert (moved[1] - moved[0]).norm() < 0.05 * moved[0].norm() < (moved[2] - moved[0]).norm()
 

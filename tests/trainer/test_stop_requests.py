@@ -15,7 +15,7 @@ from ranks.cli import Finished, orphans, start_cli
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loop import script_exit_code
 from trainingkit.trainer.state.control import StopRequest
-from trainingkit.trainer.state.train_state import REPARTITION
+from trainingkit.trainer.state.train_state import RestartReason
 
 STEPS = 6
 
@@ -61,7 +61,7 @@ def test_a_stop_between_a_loop_and_the_one_that_goes_on_counts(tmp_path: Path) -
             with Kit(open_alone(tmp_path), model, optimizer, config(run={"steps": STEPS}), stop=stop) as kit:
                 for batch in kit.batches(batches(STEPS)):
                     kit.step(loss_fn, batch)
-                    kit.stopped = kit.stopped or REPARTITION
+                    kit.stopped = kit.stopped or RestartReason.REPARTITION.value
             assert kit.step_number == number
             if number == 1:
                 os.kill(os.getpid(), signal.SIGTERM)

@@ -38,8 +38,8 @@ def make_updates(
     weights: str | None,
     seed: int,
     notify: Callable[[str], None],
-) -> OptimizerStepper:
-    """Return the object that steps `optimizer` for the given weight precision.
+) -> OptimizerStepper | None:
+    """Return the object that steps `optimizer` with bf16 parameters, or None if `optimizer.step()` is enough.
 
     Args:
         names: The name of each parameter, identical on all ranks.
@@ -49,7 +49,7 @@ def make_updates(
     if not any(
         parameter.dtype == torch.bfloat16 and (parameter.requires_grad or weights == "bf16") for parameter in names
     ):
-        return OptimizerStepper(optimizer)
+        return None
     return (
         StochasticRoundingUpdates(optimizer, names, seed) if weights == "bf16" else MonitoredUpdates(optimizer, notify)
     )

@@ -4,13 +4,14 @@
         for batch in kit.batches(loader):
             loss = kit.step(loss_fn, batch)
 
-It is a facade over `TrainState` (lasts for the run), `Runtime` (lasts for one set of workers), `StepRunner` (the order
-of a step) and `Dispatcher` (callbacks).
+It is a facade over `Loop`, which holds a `TrainState` for the whole run and a `Runtime` for each set of workers. From
+`Kit.step`, a batch goes through `loop/step.py`, which asks `loop/guards.py` and clips and updates in `state/update.py`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -35,25 +36,16 @@ from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recording import start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.evaluate import evaluate
-from trainingkit.trainer.loop.build import agree_on_muon_form, build_state, builtin_callbacks
-from trainingkit.trainer.loop.loop import (
-    StepRunner,
-    drop_partial_step,
-    end_after_error,
-    end_normally,
-    is_plain_exit,
-    script_exit_code,
-)
+from trainingkit.trainer.loop.build import builtin_callbacks
+from trainingkit.trainer.loop.loop import Loop, is_plain_exit, script_exit_code
 from trainingkit.trainer.loop.notices import report_start, watch_compression
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.loss import LossFn, call_model
 from trainingkit.trainer.membership.changes import MembershipChanges
-from trainingkit.trainer.memory.accounting import MemoryAccounting
-from trainingkit.trainer.memory.budget import EVALUATION, make_budget
+from trainingkit.trainer.memory.budget import EVALUATION, MemoryBudget
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.state.control import Collectives, StopRequest
+from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
-from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 
 T = TypeVar("T")
 
@@ -72,7 +64,6 @@ class Kit:
         stop: The signal handler of a previous loop in this process, so that no request is lost in between.
 
     Attributes:
-        session: This rank's process groups, device and run folder.
         replayed: A summary of the steps that were replayed from the journal at the start, or None.
     """
 
@@ -92,23 +83,20 @@ class Kit:
         placed: ParallelModel | None = None,
         stop: StopRequest | None = None,
     ) -> None:
-        self.session = session
         self._on_close = on_close
         self._closed = False
-        self._budget = None
         self._stop = stop or StopRequest()
         self._progress = Progress(lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync)
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
         for note in (*session.notes, *notes):
             self._events.defer(*note)
-        collectives = Collectives(lambda: self.session.control_group)
-        self._state = build_state(
-            session, model, optimizer, config, collectives, self._events, rate=rate, data=data, parallel=placed
+        self._loop = Loop(
+            session, model, optimizer, config, self._events, self._stop, rate=rate, data=data, parallel=placed
         )
-        self._has_started = False
+        self._state = self._loop.state
         self._changes: MembershipChanges | None = None
         if session.membership is not None and session.is_elastic:
-            self._changes = MembershipChanges(self, self._state, session.membership, self._events, self._stop)
+            self._changes = MembershipChanges(self._loop, session.membership)
         try:
             self._start(check_callbacks(callbacks))
         except BaseException:
@@ -118,40 +106,49 @@ class Kit:
 
     def _start(self, callbacks: list[Callback]) -> None:
         """Resume or join a running job if possible, then start everything that depends on the restored state."""
-        state, changes, begun = self._state, self._changes, None
+        loop, state, changes, start = self._loop, self._state, self._changes, None
         if changes is not None and self.session.joins is not None:
             changes.join()
         else:
-            backlog = changes.backlog if changes else None
-            self._runtime = Runtime(state, self.session, self._events, self._stop, backlog=backlog)
-            begun = self._runtime.restore()
-            agree_on_muon_form(state.optimizer, self.session, self._events)
-        runtime, session, config = self._runtime, self.session, self.config
-        self.replayed = begun.replayed if begun else None
-        self._skipper = BatchSkipper(read_skips(session.run), accumulate=config.step.accumulate, notify=self.event)
-        self._memory = MemoryAccounting(
-            state.model, state.optimizer, session.device, config, ranks=session.world_size, held=state.local_model
-        )
-        self._budget = make_budget(config, state.model, session.device, self._memory, self._stop)
-        self._runner = StepRunner(state, runtime, self._events, self._stop, self._budget)
+            start = loop.restore(changes.backlog if changes else None)
+        runtime, session = loop.runtime, loop.session
+        self.replayed = start.replayed if start else None
+        loop.begin()
         builtin = builtin_callbacks(
-            state, session, self._events, lambda: start_record(state, self.session, self._runtime.sync)
+            state, session, self._events, lambda: start_record(state, loop.session, loop.runtime.sync)
         )
         for callback in (self._progress, *builtin, *callbacks):
             self._events.add(callback, self.keep)
         if session.membership is not None:
             session.membership.notify = self._report_waiting
-        if begun is None:
+        if start is None:
             watch_compression(runtime.sync, self._events, resumed=True)
             self._events.flush()
         else:
-            report_start(state, runtime.sync, self._events, resumed=begun.state is not None)
-            runtime.saving.begin(state.step, begun.state, begun.replayed)
+            report_start(state, runtime.sync, self._events, resumed=start.state is not None)
+            runtime.saving.begin(state.step, start.state, start.replayed)
             self._agree_on_finish()
             if changes is not None:
                 changes.begin()
-        self._has_started = True
+        loop.is_running = True
         self._stop.install(session.run.stop)
+
+    @property
+    def session(self) -> Session:
+        """This rank's process groups, device and run folder."""
+        return self._loop.session
+
+    @session.setter
+    def session(self, session: Session) -> None:
+        self._loop.session = session
+
+    @property
+    def _runtime(self) -> Runtime:
+        return self._loop.runtime
+
+    @property
+    def _budget(self) -> MemoryBudget | None:
+        return self._loop.budget
 
     @property
     def model(self) -> nn.Module:
@@ -206,11 +203,11 @@ class Kit:
     @property
     def stopped(self) -> str | None:
         """What interrupted the run (a signal or the stop file), or None. Setting it on all ranks ends the loop."""
-        return self._state.stopped
+        return self._state.stop_text
 
     @stopped.setter
     def stopped(self, reason: str | None) -> None:
-        self._state.stopped = reason
+        self._state.stop_text = reason
 
     @property
     def finished(self) -> bool:
@@ -254,17 +251,19 @@ class Kit:
         Raises:
             ConfigError: If the state holds anything else, such as functions.
         """
-        found = self._state.kept.add(name, thing)
+        was_restored = self._state.kept.add(name, thing)
         if self.journal is None or not self._state.kept.holds_tensors(name):
             return
         replayed = self.replayed
         if replayed is None:
             text = f"The journal does not keep the tensors of {name!r}: a resume takes them from the newest snapshot."
         else:
-            begins = (
-                f"is restored from the snapshot of step {replayed.step - replayed.steps}" if found else "starts fresh"
+            origin = (
+                f"is restored from the snapshot of step {replayed.step - replayed.steps}"
+                if was_restored
+                else "starts fresh"
             )
-            text = f"{name!r} {begins}: the journal does not keep its tensors. The model is at step {replayed.step}."
+            text = f"{name!r} {origin}: the journal does not keep its tensors. The model is at step {replayed.step}."
         self.event("kept", text)
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -301,9 +300,9 @@ class Kit:
         state = self._state
         self._runtime.saving.save_due()
         with cpu_default_device():
-            loader, shares = state.balance.serve(loader, self.session.control_group)
-        self._runtime.report_shares(shares)
-        for batch in self._skipper.filter(state.position.batches(loader, lambda: self.finished), self._next_step):
+            loader, split = state.balance.serve(loader, self.session.control_group)
+        self._loop.report_split(split)
+        for batch in self._loop.skipper.filter(state.position.batches(loader, lambda: self.finished), self._next_step):
             with state.clock.phase("input"):
                 on_device = self._runtime.engine.load_batch(batch)
             yield on_device
@@ -330,8 +329,17 @@ class Kit:
         if self._closed:
             raise _closed_error("step")
         if self._changes is None:
-            return self._runner.run(loss_fn, batch, weight)
-        return self._changes.step(lambda: self._runner.run(loss_fn, batch, weight))
+            return self._step(loss_fn, batch, weight)
+        return self._changes.step(partial(self._step, loss_fn, batch, weight))
+
+    def _step(self, loss_fn: LossFn, batch: Any, weight: float | None) -> float:
+        loop = self._loop
+        loop.before_step()
+        step = loop.runtime.engine.run(loss_fn, batch, weight)
+        if step is None:
+            return math.nan
+        loop.after_step(step)
+        return step.result.loss
 
     @cpu_default_device()
     def evaluate(
@@ -403,8 +411,8 @@ class Kit:
         Returns:
             Whether the model changed.
         """
-        drop_partial_step(self._state, self._runtime, self._events)
-        return self._run_collective(self._settle, otherwise=bool)
+        self._loop.drop_partial_step()
+        return self._run_collective(self._loop.settle, otherwise=bool)
 
     def log(self, values: Mapping[str, SupportsFloat]) -> None:
         """Send custom metrics of the current step to this rank's records and callbacks, including the trackers.
@@ -460,23 +468,17 @@ class Kit:
                     next_step="Resume the run from its snapshot with the new workers.",
                 )
             self.session = session
-            runtime = Runtime(state, session, self._events, self._stop, handover, self._runtime.backlog)
+            runtime = self._loop.build_runtime(handover, self._runtime.backlog)
             self.install(runtime)
             runtime.saving.begin(state.step, {}, None)
 
-    def parts(self) -> tuple[Runtime, StepRunner]:
-        """Return the current runtime and its runner. Internal, for `MembershipChanges`."""
-        return self._runtime, self._runner
+    def parts(self) -> tuple[Runtime, Loop]:
+        """Return the current runtime and the loop. Internal, for benchmarks, and not in the API reference."""
+        return self._runtime, self._loop
 
     def install(self, runtime: Runtime) -> None:
-        """Continue on a new runtime. Internal, for `MembershipChanges`."""
-        self._runtime = runtime
-        spans, accumulate = read_skips(runtime.session.run), self._state.config.step.accumulate
-        self._skipper = BatchSkipper(spans, accumulate=accumulate, notify=self.event)  # the position may precede a skip
-        if self._has_started:
-            self._runner = StepRunner(self._state, runtime, self._events, self._stop, self._budget)
-            watch_compression(runtime.sync, self._events, resumed=True)
-            self._events.world_change()
+        """Continue on a new runtime. Internal, and not in the API reference."""
+        self._loop.install(runtime)
 
     @cpu_default_device()
     def close(self) -> None:
@@ -484,7 +486,9 @@ class Kit:
         if self._closed:
             return
         try:
-            self._run_collective(self._end, otherwise=self._end_alone)
+            self._run_collective(
+                partial(self._loop.end, in_script=self._on_close is not None), otherwise=self._end_alone
+            )
         except BaseException as error:
             self.fail(error)
             raise
@@ -500,7 +504,7 @@ class Kit:
         if self._closed:
             return
         try:
-            end_after_error(self._state, self._runtime, self._events, self._memory.explain_error(error))
+            self._loop.end_after_error(error)
         finally:
             self._release()
             self._stop.restore()  # last, because the launcher sends SIGTERM as soon as any rank dies
@@ -515,12 +519,6 @@ class Kit:
             self.fail(error)
             return
         self.close()
-
-    def _settle(self) -> bool:
-        return self._runtime.settle()
-
-    def _end(self) -> None:
-        end_normally(self._state, self._runtime, self._events, self._budget, in_script=self._on_close is not None)
 
     def _end_alone(self) -> None:
         """Leave a run that this worker has only just joined. The others continue as after a failure."""
@@ -543,7 +541,7 @@ class Kit:
 
     def _agree_on_finish(self) -> None:
         if self._runtime.collectives.any(self._state.finish_request is not None):
-            self._runner.finish_early()
+            self._loop.finish_early()
 
     def _next_step(self) -> int | None:
         """Return the number of the step that the next batch starts, or None if it starts none."""
@@ -557,7 +555,7 @@ def _closed_error(method: str) -> StepError:
 def _as_floats(values: Mapping[str, SupportsFloat]) -> dict[str, float]:
     try:
         if not all(isinstance(name, str) and hasattr(value, "__float__") for name, value in values.items()):
-            raise TypeError("not a number with a name")
+            raise TypeError("a key is not a string, or a value is not a number")
         return {name: float(v.detach() if isinstance(v, torch.Tensor) else v) for name, v in values.items()}
     except (AttributeError, TypeError, ValueError, RuntimeError) as error:
         raise ConfigError(

@@ -22,7 +22,7 @@ def memory_of(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, 
     optimizer: torch.optim.Optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     optimizer = SmallStates(optimizer) if small else optimizer
     names = {parameter: name for name, parameter in model.named_parameters()}
-    updates = make_updates(optimizer, names, weights=section.weights, seed=0, notify=lambda _: None)
+    updates = make_updates(optimizer, names, weights=section.weights, seed=0, notify=lambda _: None) or optimizer
     compute, counter, activations = compute_of(section, model), _SavedTensorCounter(model), 0
     for step in range(2):
         optimizer.zero_grad()

@@ -59,9 +59,9 @@ def split_batch(
         most: Each rank's memory limit in samples. Samples beyond the sum of the limits are assigned by speed.
         optional: Ranks that get no sample if the others would finish it sooner.
 
-    >>> deal(32, [Speed(1 / 4), Speed(1 / 4), Speed(1 / 4), Speed(1.0)])
+    >>> split_batch(32, [Speed(1 / 4), Speed(1 / 4), Speed(1 / 4), Speed(1.0)])
     (10, 10, 10, 2)
-    >>> deal(8, [Speed(1.0), Speed(20.0)], optional=[1])
+    >>> split_batch(8, [Speed(1.0), Speed(20.0)], optional=[1])
     (8, 0)
     """
     assert samples >= len(speeds), (samples, speeds)
@@ -82,7 +82,7 @@ def split_batch(
 def give_one_sample(counts: Sequence[int], ranks: Collection[int]) -> tuple[int, ...]:
     """Move one sample from the largest batch to each of `ranks` that has none.
 
-    >>> with_a_sample((5, 3, 0, 0), [2])
+    >>> give_one_sample((5, 3, 0, 0), [2])
     (4, 3, 1, 0)
     """
     new = list(counts)

@@ -56,7 +56,7 @@ class ReplayTarget:
     optimizer: torch.optim.Optimizer
     rate: LrSchedule | None
     buffers: ModelBuffers
-    updates: OptimizerStepper
+    bf16_updates: OptimizerStepper | None
 
 
 def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
@@ -80,7 +80,7 @@ def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, deco
         other = set_hyperparameters(loop.optimizer, list(step.shared["groups"].values()))
         if other is not None:
             raise _changed_setting_error(step.step, other)
-        apply_update(loop.updates, loop.rate)
+        apply_update(loop.optimizer, loop.bf16_updates, loop.rate)
     loop.optimizer.zero_grad(set_to_none=True)
 
 

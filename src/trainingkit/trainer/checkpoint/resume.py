@@ -138,32 +138,24 @@ class RollbackPlanner:
     """Plans and performs an automatic rollback. All ranks must call its methods together.
 
     Args:
-        alone: Returns whether the last step was a local step. Ranks then cannot agree on a rollback.
-        written: Blocks until pending snapshots are on disk.
         notify: Called with (event, text) for notices to the user.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        state: TrainState,
-        *,
-        alone: Callable[[], bool],
-        written: Callable[[], None],
-        notify: Callable[[str, str], None],
-    ) -> None:
+    def __init__(self, session: Session, state: TrainState, checkpointer: Checkpointer, notify: Notify) -> None:
         self._session = session
         self._state = state
         self._max_rollbacks = state.config.step.rollbacks
-        self._alone = alone
-        self._written = written
+        self._checkpointer = checkpointer
         self._notify = notify
 
-    def plan(self) -> bool:
-        """Choose a step to roll back to and return True, or tell the user how to roll back manually."""
+    def plan(self, *, is_local_step: bool) -> bool:
+        """Choose a step to roll back to and return True, or tell the user how to roll back manually.
+
+        After a local step, the ranks cannot agree on a rollback.
+        """
         state, why_not = self._state, ""
-        if state.can_restart and self._max_rollbacks and state.steps_left != 1 and not self._alone():
-            self._written()
+        if state.can_restart and self._max_rollbacks and state.steps_left != 1 and not is_local_step:
+            self._checkpointer.wait()
             look = self._choose_step if self._session.rank == 0 else lambda: (None, "")
             state.rollback_step, why_not = on_all_ranks(
                 self._session.snapshot_group, look, doing="choosing a step to roll back to"

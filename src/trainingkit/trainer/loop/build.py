@@ -78,7 +78,7 @@ def build_state(
     replicas = 0 if parallel else session.world_size
     may_idle = ranks_that_may_idle(model, replicas, is_script=data is None, policy=compute.policy)
     balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
-    updates = make_updates(
+    bf16_updates = make_updates(
         optimizer,
         parameter_names(local_model),
         weights=config.precision.weights,
@@ -102,7 +102,7 @@ def build_state(
         compute=compute,
         scaler=_make_scaler(model) if compute.needs_scaling else None,
         clipper=CLIPPERS[config.step.clip](config.step.clip_norm or None),
-        updates=updates,
+        bf16_updates=bf16_updates,
         spikes=SpikeDetector() if config.step.spikes == "undo" else None,
         data=data,
         position=position,

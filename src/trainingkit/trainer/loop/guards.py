@@ -1,30 +1,40 @@
-"""Guards decide whether a step is committed, skipped, retried or rolled back."""
+"""Guards decide whether a step is committed, skipped, retried or rolled back.
+
+Each guard sees the verdict of those before it (`make_guards` has the order) and may replace it. They decide on reduced
+values, so this is where all ranks agree to skip a step. `step.py` then carries out the last verdict.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch.distributed import ProcessGroup
 
 from trainingkit.core.errors import is_out_of_memory
+from trainingkit.device import is_gpu
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.overflow import OverflowSearch
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.step_ddp import StepDDP, spoil
 from trainingkit.trainer.balance.balancer import LoadBalancer, free_memory
-from trainingkit.trainer.balance.split_policy import SplitChange
+from trainingkit.trainer.balance.build import record_split
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.resume import RollbackPlanner
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.spikes import IN_A_ROW, SpikeDetector
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
+from trainingkit.trainer.state.train_state import TrainState
+
+WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -53,7 +63,7 @@ class Retry:
 
     reason: str
     micro_batches: Sequence[MicroBatch] = ()
-    context: Callable[[], AbstractContextManager[object]] = nullcontext
+    context: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
     is_final: bool = True
 
 
@@ -83,6 +93,24 @@ class StepGuard:
         """React to a step's last attempt, after its verdict was carried out."""
 
 
+def make_guards(
+    state: TrainState, session: Session, collectives: Collectives, events: Dispatcher, rollback: RollbackPlanner
+) -> list[StepGuard]:
+    """Return the guards in order: those that detect a bad step, then those that try to recover from it."""
+    guards: list[StepGuard] = [NonFiniteGuard()]
+    if state.spikes is not None:
+        guards.append(SpikeGuard(state.spikes, collectives))
+    if is_gpu(session.device):
+        guards.append(DenominatorGuard(collectives))
+    if state.balance.width:
+        guards.append(OutOfMemoryGuard(state.balance, session, events))
+    if state.compute.runs_low:
+        guards.append(Fp32Retry(state.model, state.compute, state.scaler, collectives, events))
+    if state.spikes is not None:
+        guards.append(RepeatedSpikeGuard(state.spikes, events, rollback))
+    return guards
+
+
 class NonFiniteGuard(StepGuard):
     """Skips a step whose gradient is NaN or Inf. The reduced norm is equal on all ranks, so no message is needed."""
 
@@ -94,16 +122,11 @@ class NonFiniteGuard(StepGuard):
 
 
 class SpikeGuard(StepGuard):
-    """Skips a step that is a spike.
+    """Skips a step that is a spike."""
 
-    Args:
-        mean_loss: Returns the step's loss over all ranks.
-    """
-
-    def __init__(self, detector: SpikeDetector, collectives: Collectives, mean_loss: Callable[[], float]) -> None:
+    def __init__(self, detector: SpikeDetector, collectives: Collectives) -> None:
         self._detector = detector
         self._collectives = collectives
-        self._mean_loss = mean_loss
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
         """Turn a commit into a skip if the loss or the gradient norm is a spike."""
@@ -112,37 +135,15 @@ class SpikeGuard(StepGuard):
         if attempt.is_local:
             spike = self._detector.observe(attempt.loss, attempt.grad_norm)
         else:  # the norm is averaged because different CPUs may round it differently
-            spike = self._detector.observe(self._mean_loss(), self._collectives.mean(attempt.grad_norm))
+            spike = self._detector.observe(attempt.global_loss, self._collectives.mean(attempt.grad_norm))
         return verdict if spike is None else Skip(spike)
 
 
-class RepeatedSpikeGuard(StepGuard):
-    """Rolls the run back after `IN_A_ROW` consecutive spikes. It runs last, so it counts only final skips.
-
-    Args:
-        plan_rollback: Looks for a step to roll back to, and returns whether there is one.
-    """
-
-    def __init__(self, detector: SpikeDetector, events: Dispatcher, plan_rollback: Callable[[], bool]) -> None:
-        self._detector = detector
-        self._events = events
-        self._plan_rollback = plan_rollback
-
-    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
-        """Record a skipped spike, and turn the last of a series into a rollback if one is possible."""
-        if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
-            return verdict
-        self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
-        if self._detector.count_skip() == IN_A_ROW and self._plan_rollback():
-            return Rollback(verdict.reason)
-        return verdict
-
-
-WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
-
-
 class DenominatorGuard(StepGuard):
-    """Turns the skip of such a step into a retry. It stays a skip in a local step, or if the inputs were not kept."""
+    """Retries a step whose loss denominator some rank predicted wrongly (`denominators.py`).
+
+    The step stays skipped if it is a local one, or if its inputs were not kept.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
@@ -163,74 +164,23 @@ class DenominatorGuard(StepGuard):
         )
 
 
-T = TypeVar("T")
-
-
-class OutOfMemoryCatcher:
-    """Runs forward and backward, and remembers whether they ran out of memory.
-
-    Args:
-        recoverable: Returns whether the step can be retried or skipped. If not, the error propagates.
-    """
-
-    def __init__(self, device: torch.device, recoverable: Callable[[], bool]) -> None:
-        self.caught = False
-        self._device = device
-        self._recoverable = recoverable
-
-    def reset(self) -> None:
-        """Start a new step."""
-        self.caught = False
-
-    def run(self, function: Callable[..., T], *args: Any) -> T | None:
-        """Return `function(*args)`, or None if this or an earlier call in the step ran out of memory."""
-        if self.caught:
-            return None
-        try:
-            return function(*args)
-        except Exception as error:
-            if not is_out_of_memory(error) or not self._recoverable():
-                raise
-            self.caught = True
-        free_memory(self._device)  # outside the handler, because the traceback holds the activations
-        return None
-
-
-def poison_gradients(sync: Sync, model: nn.Module, *, is_local: bool) -> None:
-    """Put NaN into the step's gradient, so that all ranks skip it (in a local step, only this rank)."""
-    if isinstance(sync.module, StepDDP) and not is_local:
-        spoil(sync.module)
-        return
-    parameter = min((each for each in model.parameters() if each.requires_grad), key=torch.numel)
-    parameter.grad = torch.full_like(parameter, math.nan)
-
-
 class OutOfMemoryGuard(StepGuard):
-    """Retries a step after halving the batch share of the ranks that ran out of memory.
+    """Retries a step after halving the batch share of the ranks that ran out of memory and sent NaN gradients."""
 
-    Args:
-        on_rebalance: Called with the new shares.
-    """
-
-    def __init__(
-        self, balance: LoadBalancer, group: ProcessGroup | None, on_rebalance: Callable[[SplitChange], None]
-    ) -> None:
+    def __init__(self, balance: LoadBalancer, session: Session, events: Dispatcher) -> None:
         self._balance = balance
-        self._group = group
-        self._on_rebalance = on_rebalance
+        self._session = session
+        self._events = events
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
         """Turn a skip into a retry if any rank ran out of memory and the loader can repeat the samples."""
         if not isinstance(verdict, Skip) or attempt.is_local or attempt.is_retry:
             return verdict
-        move = self._balance.shrink_after_out_of_memory(attempt.out_of_memory, self._group)
-        if move is None:
+        change = self._balance.shrink_after_out_of_memory(attempt.out_of_memory, self._session.control_group)
+        if change is None:
             return verdict
-        self._on_rebalance(move)
+        self._events.notify("balance", record_split(self._session, change, attempt.step - 1))
         return Retry(verdict.reason)
-
-
-EVENT = "precision"
 
 
 @dataclass(frozen=True)
@@ -243,7 +193,15 @@ class Overflows:
 
 
 class Fp32Retry(StepGuard):
-    """Retries skipped steps in fp32, and adjusts the loss scale after every step."""
+    """Recomputes a failed mixed-precision step in fp32, so that its batch is not lost, and adapts to the cause.
+
+        fp32 succeeds, the first loss was finite   a gradient overflowed fp16: the loss scale may decrease
+        fp32 succeeds, the first loss was not      a module's output overflowed: it runs in fp32 from now on
+        fp32 fails too                             the batch or the model is at fault: skip, and keep the loss scale
+
+    There is no retry in a local step, because the other ranks do not wait, nor with model parallelism. There the step
+    is skipped, and the loss scale decreases without a measurement.
+    """
 
     def __init__(
         self,
@@ -311,19 +269,19 @@ class Fp32Retry(StepGuard):
             outputs = self._overflows.outputs
             where = f", first in {_format_module_name(next(iter(outputs)))}" if outputs else ""
             text = f"Step {step} also produces NaN or Inf in fp32{where}."
-        self._events.notify(EVENT, text)
+        self._events.notify("precision", text)
 
     def _adapt(self, step: int) -> str:
         """Lower the loss scale or keep the overflowing modules in fp32, and return a description of the change."""
-        found, scaler = self._overflows, self._scaler
-        in_backward = self._loss_was_finite and (found.gradients or not found.outputs)
+        overflows, scaler = self._overflows, self._scaler
+        in_backward = self._loss_was_finite and (overflows.gradients or not overflows.outputs)
         if in_backward and scaler is not None and not scaler.at_minimum:
-            where = f" in {_format_module_name(next(iter(found.gradients)))}" if found.gradients else ""
+            where = f" in {_format_module_name(next(iter(overflows.gradients)))}" if overflows.gradients else ""
             before = scaler.get_scale()
-            fell = scaler.record_overflow(found.largest_gradient if found.gradients else None)
-            scale = f"falls from {before:g} to {scaler.get_scale():g}" if fell else f"stays at {before:g}"
+            has_decreased = scaler.record_overflow(overflows.largest_gradient if overflows.gradients else None)
+            scale = f"falls from {before:g} to {scaler.get_scale():g}" if has_decreased else f"stays at {before:g}"
             return f"a gradient was too large for fp16{where}. The loss scale {scale}."
-        modules = found.gradients if in_backward else found.outputs
+        modules = overflows.gradients if in_backward else overflows.outputs
         if not modules:
             return "a value was NaN or Inf, but no module's output shows where."
         names = list(dict.fromkeys(map(self._nearest_low_precision, modules)))
@@ -332,15 +290,72 @@ class Fp32Retry(StepGuard):
             f"the {what} of {_format_module_name(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
         )
         self._compute.pin_to_fp32(names)
-        self._events.record_decision(step, EVENT, dict.fromkeys(names, "fp32"), reason)
+        self._events.record_decision(step, "precision", dict.fromkeys(names, "fp32"), reason)
         return f"{reason}. From now on, {' and '.join(map(_format_module_name, names))} will run in fp32."
 
     def _nearest_low_precision(self, name: str) -> str:
         """Return the module, or its nearest ancestor, that is not yet kept in fp32."""
-        kept = self._compute.state_dict().get("high", ())
-        while name and name in kept:
+        in_fp32 = self._compute.state_dict().get("high", ())
+        while name and name in in_fp32:
             name = name.rpartition(".")[0]
         return name
+
+
+class RepeatedSpikeGuard(StepGuard):
+    """Rolls the run back after `IN_A_ROW` consecutive spikes. It runs last, so it counts only final skips."""
+
+    def __init__(self, detector: SpikeDetector, events: Dispatcher, rollback: RollbackPlanner) -> None:
+        self._detector = detector
+        self._events = events
+        self._rollback = rollback
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Record a skipped spike, and turn the last of a series into a rollback if one is possible."""
+        if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
+            return verdict
+        self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
+        if self._detector.count_skip() == IN_A_ROW and self._rollback.plan(is_local_step=attempt.is_local):
+            return Rollback(verdict.reason)
+        return verdict
+
+
+class OutOfMemoryCatcher:
+    """Runs forward and backward, and remembers whether they ran out of memory.
+
+    Args:
+        recoverable: Returns whether the step can be retried or skipped. If not, the error propagates.
+    """
+
+    def __init__(self, device: torch.device, recoverable: Callable[[], bool]) -> None:
+        self.caught = False
+        self._device = device
+        self._recoverable = recoverable
+
+    def reset(self) -> None:
+        """Start a new step."""
+        self.caught = False
+
+    def run(self, function: Callable[..., T], *args: Any) -> T | None:
+        """Return `function(*args)`, or None if this or an earlier call in the step ran out of memory."""
+        if self.caught:
+            return None
+        try:
+            return function(*args)
+        except Exception as error:
+            if not is_out_of_memory(error) or not self._recoverable():
+                raise
+            self.caught = True
+        free_memory(self._device)  # outside the handler, because the traceback holds the activations
+        return None
+
+
+def poison_gradients(sync: Sync, model: nn.Module, *, is_local: bool) -> None:
+    """Put NaN into the step's gradient, so that all ranks skip it (in a local step, only this rank)."""
+    if isinstance(sync.module, StepDDP) and not is_local:
+        spoil(sync.module)
+        return
+    parameter = min((each for each in model.parameters() if each.requires_grad), key=torch.numel)
+    parameter.grad = torch.full_like(parameter, math.nan)
 
 
 def _format_module_name(name: str) -> str:

@@ -1,35 +1,42 @@
-"""The tensor work of an optimizer step. `trainer/loop/loop.py` calls it in this order:
+"""One optimizer step, from a micro-batch to the update. `Kit.step` calls `StepEngine.run`, which reads top to bottom:
 
-micro_batch   forward and backward; the step's last backward also exchanges the gradients
-reduce        weight and clip the exchanged gradients, and describe them for the guards
-conclude      apply the update, or restore the state from before the step
+1. `_micro_batch` runs forward and backward. The step's last backward also exchanges the gradients, while the control
+   all-reduce (`trainer/state/control.py`) is in flight.
+2. `reduce` weights the exchanged gradients and clips them.
+3. The guards (`guards.py`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
+4. `_conclude` steps the optimizer (`trainer/state/update.py`), or restores the state from before the step.
 
 On a GPU, the training thread waits once per step, for the gradient norm. Everything else that the host needs is copied
-ahead of the norm (`readback.py`) or counted before the batch leaves the host (`denominators.py`).
+ahead of the norm (`StepReadback`) or counted before the batch leaves the host (`denominators.py`).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.device import is_gpu, keep_host_values
+from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
 from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.trainer.batch import batch_bytes, count_tokens_on_device, to_device
+from trainingkit.trainer.checkpoint.backlog import Backlog
+from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
+from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
-from trainingkit.trainer.loop.guards import OutOfMemoryCatcher, poison_gradients
+from trainingkit.trainer.loop.guards import COMMIT, OutOfMemoryCatcher, Retry, StepGuard, Verdict, poison_gradients
 from trainingkit.trainer.loss import LossFn, StepWeights, detached_loss_error, find_loss, loss_weight, mean_loss
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.control import Collectives, Control, ControlChannel, StepReadback
+from trainingkit.trainer.state.control import Collectives, Control, ControlChannel, StepReadback, StopRequest
 from trainingkit.trainer.state.phases import GradientClock
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch, StepResult
 from trainingkit.trainer.state.train_state import TrainState
@@ -38,21 +45,26 @@ from trainingkit.trainer.state.update import apply_update, clear_gradients
 MAX_RETRY_BYTES = 256 << 20
 """The limit on the micro-batches kept for a retry, not counting the last one, which the loop holds anyway."""
 
-OptimizerProbe = Callable[[], tuple[tuple[Mapping[str, Any], ...], Callable[[], dict[str, int]]]]
+
+class FinishedStep(NamedTuple):
+    """A step's last attempt, the guards' verdict on it, and the result of carrying that out."""
+
+    attempt: Attempt
+    verdict: Verdict
+    result: StepResult
 
 
 class StepEngine:
     """Accumulates `step.accumulate` micro-batches, then applies or discards their gradient.
 
     Args:
-        requests: Returns this rank's requests for the control all-reduce. It is called as late as possible.
+        stop, checkpointer: Their requests to stop and to save are sent with the control all-reduce.
+        journal, backlog: They collect the step's messages, and need checksums of the state before the update.
         notify: Receives notices for the user.
-        probe: Returns `StepResult.groups`, and a function that reads `StepResult.probe`, for the journal.
 
     Attributes:
         is_local_step: Whether the current or latest step is a local one, on which each rank decides alone.
         keeps_inputs: Whether micro-batches are kept for a retry.
-        loss_in_backward: Whether the loss is known only after backward, as in a pipeline.
         unreported: The attempt whose update has been applied, until the caller has reported its step.
     """
 
@@ -64,22 +76,30 @@ class StepEngine:
         buffers: ModelBuffers,
         collectives: Collectives,
         *,
-        requests: Callable[[], Control],
+        guards: Sequence[StepGuard],
+        stop: StopRequest,
+        checkpointer: Checkpointer,
+        journal: JournalRecorder | None,
+        backlog: Backlog | None,
         notify: Callable[[str], object],
-        probe: OptimizerProbe | None = None,
     ) -> None:
         self.is_local_step = False
         self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
         self.keeps_inputs = (state.compute.runs_low or is_gpu(session.device)) and state.parallel is None
-        self.loss_in_backward = state.parallel is not None and state.parallel.stages is not None
+        self._loss_in_backward = state.parallel is not None and state.parallel.stages is not None
         self._state = state
         self._session = session
         self._sync = sync
         self._buffers = buffers
         self._collectives = collectives
-        self._requests = requests
-        self._probe = probe
+        self._guards = guards
+        self._stop = stop
+        self._checkpointer = checkpointer
+        self._journal = journal
+        self._backlog = backlog
+        self._backlog_probes = backlog is not None and backlog.listen(sync, state, session.world_size)
+        self._chunked_heads = chunked_heads(state.model)
         self._probed = (), dict[str, int]
         self._clock = state.clock
         self._accumulate = state.config.step.accumulate
@@ -93,51 +113,40 @@ class StepEngine:
         self._in_backward = False
         on_gradient = self._abort_if_peer_lost if session.is_elastic else None
         self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
-        self._memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
+        self._out_of_memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
         self._scales = StepWeights(sync, state.model, self._accumulate)
         self._is_retry = False
         self._usual_before = 0.0
         self._update_began: Any = None
         self._reset()
 
-    @property
-    def between_steps(self) -> bool:
-        """Whether no gradient accumulation is in progress."""
-        return not self._losses
-
-    @property
-    def usual_weight(self) -> float:
-        """The per-rank loss weight of the previous step, which affects how the next gradient is rounded."""
-        return self._scales.usual
-
-    def restore_usual_weight(self, weight: float) -> None:
-        """Resume with a saved `usual_weight`, which must be the same on all ranks."""
-        self._scales = StepWeights(self._sync, self._state.model, self._accumulate, usual=weight)
-
-    def rewind_usual_weight(self) -> None:
-        """Forget the weight of the latest attempt, so that its repetition is rounded like a first attempt."""
-        self.restore_usual_weight(self._usual_before)
-
-    def load_batch(self, batch: Any) -> Any:
-        """Return the next micro-batch on the device, without waiting for the copy."""
-        on_device = to_device(batch, self._session.device)
-        if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
-            for name, tensor in batch.items():
-                keep_host_values(on_device[name], tensor)
-        if self._on_gpu and self._infers_weights and self.keeps_inputs:  # a mesh could not repeat a mispredicted step
-            self._denominators.count_on_host(batch, on_device)
-        return on_device
-
-    def micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
-        """Run forward and backward, and return whether this was the step's last micro-batch.
+    def run(self, loss_fn: LossFn, batch: Any, weight: float | None) -> FinishedStep | None:
+        """Process one micro-batch. Return the step that it completes, or None if that needs further batches.
 
         Args:
             weight: The denominator of the mean loss. If None, it is inferred from the loss and the batch.
 
         Raises:
-            StepError: If forward returned no loss.
+            StepError: If forward returned no loss, or the loss has no gradient.
             PeerLost: If another rank has failed.
         """
+        try:
+            with self._session.watched():
+                if not self._micro_batch(loss_fn, batch, weight):
+                    return None
+                step = self._decide()
+                while step is not None and isinstance(step.verdict, Retry):
+                    step = self._retry(step.verdict)
+                if step is not None:
+                    for guard in self._guards:
+                        guard.after_step(step.attempt, step.verdict)
+                return step
+        finally:
+            for head in self._chunked_heads:
+                head.expire()
+
+    def _micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
+        """Run forward and backward, and return whether this was the step's last micro-batch."""
         state = self._state
         if not self._losses:
             self._begin(is_retry)
@@ -148,31 +157,62 @@ class StepEngine:
         last = done == self._accumulate - 1
         with detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
             is_idle = self._has_peers and state.balance.is_idle
-            loss = None if is_idle else self._memory.run(self._forward, loss_fn, batch)
+            loss = None if is_idle else self._out_of_memory.run(self._forward, loss_fn, batch)
             if loss is None:
                 loss = self._nan_loss()
             if is_idle:
                 self._weights.append(0.0)
             else:
-                self._count(loss, batch, weight)
+                self._add_weight(loss, batch, weight)
             if last:
                 self._weigh_ranks()
-            if last and not self.loss_in_backward:
+            if last and not self._loss_in_backward:
                 self._start_control(loss)
             scaled = self._scales.scaled(loss, self._weights[-1], last=last)
             if state.scaler is not None:
                 scaled = scaled.float() * state.scaler.get_scale()
-            self._memory.run(self._backward, scaled)
-            if last and self.loss_in_backward:
+            self._out_of_memory.run(self._backward, scaled)
+            if last and self._loss_in_backward:
                 self._start_control(loss)
-            if self._memory.caught:
+            if self._out_of_memory.caught:
                 loss = self._nan_loss()
                 if last:
                     poison_gradients(self._sync, state.model, is_local=self.is_local_step)
         self._losses.append(loss.detach())
         if self.keeps_inputs:
-            self._keep(MicroBatch(loss_fn, batch, weight))
+            self._keep_for_retry(MicroBatch(loss_fn, batch, weight))
         return last
+
+    def _forward(self, loss_fn: LossFn, batch: Any) -> torch.Tensor:
+        begin = self._clock.mark()
+        with script_default_device(), self._state.compute.forward():
+            loss = find_loss(loss_fn(self._sync.module, batch))
+        self._clock.add(("forward",), begin, self._clock.mark())
+        return loss
+
+    def _backward(self, loss: torch.Tensor) -> None:
+        if not (loss.requires_grad or isinstance(self._sync.module, StepDDP)):
+            if not self.is_local_step:
+                raise detached_loss_error("this rank")
+            return  # in a local step, a missing gradient counts as zero
+        with script_default_device():
+            begin = self._clock.mark()
+            self._in_backward = True
+            try:
+                backward(self._sync.module, loss)
+            finally:
+                self._in_backward = False
+            end = self._clock.mark()
+        ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
+        self._clock.add(("backward", "stall"), begin, ready, end)
+
+    def _decide(self) -> FinishedStep:
+        """Ask the guards about the accumulated gradient, then apply or discard it."""
+        attempt = self.reduce()
+        verdict: Verdict = COMMIT
+        for guard in self._guards:
+            verdict = guard.check(attempt, verdict)
+        return FinishedStep(attempt, verdict, self._conclude(attempt, verdict.reason))
 
     def reduce(self) -> Attempt:
         """Turn the exchanged gradients into the clipped, unscaled mean over all samples.
@@ -186,8 +226,8 @@ class StepEngine:
                 total = self._channel.wait(with_loss=False).weight
             self._scales.set_total(total)
         self._update_began = self._clock.mark()
-        if self._probe is not None:
-            self._probed = self._probe()
+        if self._journal is not None or self._backlog_probes:
+            self._probe_optimizer()
         readback = StepReadback(self._losses, self._weights, self._tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
         if readback is None:
@@ -196,19 +236,24 @@ class StepEngine:
             loss, self._tokens = readback.wait()
         self._sync.report_loss(loss)
         self._session.check_peers(exchanged=not self.is_local_step)
-        return Attempt(
+        attempt = Attempt(
             step=state.step + 1,
             loss=loss,
             grad_norm=norm,
             is_local=self.is_local_step,
             is_retry=self._is_retry,
-            out_of_memory=self._memory.caught,
+            out_of_memory=self._out_of_memory.caught,
             micro_batches=self._inputs,
             tokens=int(self._tokens),
             mispredicted=self._on_gpu and not self._denominators.verify(),
         )
+        if state.spikes is not None and math.isfinite(norm) and not self.is_local_step:
+            control = self.wait_for_control()
+            if control.weight and not self._loss_in_backward:
+                attempt.global_loss = control.weighted_loss / control.weight
+        return attempt
 
-    def conclude(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
+    def _conclude(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
         """Apply the update or, given a `skip_reason`, restore the buffers and the error-feedback residuals.
 
         Raises:
@@ -243,6 +288,65 @@ class StepEngine:
             control=self._control,
             factors=state.clipper.factors,
         )
+
+    def _commit(self, attempt: Attempt) -> SyncStats:
+        state = self._state
+        apply_update(state.optimizer, state.bf16_updates, state.rate)
+        state.clipper.commit()
+        self.unreported = attempt
+        if self._has_peers:  # losing one from here on must not undo the buffers of this step
+            self._buffers.discard_backup()
+        if self.is_local_step and state.config.frees_gradients_early:
+            clear_gradients(state.optimizer)
+        return self._sync.commit()
+
+    def _abort(self) -> SyncStats:
+        self._buffers.restore()
+        stats = self._sync.abort()
+        if stats.alone and self._state.rate is not None:
+            self._state.rate.step()  # the other ranks have advanced their schedules
+        return stats
+
+    def _retry(self, retry: Retry) -> FinishedStep | None:
+        """Compute a discarded step again. Return None if the loader has to deliver its samples again first."""
+        if self._journal is not None:
+            self._journal.discard_step()
+        if self._backlog is not None:
+            self._backlog.discard_step()
+        if not retry.micro_batches:
+            self._state.position.rewind(self._accumulate)
+            self._clock.restart()
+            return None
+        if not retry.is_final:  # the repetition must be rounded like a first attempt
+            self.restore_usual_weight(self._usual_before)
+        with retry.context():
+            for micro_batch in retry.micro_batches:
+                self._micro_batch(*micro_batch, is_retry=retry.is_final)
+            return self._decide()
+
+    @property
+    def between_steps(self) -> bool:
+        """Whether no gradient accumulation is in progress."""
+        return not self._losses
+
+    @property
+    def usual_weight(self) -> float:
+        """The per-rank loss weight of the previous step, which affects how the next gradient is rounded."""
+        return self._scales.usual
+
+    def restore_usual_weight(self, weight: float) -> None:
+        """Resume with a saved `usual_weight`, which must be the same on all ranks."""
+        self._scales = StepWeights(self._sync, self._state.model, self._accumulate, usual=weight)
+
+    def load_batch(self, batch: Any) -> Any:
+        """Return the next micro-batch on the device, without waiting for the copy."""
+        on_device = to_device(batch, self._session.device)
+        if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
+            for name, tensor in batch.items():
+                keep_host_values(on_device[name], tensor)
+        if self._on_gpu and self._infers_weights and self.keeps_inputs:  # a mesh could not repeat a mispredicted step
+            self._denominators.count_on_host(batch, on_device)
+        return on_device
 
     def cancel(self) -> None:
         """Discard a partly accumulated step. Only the random numbers that it drew are not restored."""
@@ -282,20 +386,13 @@ class StepEngine:
             with self._clock.phase("stall"):
                 self._buffers.align()
         clear_gradients(self._state.optimizer)
-        self._memory.reset()
+        self._out_of_memory.reset()
         self._sync.begin()
         was_local, self.is_local_step = self.is_local_step, self._sync.local_steps
         if was_local and not self.is_local_step:
             self._state.history.broadcast(self._collectives)
 
-    def _forward(self, loss_fn: LossFn, batch: Any) -> torch.Tensor:
-        begin = self._clock.mark()
-        with script_default_device(), self._state.compute.forward():
-            loss = find_loss(loss_fn(self._sync.module, batch))
-        self._clock.add(("forward",), begin, self._clock.mark())
-        return loss
-
-    def _count(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
+    def _add_weight(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
         """Add a micro-batch's tokens and loss weight to the step's totals."""
         if weight is None and self._infers_weights and self._on_gpu:
             weight = self._denominators.weigh(loss, batch)
@@ -316,6 +413,8 @@ class StepEngine:
                 self._scales.set_total(self._collectives.sum(self._scales.total)[0])
 
     def _start_control(self, last_loss: torch.Tensor) -> None:
+        """Start the all-reduce of this rank's loss and requests. Reading them late lets more requests take effect."""
+        state = self._state
         if self.is_local_step:
             self._control = self.wait_for_control()
         weight, loss, readback = self._scales.total, 0.0, None
@@ -324,56 +423,38 @@ class StepEngine:
             readback, tokens = StepReadback([*self._losses, last_loss.detach()], self._weights, tokens), 0
         elif self._reduces_loss and weight:
             loss = mean_loss([*self._losses, last_loss.detach()], self._weights)
-        values = self._requests()._replace(
-            has_gradient=self._has_gradient, weight=weight, weighted_loss=loss * weight, tokens=int(tokens)
+        values = Control(
+            stop=self._stop.asked(),
+            finish=state.finish_request is not None,
+            save=state.save_request,
+            snapshot_due=self._checkpointer.requests_snapshot(),
+            defer_snapshot=state.kept.holds_tensors(),
+            admit=self._backlog is not None and self._session.has_joiner(),
+            has_gradient=self._has_gradient,
+            weight=weight,
+            weighted_loss=loss * weight,
+            tokens=int(tokens),
+            speeds=state.balance.figures(),
         )
         self._channel.start(values, readback)
 
-    def _backward(self, loss: torch.Tensor) -> None:
-        if not (loss.requires_grad or isinstance(self._sync.module, StepDDP)):
-            if not self.is_local_step:
-                raise detached_loss_error("this rank")
-            return  # in a local step, a missing gradient counts as zero
-        with script_default_device():
-            begin = self._clock.mark()
-            self._in_backward = True
-            try:
-                backward(self._sync.module, loss)
-            finally:
-                self._in_backward = False
-            end = self._clock.mark()
-        ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
-        self._clock.add(("backward", "stall"), begin, ready, end)
+    def _probe_optimizer(self) -> None:
+        """Note the hyperparameters, and start the checksums, against which a replay checks this step."""
+        optimizer = self._state.optimizer
+        needs_checksums = self._backlog_probes or (self._journal is not None and self._journal.probes)
+        self._probed = get_hyperparameters(optimizer), start_probe(optimizer) if needs_checksums else dict
 
     def _abort_if_peer_lost(self) -> None:
         """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes continue."""
         if self._in_backward and not self.is_local_step:
             self._session.raise_if_interrupted()
 
-    def _keep(self, micro_batch: MicroBatch) -> None:
+    def _keep_for_retry(self, micro_batch: MicroBatch) -> None:
         if self._input_bytes > MAX_RETRY_BYTES:
             self._inputs.clear()
             return
         self._inputs.append(micro_batch)
         self._input_bytes += batch_bytes(micro_batch.batch)
-
-    def _commit(self, attempt: Attempt) -> SyncStats:
-        state = self._state
-        apply_update(state.updates, state.rate)
-        state.clipper.commit()
-        self.unreported = attempt
-        if self._has_peers:  # losing one from here on must not undo the buffers of this step
-            self._buffers.discard_backup()
-        if self.is_local_step and state.config.frees_gradients_early:
-            clear_gradients(state.optimizer)
-        return self._sync.commit()
-
-    def _abort(self) -> SyncStats:
-        self._buffers.restore()
-        stats = self._sync.abort()
-        if stats.alone and self._state.rate is not None:
-            self._state.rate.step()  # the other ranks have advanced their schedules
-        return stats
 
     def _survives_out_of_memory(self) -> bool:
         """Return whether the step can be repeated with other shares, or is an fp32 retry that can be skipped."""

@@ -15,8 +15,7 @@ import gc
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from torch.utils.data import DistributedSampler
 
@@ -33,10 +32,9 @@ from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.device import is_gpu
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
-from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
-from trainingkit.trainer.loop.loop import StepRunner
+from trainingkit.trainer.loop.loop import Loop
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download as introduction
 from trainingkit.trainer.membership.download import Donor, Download
@@ -50,88 +48,19 @@ from trainingkit.trainer.membership.regroup import (
 )
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 from trainingkit.trainer.state.rng import iter_samplers
-from trainingkit.trainer.state.train_state import TrainState
-
-
-def reshard(loader: Any, session: Session) -> None:
-    """Update TrainingKit's `Loader` or a `DistributedSampler` in place. Other loaders are left unchanged."""
-    if isinstance(loader, HostLoader):
-        loader.resize_host(*session.data_shard)
-    if isinstance(loader, Loader):
-        loader.resize(session.rank, session.world_size)  # with the same rank too, to discard an unequal split
-        return
-    for sampler in iter_samplers(loader):
-        if isinstance(sampler, DistributedSampler):
-            dataset: Any = sampler.dataset
-            share = len(dataset) / session.world_size
-            sampler.rank, sampler.num_replicas = session.rank, session.world_size
-            sampler.num_samples = math.floor(share) if sampler.drop_last else math.ceil(share)
-            sampler.total_size = sampler.num_samples * session.world_size
-
-
-TOO_FEW = "a lack of workers"
-
-
-def wait_for_workers(
-    state: TrainState,
-    runtime: Runtime,
-    events: Dispatcher,
-    stop: StopRequest,
-    *,
-    shortage: str,
-    serve_downloads: Callable[[], None],
-) -> None:
-    """Save a snapshot, then wait until `state.admitting` or `state.stopped` is set. All members must call this.
-
-    Args:
-        shortage: Describes the remaining workers for the user.
-        serve_downloads: Called repeatedly, so that new workers can fetch the state.
-    """
-    wait_s, began_s, reminded_s = state.config.membership.wait_s, time.monotonic(), -math.inf
-    with state.clock.excluded():
-        saved = f"Step {state.step} is saved."
-        try:
-            runtime.saving.save(state.step, wait=True)
-        except NotWritten as error:
-            saved = error.problem
-        while not (state.admitting or state.stopped):
-            waited_s = time.monotonic() - began_s
-            if waited_s > reminded_s + REMINDER_S:
-                reminded_s, left = waited_s, format_seconds(max(0.0, wait_s - waited_s))
-                events.notify("waiting", f"Only {shortage} remain. {saved} Waiting up to {left} for one to join.")
-            time.sleep(POLL_S)
-            serve_downloads()
-            flags = stop.asked(), waited_s > wait_s, runtime.session.has_joiner()
-            stops, expired, ready = runtime.collectives.sum(*flags)
-            state.admitting = bool(ready and not stops)
-            if stops or (expired and not ready):
-                state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW)
-
 
 BLAME_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
 
+TOO_FEW = "a lack of workers"
+"""The value of `kit.stopped` if no worker has joined in time."""
+
 T = TypeVar("T")
 _END = object()
-
-
-class Loop(Protocol):
-    """The parts of a `Kit` that a change replaces."""
-
-    session: Session
-
-    def parts(self) -> tuple[Runtime, StepRunner]:
-        """Return the current runtime and its runner."""
-        ...
-
-    def install(self, runtime: Runtime) -> None:
-        """Continue on a new runtime."""
-        ...
 
 
 class MembershipChanges:
@@ -143,11 +72,10 @@ class MembershipChanges:
             a batch, so it must not start another collective operation.
     """
 
-    def __init__(
-        self, loop: Loop, state: TrainState, membership: Membership, events: Dispatcher, stop: StopRequest
-    ) -> None:
+    def __init__(self, loop: Loop, membership: Membership) -> None:
         assert membership.elastic is not None
-        self._loop, self._state, self._events, self._stop = loop, state, events, stop
+        state = loop.state
+        self._loop, self._state, self._events, self._stop = loop, state, loop.events, loop.stop
         self._membership, self._elastic = membership, membership.elastic
         self._section, self._timeout_s = state.config.membership, state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
@@ -163,7 +91,7 @@ class MembershipChanges:
 
     def begin(self) -> None:
         """Start as one of the first members, once the state has been restored. All of them call this."""
-        state, runtime = self._state, self._loop.parts()[0]
+        state, runtime = self._state, self._loop.runtime
         self._progress = LoopProgress(state.step, state.position.state_dict())
         self._roster = self._membership.roster
         introduction.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
@@ -278,13 +206,12 @@ class MembershipChanges:
     @cpu_default_device()
     def _between_steps(self) -> None:
         """Serve downloads, admit the workers that are ready, and wait while there are too few members."""
-        state, runtime = self._state, self._loop.parts()[0]
+        state, runtime = self._state, self._loop.runtime
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
         self._donor.between_steps(self._views)
         if not state.admitting and (shortage := self._elastic.shortage(self._membership.roster.members)):
-            serve = partial(self._donor.between_steps, self._views)
-            wait_for_workers(state, runtime, self._events, self._stop, shortage=shortage, serve_downloads=serve)
+            self._wait_for_workers(shortage)
         if state.admitting:
             began_s = time.monotonic()
             runtime.saving.save_due()
@@ -295,8 +222,36 @@ class MembershipChanges:
             self._change(self._salvage(), Phase.PAUSING, began_s)
             self._return_to_position()
 
+    def _wait_for_workers(self, shortage: str) -> None:
+        """Save a snapshot, then serve downloads until the members admit a worker or stop. All of them call this.
+
+        Args:
+            shortage: Describes the remaining workers for the user.
+        """
+        state, runtime, events, stop = self._state, self._loop.runtime, self._events, self._stop
+        wait_s, began_s, reminded_s = state.config.membership.wait_s, time.monotonic(), -math.inf
+        with state.clock.excluded():
+            saved = f"Step {state.step} is saved."
+            try:
+                runtime.saving.save(state.step, wait=True)
+            except NotWritten as error:
+                saved = error.problem
+            while not (state.admitting or state.stopped):
+                waited_s = time.monotonic() - began_s
+                if waited_s > reminded_s + REMINDER_S:
+                    reminded_s, left = waited_s, format_seconds(max(0.0, wait_s - waited_s))
+                    text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
+                    events.notify("waiting", text)
+                time.sleep(POLL_S)
+                self._donor.between_steps(self._views)
+                flags = stop.asked(), waited_s > wait_s, runtime.session.has_joiner()
+                stops, expired, ready = runtime.collectives.sum(*flags)
+                state.admitting = bool(ready and not stops)
+                if stops or (expired and not ready):
+                    state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW)
+
     def _views(self) -> tuple[SharedState, dict[str, Any]]:
-        shared = SharedState.of(self._state, self._loop.parts()[0].sync.state_views(), self._pretrained)
+        shared = SharedState.of(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
         return shared, self._progress.describe(self._state) | {"results": []}
 
     @cpu_default_device()
@@ -304,7 +259,7 @@ class MembershipChanges:
         """Continue after a failure. Return the result of the interrupted operation in a list, if a member has it."""
         began_s = time.monotonic()
         self._membership.abandon()
-        self._loop.parts()[1].report_interrupted()
+        self._loop.report_interrupted()
         self._mark_step()
         step, done = self._progress.step, len(self._progress.results)
         lead = self._change(self._salvage(), Phase.REGROUPING, began_s).lead
@@ -318,7 +273,7 @@ class MembershipChanges:
             self._state.position.move_to(self._progress.position)
 
     def _salvage(self) -> Replica:
-        runtime = self._loop.parts()[0]
+        runtime = self._loop.runtime
         self._remember(runtime)
         replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
         self.backlog.release()
@@ -405,7 +360,7 @@ class MembershipChanges:
                 state.position.move_to(self._progress.position)
                 seed_new_rank(state.config.run.seed, session.rank, state.step)
             handover = resize_state(replica, merged, session, self._events, was_current=was_current)
-            return Runtime(state, session, self._events, self._stop, handover, self.backlog), merged
+            return loop.build_runtime(handover, self.backlog), merged
 
     def _install(self, runtime: Runtime) -> None:
         state, session, config = self._state, runtime.session, self._state.config
@@ -440,3 +395,19 @@ class MembershipChanges:
 
     def _tell(self, text: str) -> None:
         self._membership.notify(text, ())
+
+
+def reshard(loader: Any, session: Session) -> None:
+    """Update TrainingKit's `Loader` or a `DistributedSampler` in place. Other loaders are left unchanged."""
+    if isinstance(loader, HostLoader):
+        loader.resize_host(*session.data_shard)
+    if isinstance(loader, Loader):
+        loader.resize(session.rank, session.world_size)  # with the same rank too, to discard an unequal split
+        return
+    for sampler in iter_samplers(loader):
+        if isinstance(sampler, DistributedSampler):
+            dataset: Any = sampler.dataset
+            share = len(dataset) / session.world_size
+            sampler.rank, sampler.num_replicas = session.rank, session.world_size
+            sampler.num_samples = math.floor(share) if sampler.drop_last else math.ceil(share)
+            sampler.total_size = sampler.num_samples * session.world_size

@@ -83,7 +83,7 @@ class LoopProgress:
             "rate": state.rate.state_dict() if state.rate else None,
             "groups": list(get_hyperparameters(state.optimizer)),
             "kept": state.kept.plain(),
-            "ending": [state.stopped, state.finished_early, state.rollback_step],
+            "ending": [state.stop_text, state.finished_early, state.rollback_step],
         }
 
     def follow(self, state: TrainState, lead: Mapping[str, Any]) -> None:
@@ -93,7 +93,7 @@ class LoopProgress:
             self.results = [] if self.is_current else list(lead["results"])
             state.history.load_state_dict(lead["history"])
         state.step = self.step
-        state.stopped, state.finished_early, state.rollback_step = lead["ending"]
+        state.stop_text, state.finished_early, state.rollback_step = lead["ending"]
         if state.compute.state_dict() != lead["precision"]:
             state.compute.load_state_dict(lead["precision"])
         if state.rate is not None and state.rate.state_dict() != lead["rate"]:

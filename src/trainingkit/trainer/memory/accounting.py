@@ -206,7 +206,7 @@ class MemoryAccounting:
 
     Args:
         ranks: The world size.
-        held: The module that holds this rank's parameter shards. Defaults to `model`.
+        local_model: The module that holds this rank's parameter shards. Defaults to `model`.
     """
 
     def __init__(
@@ -217,10 +217,12 @@ class MemoryAccounting:
         config: KitConfig,
         *,
         ranks: int,
-        held: nn.Module | None = None,
+        local_model: nn.Module | None = None,
     ) -> None:
         self._model = model
-        self._parameters = list((model if held is None else held).parameters())  # FSDP swaps them during a step
+        self._parameters = list(
+            (model if local_model is None else local_model).parameters()
+        )  # FSDP swaps them during a step
         self._optimizer = optimizer
         self._device = device
         self._config = config

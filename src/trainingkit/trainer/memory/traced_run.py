@@ -157,7 +157,7 @@ class TracedRun:
             if self._quantized_states
             else recipe.optimizer_section().build(model)
         )
-        self._updates = make_updates(
+        self._bf16_updates = make_updates(
             self._optimizer, parameter_names(model), weights=recipe.precision.weights, seed=0, notify=lambda _text: None
         )
         self._scale = MeshScale(model, footprint) if recipe.parallel.spreads else None
@@ -226,7 +226,7 @@ class TracedRun:
             for parameter in self._gradients:
                 parameter.grad = torch.zeros_like(parameter)
         with log.named(UPDATE), log.scaled(lambda *_: 1 / (parallel.shard * parallel.tensor)):
-            self._updates.step()
+            (self._bf16_updates or self._optimizer).step()
         states = (value for state in self._optimizer.state.values() for value in state.values())
         log.name((value for value in states if isinstance(value, Tensor)), STATES)
         if self._quantized_states and not self._states:

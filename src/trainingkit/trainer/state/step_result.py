@@ -33,6 +33,8 @@ class Attempt:
         micro_batches: The inputs, or nothing if the engine did not keep them for a retry.
         mispredicted: Whether this rank predicted a loss denominator wrongly. If so, `grad_norm` is NaN.
         tokens: The number of tokens on this rank.
+        global_loss: The mean loss over all ranks, if a spike detector will compare it. It is 0 for a pipeline, whose
+            spikes are detected by the norm alone.
     """
 
     step: int
@@ -44,6 +46,7 @@ class Attempt:
     micro_batches: Sequence[MicroBatch]
     mispredicted: bool = False
     tokens: int = 0
+    global_loss: float = 0.0
 
 
 @dataclass(slots=True)

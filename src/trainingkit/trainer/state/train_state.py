@@ -5,6 +5,7 @@ Its counterpart is `Runtime` (`trainer/loop/runtime.py`), which lasts for one se
 
 from __future__ import annotations
 
+import enum
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -31,11 +32,160 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.update import Clipper
 
+HISTORY_KEY, PRECISION_KEY = "step", "precision"
+"""The keys of `StepHistory` and `ComputePrecision` in snapshots and in the journal."""
 PLAIN, TENSORS = "kept", "kept_tensors"
+"""The keys of the states in `ExtraState` without and with tensors."""
+
+
+class RestartReason(enum.Enum):
+    """Why a loop stops so that the trainer starts a new one in the same process. Users see the value."""
+
+    REPARTITION = "a new cut of the pipeline"
+    ROLLBACK = "spikes in a row"
+
+
+@dataclass
+class TrainState:
+    """The model, the optimizer and the progress of a run.
+
+    It holds no process group, so it survives a rebuild of the runtime. Components that need other ranks reach them
+    through `Collectives`. The exception is model parallelism, which ties the model to its device mesh.
+
+    Attributes:
+        model: The model without the data-parallel wrapper.
+        local_model: The module that holds this rank's parameters. Without model parallelism this is `model`.
+        parallel: The model's placement on a device mesh, or None.
+        bf16_updates: Steps the optimizer if the model has bf16 parameters.
+        kept: The objects given to `kit.keep`, and the callbacks that have a state.
+        step: The number of completed optimizer steps, including those before a resume.
+        start_step: The value of `step` when this loop started, or when its members last changed.
+        skipped_in_a_row: The number of consecutive skipped updates.
+        stopped: Why the loop restarts, or what interrupted the run, such as the name of a signal. None until then.
+        finished_early: Whether the ranks have agreed to a `kit.request_stop`.
+        finish_request: The reason that this rank gave to `kit.request_stop`, or None.
+        save_request: Whether this rank has a pending `kit.request_save`.
+        can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
+        rollback_step: The step to which a planned rollback returns, or None.
+        admitting: Whether the ranks have agreed to admit a worker before the next step.
+    """
+
+    config: KitConfig
+    model: nn.Module
+    local_model: nn.Module
+    parallel: ParallelModel | None
+    optimizer: Optimizer
+    rate: LrSchedule | None
+    compute: ComputePrecision
+    scaler: LossScaler | None
+    clipper: Clipper
+    bf16_updates: OptimizerStepper | None
+    spikes: SpikeDetector | None
+    data: DataInfo | None
+    position: DataPosition
+    balance: LoadBalancer
+    clock: PhaseClock
+    kept: ExtraState = field(default_factory=lambda: ExtraState(None))
+    step: int = 0
+    start_step: int = 0
+    skipped_in_a_row: int = 0
+    stopped: RestartReason | str | None = None
+    finished_early: bool = False
+    finish_request: str | None = None
+    save_request: bool = False
+    can_restart: bool = False
+    rollback_step: int | None = None
+    admitting: bool = False
+
+    def __post_init__(self) -> None:
+        self.history = StepHistory(scaler=self.scaler, clip=self.clipper, spikes=self.spikes, updates=self.bf16_updates)
+
+    @property
+    def steps_left(self) -> int | None:
+        """The number of remaining steps, or None if the run lasts until the data ends."""
+        total = self.config.run.steps
+        return None if total is None else total - self.step
+
+    @property
+    def all_done(self) -> bool:
+        """Whether the run has reached `run.steps`."""
+        total = self.config.run.steps
+        return total is not None and self.step >= total
+
+    @property
+    def restarting(self) -> bool:
+        """Whether the loop has stopped in order to roll back or to repartition a pipeline."""
+        return isinstance(self.stopped, RestartReason)
+
+    @property
+    def stop_text(self) -> str | None:
+        """`stopped` as the string that users see and that workers send to each other."""
+        return self.stopped.value if isinstance(self.stopped, RestartReason) else self.stopped
+
+    @stop_text.setter
+    def stop_text(self, text: str | None) -> None:
+        self.stopped = next((reason for reason in RestartReason if reason.value == text), text)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's JSON state. `Checkpointer` adds the model, the optimizer and the schedule."""
+        precision = self.compute.state_dict()
+        return {
+            **self.position.state_dict(),
+            **self.balance.state_dict(),
+            **self.history.state_dict(),
+            PLAIN: self.kept.plain(),
+            **({PRECISION_KEY: precision} if precision else {}),
+        }
+
+    def kept_tensors(self) -> dict[str, Any]:
+        """Return the states in `kept` that hold tensors, which snapshots store but the journal does not."""
+        return self.kept.tensors()
+
+    def restore(self, step: int, saved: Mapping[str, Any]) -> None:
+        """Resume after `step` from a result of `state_dict`."""
+        self.step = self.start_step = step
+        self.position.load_state_dict(saved)
+        self.balance.load(saved)
+        self.history.load_state_dict(saved)
+        self.compute.load_state_dict(saved.get(PRECISION_KEY, {}))
+        self.kept = ExtraState(saved)
+
+
+class StepHistory:
+    """The state that past steps leave for later ones: loss scale, running norms, recent losses and rounding counter.
+
+    Args:
+        parts: The components by their key in a snapshot. Those that are None are ignored.
+    """
+
+    def __init__(self, **parts: Stateful | None) -> None:
+        self._parts = {name: part for name, part in parts.items() if part is not None}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the states of the components, omitting empty ones."""
+        states = {name: state for name, part in self._parts.items() if (state := part.state_dict())}
+        return {HISTORY_KEY: states} if states else {}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Restore the components that have a saved state."""
+        states = state_dict.get(HISTORY_KEY, {})
+        for name, part in self._parts.items():
+            if name in states:
+                part.load_state_dict(states[name])
+
+    def broadcast(self, collectives: Collectives) -> None:
+        """Copy rank 0's history to all ranks, whose histories diverge during local steps."""
+        state = self.state_dict()
+        if state:
+            self.load_state_dict(collectives.gather(state, doing="broadcasting the step history")[0])
 
 
 class ExtraState:
-    """Holds the registered objects by name, and the restored states of objects that are not registered yet.
+    """The objects that a script registers with `kit.keep`, such as averaged weights or a second optimizer.
+
+    States that hold only JSON values are stored under "kept", in snapshots and in the journal. States with tensors are
+    stored under "kept_tensors", in snapshots only, and their tensors are named `rank-R/kept/NAME/...`. A restored state
+    is held until its object is registered.
 
     Args:
         restored: This rank's restored loop state, or None for a new run.
@@ -53,14 +203,14 @@ class ExtraState:
         Raises:
             ConfigError: If the object's state cannot be stored in a snapshot.
         """
-        now = _validated_state(name, stateful)
+        current = _validated_state(name, stateful)
         self._objects[name] = stateful
-        if _has_tensors(now) or name in self._tensors:
+        if _has_tensors(current) or name in self._tensors:
             self._with_tensors.add(name)
         saved = self._tensors.pop(name, None) or self._plain.get(name)
         if saved is None:
             return False
-        stateful.load_state_dict(_to_matching_devices(saved, now))
+        stateful.load_state_dict(_to_matching_devices(saved, current))
         return True
 
     def load(self, restored: Mapping[str, Any]) -> None:
@@ -75,15 +225,15 @@ class ExtraState:
 
     def plain(self) -> dict[str, Any]:
         """Return the states that contain no tensors."""
-        found = dict(self._plain)
+        states = dict(self._plain)
         for name, stateful in self._objects.items():
-            found.pop(name, None)
+            states.pop(name, None)
             state = None if name in self._with_tensors else stateful.state_dict()
             if _has_tensors(state):  # such as a second optimizer's, after its first step
                 self._with_tensors.add(name)
             elif state is not None:
-                found[name] = state
-        return found
+                states[name] = state
+        return states
 
     def tensors(self) -> dict[str, Any]:
         """Return the states that contain tensors, without copying them."""
@@ -120,148 +270,16 @@ def _reason(error: Exception) -> str:
     return f"{error.field} is a {error.found}" if isinstance(error, CheckpointError) else str(error)
 
 
-def _to_matching_devices(saved: Any, now: Any) -> Any:
+def _to_matching_devices(saved: Any, current: Any) -> Any:
     """Move the tensors of a saved state to the devices of the matching tensors in the current state."""
     if isinstance(saved, torch.Tensor):
-        return saved.to(now.device) if isinstance(now, torch.Tensor) else saved
+        return saved.to(current.device) if isinstance(current, torch.Tensor) else saved
     if isinstance(saved, Mapping):
-        there = now if isinstance(now, Mapping) else {}
-        return {key: _to_matching_devices(value, there.get(key)) for key, value in saved.items()}
+        counterparts = current if isinstance(current, Mapping) else {}
+        return {key: _to_matching_devices(value, counterparts.get(key)) for key, value in saved.items()}
     if type(saved) in (list, tuple):
-        there = now if isinstance(now, (list, tuple)) and len(now) == len(saved) else [None] * len(saved)
-        return type(saved)([_to_matching_devices(*pair) for pair in zip(saved, there, strict=True)])
+        counterparts = (
+            current if isinstance(current, (list, tuple)) and len(current) == len(saved) else [None] * len(saved)
+        )
+        return type(saved)([_to_matching_devices(*pair) for pair in zip(saved, counterparts, strict=True)])
     return saved
-
-
-REPARTITION = "a new cut of the pipeline"
-ROLLBACK = "spikes in a row"
-RESTART_REASONS = (REPARTITION, ROLLBACK)
-"""The values of `TrainState.stopped` after which the trainer starts a new loop in the same process."""
-
-HISTORY_KEY, PRECISION_KEY = "step", "precision"
-"""The keys of `StepHistory` and `ComputePrecision` in snapshots and in the journal."""
-
-
-class StepHistory:
-    """The state that past steps leave for later ones: loss scale, running norms, recent losses and rounding counter.
-
-    Args:
-        parts: The components by their key in a snapshot. Those that are None are ignored.
-    """
-
-    def __init__(self, **parts: Stateful | None) -> None:
-        self._parts = {name: part for name, part in parts.items() if part is not None}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the states of the components, omitting empty ones."""
-        states = {name: state for name, part in self._parts.items() if (state := part.state_dict())}
-        return {HISTORY_KEY: states} if states else {}
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore the components that have a saved state."""
-        states = state_dict.get(HISTORY_KEY, {})
-        for name, part in self._parts.items():
-            if name in states:
-                part.load_state_dict(states[name])
-
-    def broadcast(self, collectives: Collectives) -> None:
-        """Copy rank 0's history to all ranks, whose histories diverge during local steps."""
-        state = self.state_dict()
-        if state:
-            self.load_state_dict(collectives.gather(state, doing="broadcasting the step history")[0])
-
-
-@dataclass
-class TrainState:
-    """The model, the optimizer and the progress of a run.
-
-    It holds no process group, so it survives a rebuild of the runtime. Components that need other ranks reach them
-    through `Collectives`. The exception is model parallelism, which ties the model to its device mesh.
-
-    Attributes:
-        model: The model without the data-parallel wrapper.
-        local_model: The module that holds this rank's parameters. Without model parallelism this is `model`.
-        parallel: The model's placement on a device mesh, or None.
-        kept: The objects given to `kit.keep`, and the callbacks that have a state.
-        step: The number of completed optimizer steps, including those before a resume.
-        start_step: The value of `step` when this loop started, or when its members last changed.
-        skipped_in_a_row: The number of consecutive skipped updates.
-        stopped: What interrupted the run, such as the name of a signal, or None.
-        finished_early: Whether the ranks have agreed to a `kit.request_stop`.
-        finish_request: The reason that this rank gave to `kit.request_stop`, or None.
-        save_request: Whether this rank has a pending `kit.request_save`.
-        can_restart: Whether the caller starts a new loop if this one stops for one of `RESTART_REASONS`.
-        rollback_step: The step to which a planned rollback returns, or None.
-        admitting: Whether the ranks have agreed to admit a worker before the next step.
-    """
-
-    config: KitConfig
-    model: nn.Module
-    local_model: nn.Module
-    parallel: ParallelModel | None
-    optimizer: Optimizer
-    rate: LrSchedule | None
-    compute: ComputePrecision
-    scaler: LossScaler | None
-    clipper: Clipper
-    updates: OptimizerStepper
-    spikes: SpikeDetector | None
-    data: DataInfo | None
-    position: DataPosition
-    balance: LoadBalancer
-    clock: PhaseClock
-    kept: ExtraState = field(default_factory=lambda: ExtraState(None))
-    step: int = 0
-    start_step: int = 0
-    skipped_in_a_row: int = 0
-    stopped: str | None = None
-    finished_early: bool = False
-    finish_request: str | None = None
-    save_request: bool = False
-    can_restart: bool = False
-    rollback_step: int | None = None
-    admitting: bool = False
-
-    def __post_init__(self) -> None:
-        self.history = StepHistory(scaler=self.scaler, clip=self.clipper, spikes=self.spikes, updates=self.updates)
-
-    @property
-    def steps_left(self) -> int | None:
-        """The number of remaining steps, or None if the run lasts until the data ends."""
-        total = self.config.run.steps
-        return None if total is None else total - self.step
-
-    @property
-    def all_done(self) -> bool:
-        """Whether the run has reached `run.steps`."""
-        total = self.config.run.steps
-        return total is not None and self.step >= total
-
-    @property
-    def restarting(self) -> bool:
-        """Whether the loop has stopped in order to roll back or to repartition a pipeline."""
-        return self.stopped in RESTART_REASONS
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return this rank's JSON state. `Checkpointer` adds the model, the optimizer and the schedule."""
-        precision = self.compute.state_dict()
-        return {
-            **self.position.state_dict(),
-            **self.balance.state_dict(),
-            **self.history.state_dict(),
-            PLAIN: self.kept.plain(),
-            **({PRECISION_KEY: precision} if precision else {}),
-        }
-
-    def kept_tensors(self) -> dict[str, Any]:
-        """Return the states in `kept` that hold tensors, which snapshots store but the journal does not."""
-        return self.kept.tensors()
-
-    def restore(self, step: int, saved: Mapping[str, Any]) -> None:
-        """Resume after `step` from a result of `state_dict`."""
-        self.step = self.start_step = step
-        self.position.load_state_dict(saved)
-        self.balance.load(saved)
-        self.history.load_state_dict(saved)
-        self.compute.load_state_dict(saved.get(PRECISION_KEY, {}))
-        self.kept = ExtraState(saved)

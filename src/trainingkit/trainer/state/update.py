@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.precision.updates import OptimizerStepper
@@ -65,25 +66,25 @@ class AdaptiveClipper(Clipper):
     def __init__(self, limit: float | None) -> None:
         super().__init__(limit)
         self._steps = 0
-        self._usual: dict[str, float] = {}
-        self._next: dict[str, float] = {}
+        self._running_norms: dict[str, float] = {}
+        self._pending_norms: dict[str, float] = {}
 
     def clip(self, sync: Sync, scale: float) -> float:
         """Unscale and clip each tensor, and return the unscaled global norm before clipping."""
         norms, total = sync.norms()
         norms, total = {name: norm / scale for name, norm in norms.items()}, total / scale
-        self.factors, self._next = {}, {}
+        self.factors, self._pending_norms = {}, {}
         if not math.isfinite(total):
             return total
-        at_first = 1.0 if self.limit is None else min(1.0, self.limit / (total + 1e-6))
+        warm_up_factor = 1.0 if self.limit is None else min(1.0, self.limit / (total + 1e-6))
         factors: dict[str, float] = {}
         for name, norm in norms.items():
-            usual = self._usual.get(name, 0.0)
-            warm = self._steps >= WARM_UP and usual > 0.0
-            factors[name] = min(1.0, LAMBDA * usual / norm) if warm and norm > 0.0 else at_first
+            running = self._running_norms.get(name, 0.0)
+            is_warm = self._steps >= WARM_UP and running > 0.0
+            factors[name] = min(1.0, LAMBDA * running / norm) if is_warm and norm > 0.0 else warm_up_factor
             clipped = norm * factors[name]
             if clipped > 0.0:
-                self._next[name] = BETA * usual + (1.0 - BETA) * clipped if usual > 0.0 else clipped
+                self._pending_norms[name] = BETA * running + (1.0 - BETA) * clipped if running > 0.0 else clipped
         gradients = sync.named_gradients()
         multiply_each(gradients, factors, scale)
         self.factors = {name: factors[name] for name in gradients}
@@ -92,19 +93,40 @@ class AdaptiveClipper(Clipper):
     def commit(self) -> None:
         """Include the latest gradient in the running norms."""
         self._steps += 1
-        self._usual |= self._next
+        self._running_norms |= self._pending_norms
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step count and the running norm of each tensor."""
-        return {"steps": self._steps, "usual": dict(self._usual)}
+        return {"steps": self._steps, "usual": dict(self._running_norms)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the step count and the running norms."""
-        self._steps, self._usual = int(state_dict["steps"]), dict(state_dict["usual"])
+        self._steps, self._running_norms = int(state_dict["steps"]), dict(state_dict["usual"])
 
 
 CLIPPERS: Mapping[str, Callable[[float | None], Clipper]] = {"norm": Clipper, "adaptive": AdaptiveClipper}
 """The clipper for each value of `step.clip`."""
+
+
+def apply_update(optimizer: Optimizer, bf16_updates: OptimizerStepper | None, rate: LrSchedule | None) -> None:
+    """Step the optimizer on the clipped gradients, then the learning-rate schedule."""
+    with script_default_device():
+        if bf16_updates is None:
+            optimizer.step()
+        else:
+            bf16_updates.step()  # the same step, but rounded stochastically or checked for lost updates
+        if rate is not None:
+            rate.step()
+
+
+def clear_gradients(optimizer: Optimizer) -> None:
+    """Set all gradients to None. Unless `zero_grad` is overridden, bypass its slow profiler and Dynamo wrappers."""
+    if getattr(optimizer.zero_grad, "__func__", None) is not Optimizer.zero_grad:
+        optimizer.zero_grad(set_to_none=True)
+        return
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            parameter.grad = None
 
 
 def repeat_clipping(
@@ -124,21 +146,3 @@ def repeat_clipping(
         clip_to_norm(model.parameters(), limit, norm * scale, scale)
     else:
         multiply_each(gradients, factors, scale)
-
-
-def apply_update(updates: OptimizerStepper, rate: LrSchedule | None) -> None:
-    """Step the optimizer on the clipped gradients, then the learning-rate schedule."""
-    with script_default_device():
-        updates.step()
-        if rate is not None:
-            rate.step()
-
-
-def clear_gradients(optimizer: torch.optim.Optimizer) -> None:
-    """Set all gradients to None. Unless `zero_grad` is overridden, bypass its slow profiler and Dynamo wrappers."""
-    if getattr(optimizer.zero_grad, "__func__", None) is not torch.optim.Optimizer.zero_grad:
-        optimizer.zero_grad(set_to_none=True)
-        return
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            parameter.grad = None
