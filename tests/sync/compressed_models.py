@@ -97,3 +97,18 @@ def train(
         optimizer.step()
         seen.append(digest(gradients(model)))
     return seen
+
+
+class Linears(nn.Module):
+    """Its loss is the inner product of parameters with what it is given, so the test chooses the gradients."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = nn.Parameter(torch.zeros(64, 80))
+        self.second = nn.Parameter(torch.zeros(67, 91))
+        self.third = nn.Parameter(torch.zeros(130, 70))
+        self.bias = nn.Parameter(torch.zeros(33))
+        self.head = nn.Linear(8, 5, bias=False)
+
+    def forward(self, wanted: dict[str, torch.Tensor]) -> torch.Tensor:
+        return torch.stack([(p * wanted[name]).sum() for name, p in self.named_parameters()]).sum()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from compressed_models import FEATURES, batch, loss_of, net
+from support.compressed_models import FEATURES, batch, loss_of, net
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from compressed_models import batch, loss_of, net
+from support.compressed_models import batch, loss_of, net
 from torch import nn
 
 from ranks import Context

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from compressed_models import wrapped
+from support.compressed_models import wrapped
 from torch import nn
 
 from ranks import Context

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import compressed, digest, gradients, wrapped
+from support.compressed_models import compressed, digest, gradients, wrapped
 from torch import nn
 
 from ranks import Context, Pool

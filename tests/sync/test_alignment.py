@@ -6,7 +6,7 @@ import copy
 import psutil
 import pytest
 import torch
-from compressed_models import FEATURES, INT4, batch, digest, loss_of, net, wrapped
+from support.compressed_models import FEATURES, INT4, batch, digest, loss_of, net, wrapped
 from torch import nn
 from torch.utils._pytree import tree_leaves
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from compressed_models import net, wrapped
+from support.compressed_models import net, wrapped
 
 import trainingkit as tk
 from ranks import Context, Pool

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import SMALL_MB, batch, compressed, digest, gradients, loss_of, net, wrapped
+from support.compressed_models import SMALL_MB, batch, compressed, digest, gradients, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 from auto_plant import LEVELS, Plant, load_of
-from compressed_models import batch, loss_of, net, wrapped
-from gpu_runs import Run, device_of
+from support.compressed_models import batch, loss_of, net, wrapped
+from support.gpu_sync_runs import Run, device_of
 
 from ranks import Context, Pool
 from trainingkit import attach, compress

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import digest
+from support.compressed_models import digest
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from compressed_models import batch, loss_of, net, wrapped
+from support.compressed_models import batch, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError

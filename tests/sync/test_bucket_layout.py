@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 
 import torch
-from compressed_models import net
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.compressed_models import net
 from torch import nn
 
 from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, split_bucket

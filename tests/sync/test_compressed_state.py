@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, TOPK, batch, compressed, digest, loss_of, net, train, wrapped
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.compressed_models import INT4, TOPK, batch, compressed, digest, loss_of, net, train, wrapped
 from torch import nn
 
 from ranks import Context, Pool, RankFailed

@@ -7,7 +7,19 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import FEATURES, INT4, TOPK, batch, compressed, digest, gradients, loss_of, net, train, wrapped
+from support.compressed_models import (
+    FEATURES,
+    INT4,
+    TOPK,
+    batch,
+    compressed,
+    digest,
+    gradients,
+    loss_of,
+    net,
+    train,
+    wrapped,
+)
 from torch import nn
 
 from ranks import Context, Pool, RankFailed

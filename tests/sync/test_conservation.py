@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, TOPK, batch, compressed, loss_of, net, wrapped
+from support.compressed_models import INT4, TOPK, Linears, batch, compressed, loss_of, net, wrapped
 from torch import nn
 
 from ranks import Context, Pool
@@ -19,21 +19,6 @@ from trainingkit.codec import Codec
 from trainingkit.sync.gradients.residuals import sum_pending_error
 
 STEPS = 50
-
-
-class Linears(nn.Module):
-    """Its loss is the inner product of parameters with what it is given, so the test chooses the gradients."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first = nn.Parameter(torch.zeros(64, 80))
-        self.second = nn.Parameter(torch.zeros(67, 91))
-        self.third = nn.Parameter(torch.zeros(130, 70))
-        self.bias = nn.Parameter(torch.zeros(33))
-        self.head = nn.Linear(8, 5, bias=False)
-
-    def forward(self, wanted: dict[str, torch.Tensor]) -> torch.Tensor:
-        return torch.stack([(p * wanted[name]).sum() for name, p in self.named_parameters()]).sum()
 
 
 def integers(model: nn.Module, step: int, rank: int) -> dict[str, torch.Tensor]:

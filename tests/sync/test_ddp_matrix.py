@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from compressed_models import INT4, batch, compressed, digest, gradients, loss_of, net, train, wrapped
 from ddp_cells import CELLS, Cell
+from support.compressed_models import INT4, batch, compressed, digest, gradients, loss_of, net, train, wrapped
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, TOPK, digest
-from every_runs import agreed, local_steps, sgd
-from test_conservation import Linears
+from support.compressed_models import INT4, TOPK, Linears, digest
+from support.local_step_runs import agreed, local_steps, sgd
 from torch import nn
 
 from ranks import Context, Pool

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, TOPK, compressed, digest, wrapped
-from every_runs import fresh, local_step, local_steps, sgd, walk
 from log_lines import log_lines
+from support.compressed_models import INT4, TOPK, compressed, digest, wrapped
+from support.local_step_runs import fresh, local_step, local_steps, sgd, walk
 
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError

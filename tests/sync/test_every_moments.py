@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import batch, digest, net, wrapped
+from support.compressed_models import batch, digest, net, wrapped
 from torch import nn
 
 from ranks import Context, Pool

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, digest
-from every_runs import adamw, agreed, fresh, local_step, local_steps, parameters, sgd, walk
+from support.compressed_models import INT4, digest
+from support.local_step_runs import adamw, agreed, fresh, local_step, local_steps, parameters, sgd, walk
 from torch import nn
 
 from ranks import Context, Pool

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, digest, loss_of
-from every_runs import fresh, sgd
 from log_lines import log_lines
+from support.compressed_models import INT4, batch, digest, loss_of
+from support.local_step_runs import fresh, sgd
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, digest, loss_of
-from every_runs import adamw, agreed, fresh, local_step, local_steps, sgd, walk
 from log_lines import log_lines
+from support.compressed_models import INT4, batch, digest, loss_of
+from support.local_step_runs import adamw, agreed, fresh, local_step, local_steps, sgd, walk
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

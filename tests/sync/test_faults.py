@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from compressed_models import INT4, batch, compressed, loss_of, net, train, wrapped
+from support.compressed_models import INT4, batch, compressed, loss_of, net, train, wrapped
 
 from ranks import Context, Pool, RankFailed
 from trainingkit.core.errors import PeerLost, StepError

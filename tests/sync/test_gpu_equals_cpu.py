@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from compressed_models import INT4, TOPK, digest, gradients
-from gpu_runs import Run, device_of
+from support.compressed_models import INT4, TOPK, digest, gradients
+from support.gpu_sync_runs import Run, device_of
 from torch.utils._pytree import tree_leaves
 
 from ranks import Context, Pool

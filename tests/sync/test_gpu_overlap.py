@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from compressed_models import INT4, SMALL_MB, batch, compressed, loss_of, net, wrapped
-from gpu_runs import Run, device_of
+from support.compressed_models import INT4, SMALL_MB, batch, compressed, loss_of, net, wrapped
+from support.gpu_sync_runs import Run, device_of
 from torch.nn.parallel import DistributedDataParallel
 
 import simulated_cuda

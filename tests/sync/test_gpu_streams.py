@@ -7,8 +7,8 @@ import copy
 import pytest
 import torch
 import torch.distributed as dist
-from compressed_models import batch, compressed, gradients, loss_of, net, wrapped
-from gpu_runs import device_of
+from support.compressed_models import batch, compressed, gradients, loss_of, net, wrapped
+from support.gpu_sync_runs import device_of
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

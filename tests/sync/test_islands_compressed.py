@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, TOPK, compressed, gradients, net, train, wrapped
+from support.compressed_models import INT4, TOPK, compressed, gradients, net, train, wrapped
 from test_conservation import STEPS, Linears, _owed_and_lost, integers
 
 from ranks import Context, Pool, RankFailed

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 import torch
-from compressed_models import INT4, batch, compressed, loss_of, net, wrapped
+from support.compressed_models import INT4, batch, compressed, loss_of, net, wrapped
 from torch import nn
 
 import trainingkit as tk

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, compressed, digest, gradients, loss_of, net, train, wrapped
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.compressed_models import INT4, batch, compressed, digest, gradients, loss_of, net, train, wrapped
 from torch import nn
 
 from ranks import Context, Pool, RankFailed

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import batch, compressed, digest, gradients, loss_of, net, wrapped
+from support.compressed_models import batch, compressed, digest, gradients, loss_of, net, wrapped
 
 from ranks import Context, Pool
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change

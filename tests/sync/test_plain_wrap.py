@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from compressed_models import digest, gradients, net, train, wrapped
+from support.compressed_models import digest, gradients, net, train, wrapped
 from torch import nn
 from torch.futures import Future
 

@@ -5,7 +5,7 @@ import copy
 
 import pytest
 import torch
-from compressed_models import FEATURES, TOPK, batch, digest, loss_of, net, wrapped
+from support.compressed_models import FEATURES, TOPK, batch, digest, loss_of, net, wrapped
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import batch, digest, loss_of, net, wrapped
-from test_auto_every_plant import ApartPlant, load
+from support.compressed_models import batch, digest, loss_of, net, wrapped
+from test_auto_local_steps import ApartPlant, load
 
 from ranks import Context, Pool
 from trainingkit.core.errors import StepError

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, digest, gradients, loss_of, wrapped
-from every_runs import fresh, sgd
+from support.compressed_models import INT4, batch, digest, gradients, loss_of, wrapped
+from support.local_step_runs import fresh, sgd
 from torch import nn
 
 from ranks import Context, Pool

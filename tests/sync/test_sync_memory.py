@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, digest, gradients, loss_of, net
-from gpu_runs import Run
+from support.compressed_models import INT4, batch, digest, gradients, loss_of, net
+from support.gpu_sync_runs import Run
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 

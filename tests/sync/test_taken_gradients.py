@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import TOPK, batch, compressed, digest, loss_of, net, wrapped
+from support.compressed_models import TOPK, batch, compressed, digest, loss_of, net, wrapped
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from compressed_models import INT4, batch, compressed, digest, loss_of, net, wrapped
+from support.compressed_models import INT4, batch, compressed, digest, loss_of, net, wrapped
 
 from ranks import Context, Pool
 
