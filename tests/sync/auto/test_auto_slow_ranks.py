@@ -1,0 +1,251 @@
+"""`compress(model)` on real ranks whose probe and timings report a slow link."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import trainingkit as tk
+from ranks import Context, Pool
+from support.compressed_models import digest
+from trainingkit.sync import build
+from trainingkit.sync.auto import link_probe, policy
+from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
+from trainingkit.sync.auto.link_probe import Network, probe_network
+from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.policy import AutoSettings
+
+VOCABULARY, WIDTH = 512, 128
+FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH
+RATE = 5e4
+
+
+def language_model() -> nn.Module:
+    torch.manual_seed(0)
+    hidden, head = nn.Linear(WIDTH, WIDTH, bias=False), nn.Linear(WIDTH, VOCABULARY, bias=False)
+    return nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), hidden, nn.Tanh(), head)
+
+
+def tokens(step: int, rank: int) -> torch.Tensor:
+    return torch.randint(VOCABULARY, (64,), generator=torch.Generator().manual_seed(100 * step + rank))
+
+
+def loss_of(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(model(batch), batch % 7)
+
+
+@contextlib.contextmanager
+def slow_link(context: Context, compute_s: float = 0.5) -> Iterator[None]:
+    network = Network(context.world_size, 1, FP32_BYTES, Link(RATE))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(build, "probe_network", lambda *_: network)
+        patch.setattr(policy, "combine_measurements", lambda _: Measurement(compute_s, 0.0, 1.0, 0.0, RATE, 0.0))
+        yield
+
+
+class Script:
+    """A plain DDP loop."""
+
+    def __init__(self, context: Context, *, local_steps: bool = True, **options: Any) -> None:
+        self.rank = context.rank
+        self.model = language_model()
+        self.ddp = DistributedDataParallel(self.model, **options)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
+        self.sync: Any = tk.compress(self.ddp, optimizer=self.optimizer if local_steps else None)
+
+    def train(self, steps: range) -> list[float]:
+        losses = []
+        for step in steps:
+            self.optimizer.zero_grad()
+            loss = loss_of(self.ddp, tokens(step, self.rank))
+            loss.backward()
+            self.optimizer.step()
+            losses.append(loss.item())
+        return losses
+
+    def weights(self) -> str:
+        return digest(list(self.model.parameters()))
+
+
+def first_steps(context: Context) -> dict[str, Any]:
+    with slow_link(context, 0.01), contextlib.redirect_stderr(io.StringIO()) as stderr:
+        script = Script(context, local_steps=False)
+        script.train(range(6))
+        found = {**script.sync.stats(), "weights": script.weights(), "local": script.sync.local_steps}
+        script.sync.close()
+    return {**found, "stderr": stderr.getvalue()}
+
+
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
+def test_no_step_is_uncompressed_although_ddp_rebuilds_its_buckets(pool: Pool, ranks: int) -> None:
+    first, *others = pool.run(first_steps, ranks)
+    assert first["steps"] == 6 and first["sent_bytes"] < FP32_BYTES / 2 and first["embeddings"] and not first["local"]
+    assert all(other["weights"] == first["weights"] for other in others)
+    assert [found["stderr"].count("One host alone would be faster") for found in (first, others[0])] == [1, 0]
+
+
+def with_local_steps(context: Context) -> dict[str, Any]:
+    with slow_link(context):
+        script = Script(context)
+        losses = script.train(range(20 + 3 * context.rank))
+        found = {"local": script.sync.local_steps, "own": script.weights(), "steps": script.sync.stats()["steps"]}
+        script.sync.settle()
+        found |= {"settled": script.weights(), "losses": losses, "sent": script.sync.stats()["sent_bytes"]}
+        script.sync.detach()
+        script.train(range(2))
+        found |= {"detached": script.weights(), "still_local": script.sync.local_steps}
+        script.sync.close()
+    return found
+
+
+def test_the_optimizer_opts_in_to_local_steps_and_ranks_may_take_unequal_numbers(pool: Pool) -> None:
+    first, second = pool.run(with_local_steps, 2)
+    assert first["local"] and first["own"] != second["own"] and (first["steps"], second["steps"]) == (20, 23)
+    assert first["settled"] == second["settled"] and first["sent"] < FP32_BYTES
+    assert first["losses"][-1] < first["losses"][0] / 2
+    assert first["detached"] == second["detached"] != first["settled"] and not first["still_local"]
+
+
+def resumed(context: Context) -> list[str]:
+    with slow_link(context):
+        script = Script(context)
+        script.train(range(7))
+        saved = copy.deepcopy([each.state_dict() for each in (script.model, script.optimizer, script.sync)])
+        ends = []
+        for each, loads in ((script, False), (script, True), (Script(context), True)):
+            for part, state in zip((each.model, each.optimizer, each.sync), copy.deepcopy(saved), strict=True):
+                part.load_state_dict(state) if loads else None
+            each.train(range(7, 20))
+            each.sync.settle()
+            ends.append(each.weights())
+            each.sync.close() if loads else None
+    return ends
+
+
+def test_a_checkpoint_of_local_steps_resumes_bitwise_in_the_same_or_a_new_synchronizer(pool: Pool) -> None:
+    first, second = pool.run(resumed, 2)
+    assert len({*first, *second}) == 1
+
+
+def refused(context: Context, why: str) -> tuple[bool, str, str]:
+    with slow_link(context):
+        script = Script(context)
+        if why == "lacks":
+            script.optimizer.param_groups[0]["params"].pop()
+        with script.ddp.join(enable=why == "join"):
+            script.train(range(6))
+        found = script.sync.local_steps, script.weights(), " ".join(each.reason for each in script.sync.policy.changes)
+        script.sync.close()
+    return found
+
+
+@pytest.mark.parametrize("why", ["lacks", "join"])
+def test_loops_that_cannot_take_local_steps_keep_exchanging_gradients(pool: Pool, why: str) -> None:
+    first, second = pool.run(refused, 2, why)
+    assert first == second and not first[0]
+    assert "no local steps in this run" in first[2] and why in first[2]
+
+
+def from_a_release(context: Context) -> list[Any]:
+    state = {"steps": 9, "own": {}, "answer": {}, "pilot": {"controller": {"rung": "all|int4(block=64)"}}}
+    with slow_link(context):
+        script = Script(context)
+        script.sync.load_state_dict(state)
+        script.train(range(2))
+        sent = script.sync.stats()["sent_bytes"] / 2
+        script.sync.load_state_dict(script.sync.state_dict())
+        script.train(range(10))
+        found = [sent, script.sync.gradient_messages.wire_format, script.sync.local_steps]
+        found.append(max(change.level.ratio for change in script.sync.policy.changes[1:]))
+        script.sync.close()
+    return found
+
+
+def test_a_state_from_a_release_keeps_its_limits_and_sends_embeddings_in_bf16(pool: Pool) -> None:
+    sent, wire_format, local_steps, ratio = pool.run(from_a_release, 2)[0]
+    assert sent == pytest.approx(2 * 2 * VOCABULARY * WIDTH + 4.25 / 8 * WIDTH**2, rel=0.01)
+    dense = ["all|bf16", "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)", "all|int8(block=64)"]
+    sparse = ["topk(density=0.015625, chunk=4096)|int2(block=256)", "topk(density=0.05, chunk=4096)|int4(block=64)"]
+    assert wire_format == ["gather", 4096, [*dense, *sparse]]
+    assert not local_steps and ratio <= 10
+
+
+def attached(context: Context, folder: Path, sync: dict[str, Any]) -> str:
+    model = language_model()
+    config = {"run": {"folder": str(folder), "steps": 12, "tune": False}, "balance": "off", "sync": sync}
+    with slow_link(context, 0.05), tk.attach(model, torch.optim.AdamW(model.parameters(), lr=0.01), config) as kit:
+        for batch in kit.batches([tokens(step, context.rank) for step in range(12)]):
+            kit.step(loss_of, batch)
+    return digest(list(model.parameters()))
+
+
+def test_the_trainer_records_its_start_and_a_replay_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
+    ends = pool.run(attached, 2, tmp_path / "first", {})
+    first, second, *_ = read_changes(tmp_path / "first/decisions.jsonl")
+    assert first.embeddings and first.slow_link and "an uncompressed exchange would take" in first.reason
+    assert second.step == 1 and second.level.local_steps
+    assert (tmp_path / "first/metrics/rank-0.jsonl").read_text().count("One host alone would be faster") == 1
+    assert pool.run(attached, 2, tmp_path / "again", {"replay": str(tmp_path / "first/decisions.jsonl")}) == ends
+
+
+def with_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dict[str, torch.Tensor]]:
+    path = context.tmp / f"levels-{context.rank}.jsonl"
+    for change in changes:
+        write_change(path, change)
+    model = language_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    ddp = DistributedDataParallel(model, find_unused_parameters=True)
+    sync: Any = build.build_sync(ddp, "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
+    for _ in range(14):
+        with torch.no_grad():
+            model[1].weight.add_(1.0 + 2.0 * context.rank)  # pyright: ignore[reportIndexIssue]
+        sync.commit()
+    rounds = sync.rounds.rounds
+    sync.settle()
+    sync.close()
+    return rounds, model.state_dict()
+
+
+def test_other_local_steps_need_no_round_of_their_own_and_lose_no_step(pool: Pool) -> None:
+    """Changes come before a round, with one in flight, and after one. Rounds start after steps 4, 8 and 12."""
+    course = [(0, "all|int8(block=64)", 8), (2, "all|bf16", 4), (4, "all|int8(block=64)", 8), (6, "all|bf16", 4)]
+    changes = [LevelChange(step, Level(codec, every=every, tau=1), "test") for step, codec, every in course]
+    (rounds, first), (_, second) = pool.run(with_changes, 2, changes)
+    assert rounds == 3 and digest(first) == digest(second)
+    moved = first["1.weight"] - language_model().state_dict()["1.weight"]
+    torch.testing.assert_close(moved, torch.full_like(moved, 14 * 2.0), rtol=0.005, atol=0.0)
+
+
+def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
+    """Probe a link of `rate` bytes per second, on which rank 1 always arrives early. Also return the time taken."""
+    seconds: list[float] = []
+
+    def timed(_group: Any, size: int, _device: Any) -> float:
+        seconds.append(0.04 + size * 4 / 3 / rate)
+        return seconds[-1] + (context.rank == 1)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(link_probe, "host_key", lambda: hosts[context.rank])
+        patch.setattr(link_probe, "_all_reduce_s", timed)
+        return probe_network(context.group, context.group, 300_000_000, torch.device("cpu")), sum(seconds)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "rate", "slow"), [("aab", 1.2e6, True), ("abc", 1.2e8, True), ("abc", 1.2e9, False), ("aaa", 1.0, False)]
+)
+def test_the_probe_finds_a_slow_link_quickly(pool: Pool, hosts: str, rate: float, slow: bool) -> None:
+    found = pool.run(probed, 3, hosts, rate)
+    (network, seconds), ranks = found[0], max(map(hosts.count, hosts))
+    assert found == [found[0]] * 3 and network.host_ranks == ranks and seconds < 1.5
+    assert (network.slow_link is not None) == slow
+    assert network.slow_link is None or network.slow_link.bytes_per_s == pytest.approx(rate, rel=0.01)

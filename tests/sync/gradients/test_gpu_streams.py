@@ -1,0 +1,107 @@
+"""Gradients on a GPU: kernels still run when a call has returned. What holds on a CPU, too, is tried there as well."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ranks import Context, Pool
+from ranks.polling import until
+from support.compressed_models import batch, compressed, gradients, loss_of, net, wrapped
+from support.gpu_sync_runs import device_of
+from trainingkit import compress
+
+BUSY_CYCLES = 1_000_000_000
+"""Of a kernel that does nothing: half a second and more."""
+ON_A_GPU = pytest.param("cuda", marks=pytest.mark.gpu)
+
+
+def keep_busy(device: torch.device, cycles: int = BUSY_CYCLES) -> None:
+    """Kernels that are launched from now on wait on a GPU."""
+    if device.type == "cuda":
+        torch.cuda._sleep(cycles)
+
+
+def exchanged_late(context: Context, kind: str) -> float:
+    """The largest error of a mean gradient, as a share of its norm, where kernels lag behind calls."""
+    device = device_of(context, kind)
+    ddp = wrapped(net().to(device))
+    own = copy.deepcopy(ddp.module)
+    means = [torch.zeros_like(parameter) for parameter in own.parameters()]
+    worst = 0.0
+    with compressed(ddp, "all|fp32"):
+        for step in range(3):
+            for rank in range(context.world_size):
+                own.zero_grad()
+                loss_of(own, batch(step, rank).to(device)).backward()
+                for mean, gradient in zip(means, gradients(own), strict=True):
+                    mean.add_(gradient, alpha=1 / context.world_size)
+            ddp.zero_grad()
+            loss = loss_of(ddp, batch(step, context.rank).to(device))
+            keep_busy(device)
+            loss.backward()
+            for mean, gradient in zip(means, gradients(ddp), strict=True):
+                worst = max(worst, float((mean - gradient).norm() / mean.norm()))
+                mean.zero_()
+    return worst
+
+
+@pytest.mark.parametrize("kind", ["cpu", ON_A_GPU])
+def test_gradients_are_read_when_they_are_written(pool: Pool, kind: str) -> None:
+    bf16_rounding = 2**-7
+    assert max(pool.run(exchanged_late, 2, kind)) < bf16_rounding
+
+
+def left_early(context: Context, kind: str) -> bool:
+    """Whether a bucket was on its way while the device had kernels of the same backward to run."""
+    device = device_of(context, kind)
+    ddp = wrapped(net().to(device))
+    seen: list[bool] = []
+    with compressed(ddp) as sync:
+
+        def half_way(_gradient: torch.Tensor) -> None:
+            keep_busy(device, 4 * BUSY_CYCLES)
+            done = torch.cuda.Event() if device.type == "cuda" else None
+            if done is not None:
+                done.record()
+            until(lambda: sync.stats()["sent_bytes"], deadline_s=20, what="a bucket on its way")
+            seen.append(done is None or not done.query())
+
+        def watch(_module: nn.Module, _inputs: object, output: torch.Tensor) -> None:
+            output.register_hook(half_way)
+
+        ddp.module[2].register_forward_hook(watch)
+        loss_of(ddp, batch(0, context.rank).to(device)).backward()
+    return seen == [True]
+
+
+@pytest.mark.parametrize("kind", ["cpu", ON_A_GPU])
+def test_a_bucket_leaves_while_backward_goes_on(pool: Pool, kind: str) -> None:
+    assert all(pool.run(left_early, 2, kind))
+
+
+def steps_without_waiting(context: Context) -> None:
+    """A script's loop after `compress(model)`: PyTorch raises where the host waits for the GPU."""
+    device = device_of(context, "cuda")
+    group = dist.new_group(backend="nccl")
+    ddp = DistributedDataParallel(net().to(device), process_group=group)
+    sync = compress(ddp)
+    optimizer = torch.optim.AdamW(ddp.parameters())
+    inputs = [batch(step, context.rank).to(device) for step in range(7)]
+    for step, x in enumerate(inputs):
+        torch.cuda.set_sync_debug_mode("error" if step > 4 else "default")  # after 1, 2 and 4 steps ranks are compared
+        optimizer.zero_grad()
+        loss_of(ddp, x).backward()
+        optimizer.step()
+    torch.cuda.set_sync_debug_mode("default")
+    sync.close()
+
+
+@pytest.mark.gpu(2)
+def test_plain_steps_never_wait_for_the_gpu(pool: Pool) -> None:
+    pool.run(steps_without_waiting, 2)

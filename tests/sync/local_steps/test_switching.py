@@ -1,0 +1,235 @@
+"""Moves from gradients to local steps and back on real ranks: one model, nothing lost, the same bits again."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from ranks import Context, Pool
+from support.compressed_models import batch, digest, loss_of, net, wrapped
+from trainingkit.core.errors import ConfigError
+from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelChange, all_levels, read_changes, write_change
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import build_sync
+from trainingkit.sync.local_steps.switching import SwitchingSync
+
+STEPS = 30
+TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
+COURSE = [
+    LevelChange(0, Level(START), "begin"),
+    LevelChange(3, TWO, "test"),
+    LevelChange(8, FOUR, "test"),
+    LevelChange(18, Level(PLAIN), "test"),
+    LevelChange(20, Level("all|int3(block=64)", normalise=True), "test"),
+    LevelChange(24, FOUR, "test"),
+]
+
+
+def made(context: Context, changes: list[LevelChange], folder: str) -> tuple[Any, Any, SwitchingSync]:
+    path = Path(folder) / f"decisions-{context.rank}.jsonl"
+    path.unlink(missing_ok=True)
+    for change in changes:
+        write_change(path, change)
+    model = net()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    sync = build_sync(wrapped(model), "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
+    assert isinstance(sync, SwitchingSync)
+    return model, optimizer, sync
+
+
+def step(model: Any, optimizer: Any, sync: Any, number: int, rank: int, *, uneven: float = 1.0) -> None:
+    sync.weight = 1.0 + uneven * rank
+    optimizer.zero_grad()
+    loss_of(sync.module, batch(number, rank)).backward()
+    optimizer.step()
+    sync.commit()
+
+
+def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
+    model, optimizer, sync = made(context, changes, folder)
+    models, optimizers, local_steps, sent = [], [], [], []
+    for number in range(STEPS):
+        step(model, optimizer, sync, number, context.rank)
+        with sync.global_weights():
+            models.append(digest(list(model.parameters())))
+        own = [value for entry in optimizer.state_dict()["state"].values() for value in entry.values()]
+        optimizers.append(digest(own))
+        local_steps.append(sync.local_steps)
+        sent.append(sync.stats()["sent_bytes"])
+    sync.settle()
+    models.append(digest(list(model.parameters())))
+    sync.close()
+    return {"models": models, "optimizers": optimizers, "apart": local_steps, "sent": sent}
+
+
+@pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 3])
+def test_all_ranks_agree_over_moves_and_again(pool: Pool, ranks: int, tmp_path: Path) -> None:
+    ended = pool.run(moved, ranks, COURSE, str(tmp_path))
+    assert all(one["models"] == ended[0]["models"] for one in ended), "the global model is one"
+    for number in range(STEPS):
+        local_steps = 3 <= number + 1 < 18 or number + 1 >= 24
+        assert ended[0]["apart"][number] == local_steps
+        assert local_steps or len({one["optimizers"][number] for one in ended}) == 1, "replicas have one optimizer"
+    assert ended[0]["optimizers"][9] != ended[1]["optimizers"][9], "where ranks take local steps each has its own"
+    assert ended[0]["sent"][2] == ended[0]["sent"][3], "a step between two rounds sends nothing"
+    again = pool.run(moved, ranks, COURSE, str(tmp_path))
+    for key in ("models", "optimizers", "apart"):
+        assert [one[key] for one in again] == [one[key] for one in ended]
+
+
+CUTS = (2, 3, 6, 9, 13, 18, 27)
+"""In each of the modes, with a round on its way, and where one mode has just begun."""
+
+
+def resumed(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
+    """Digests of this rank's own model after each step; at each cut everything is built anew from the state."""
+    model, optimizer, sync = made(context, COURSE, folder)
+    digests = []
+    for number in range(STEPS):
+        if number in cuts:
+            state = sync.state_dict()
+            parameters = {name: values.clone() for name, values in model.state_dict().items()}
+            moments = copy.deepcopy(optimizer.state_dict())
+            sync.close()
+            model, optimizer, sync = made(context, COURSE, folder)
+            model.load_state_dict(parameters)
+            optimizer.load_state_dict(moments)
+            sync.load_state_dict(state)
+        step(model, optimizer, sync, number, context.rank)
+        digests.append(digest(list(model.parameters())))
+    sync.close()
+    return digests
+
+
+@pytest.mark.long
+def test_a_run_that_goes_on_from_its_states_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(resumed, 2, str(tmp_path), CUTS) == pool.run(resumed, 2, str(tmp_path), ())
+
+
+def brought_back(context: Context, folder: str) -> dict[str, Any]:
+    """One local step apart, then back to gradients; copies of models and moments before and after."""
+    model, optimizer, sync = made(
+        context, [LevelChange(0, Level(START), "begin"), LevelChange(2, FOUR, "test")], folder
+    )
+    for number in range(2):
+        step(model, optimizer, sync, number, context.rank, uneven=0.0)
+    found: dict[str, Any] = {"begin": [parameter.detach().clone() for parameter in model.parameters()]}
+    step(model, optimizer, sync, 2, context.rank, uneven=0.0)
+    for when in ("own", "agreed"):
+        found[when] = [parameter.detach().clone() for parameter in model.parameters()]
+        found[f"{when}_moments"] = [entry["exp_avg_sq"].clone() for entry in optimizer.state.values()]
+        found[f"{when}_steps"] = [float(entry["step"]) for entry in optimizer.state.values()]
+        if when == "own":
+            optimizer.state[next(iter(model.parameters()))]["step"] += context.rank
+            sync.detach()
+    sync.close()
+    return found
+
+
+def test_back_at_gradients_all_of_what_ranks_did_is_in_the_model(pool: Pool, tmp_path: Path) -> None:
+    """The last round travels in four bits, and what it leaves in bf16 after it: no more than that is lost."""
+    one, other = pool.run(brought_back, 2, str(tmp_path))
+    for number, begin in enumerate(one["begin"]):
+        assert torch.equal(one["agreed"][number], other["agreed"][number])
+        mean = (one["own"][number] + other["own"][number]) / 2.0
+        assert (one["agreed"][number] - mean).abs().max() <= 4e-3 * (mean - begin).abs().max()
+    for mine, theirs, agreed in zip(one["own_moments"], other["own_moments"], one["agreed_moments"], strict=True):
+        torch.testing.assert_close(agreed, (mine + theirs) / 2, rtol=2**-7, atol=0.0)
+    assert one["agreed_steps"] == other["agreed_steps"] == one["own_steps"], "counters are rank 0's"
+
+
+def flown(context: Context) -> dict[str, Any]:
+    """Under the controller itself, whose changes follow a script; rows and codecs are real."""
+    model = net()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=4), optimizer=optimizer)
+    controller, heard = sync.gradients.policy._controller, []
+    names = [str(level) for level in controller.levels]
+    course = {8: str(TWO), 17: str(Level(START, every=4, tau=1)), 37: "all|int8(block=64)"}
+
+    def observe(number: int, seen: Any) -> Any:
+        heard.append((number, seen))
+        if number not in course:
+            return None
+        return controller._change(number, names.index(course[number]), "as the script says")
+
+    controller.observe = observe
+    for number in range(44):
+        sync.gradients.loss = 1.0
+        step(model, optimizer, sync, number, context.rank)
+    loads = controller.loads()
+    sync.close()
+    rounds = {number: seen for number, seen in heard if 9 < number <= 37 and seen.window_s > 0}
+    return {
+        "changes": [(change.step, str(change.level)) for change in sync.gradients.policy.changes],
+        "model": digest(list(model.parameters())),
+        "rounds": rounds,
+        "loads": [(load.every, load.lag, load.sent_bytes) for load in loads],
+        "losses": {seen.loss for _, seen in heard},
+    }
+
+
+def test_the_controller_hears_of_whole_rounds(pool: Pool) -> None:
+    ended = pool.run(flown, 2)
+    assert ended[0] == ended[1]
+    assert [step for step, _ in ended[0]["changes"]] == [0, 8, 17, 37]
+    rounds = ended[0]["rounds"]
+    assert list(rounds) == [11, 13, 15, 17, 22, 26, 30, 34], "a step after each round"
+    for number in sorted(rounds.keys() - {11, 22}):
+        seen = rounds[number]
+        assert 0.0 < seen.window_s < 60.0 and seen.code_s > 0.0 and seen.rate > 0.0
+    loads = ended[0]["loads"]
+    levels = all_levels(4)
+    assert [load[:2] for load in loads] == [(level.every, level.tau) for level in levels]
+    in_int4 = {load[2] for level, load in zip(levels, loads, strict=True) if level.codec == START}
+    assert len(in_int4) == 1, "a round is as large as a step's gradients"
+    assert ended[0]["losses"] == {1.0}
+
+
+def free(context: Context) -> dict[str, Any]:
+    """Fast links and tiny steps: what the controller chooses is chance, but not between ranks."""
+    model = net()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=8), optimizer=optimizer)
+    for number in range(90):
+        step(model, optimizer, sync, number, context.rank)
+    changes = [(change.step, str(change.level)) for change in sync.gradients.policy.changes]
+    with sync.global_weights():
+        bits = digest(list(model.parameters()))
+    sync.close()
+    return {"changes": changes, "bits": bits}
+
+
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_whatever_it_chooses_all_ranks_choose_alike(pool: Pool, ranks: int) -> None:
+    ended = pool.run(free, ranks)
+    assert all(one == ended[0] for one in ended)
+
+
+def test_moves_are_read_as_they_were_written(tmp_path: Path) -> None:
+    path = tmp_path / "decisions.jsonl"
+    for change in COURSE:
+        write_change(path, change)
+    assert read_changes(path) == COURSE
+
+
+def scripted(context: Context, folder: str) -> str:
+    """A script that does not say its optimizer."""
+    path = Path(folder) / f"decisions-{context.rank}.jsonl"
+    write_change(path, COURSE[0])
+    write_change(path, COURSE[1])
+    try:
+        build_sync(wrapped(net()), "auto", auto=AutoSettings(replay=path))
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def test_moves_apart_need_the_optimizer(pool: Pool, tmp_path: Path) -> None:
+    text = pool.run(scripted, 2, str(tmp_path))[0]
+    assert "sync.replay" in text and str(TWO) in text and "next step" in text

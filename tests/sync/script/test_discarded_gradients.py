@@ -1,0 +1,147 @@
+"""A loop that says nothing gets what `commit` and `abort` would give: thrown-away gradients alone are forgotten."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ranks import Context, Pool
+from support.compressed_models import TOPK, batch, compressed, digest, loss_of, net, wrapped
+
+STEPS, LEFT_OUT = 7, (3, 5)
+
+
+def backward(ddp: nn.Module, step: int, rank: int) -> None:
+    loss_of(ddp, batch(step, rank)).backward()
+
+
+def skipping(ddp: Any, step: int, rank: int, optimizer: Any, *, none: bool, late: bool) -> bool:
+    """Empties the gradients before the backward, or after the step; some steps are left out."""
+    if not late:
+        optimizer.zero_grad(set_to_none=none)
+    backward(ddp, step, rank)
+    if step not in LEFT_OUT:
+        optimizer.step()
+    if late:
+        optimizer.zero_grad(set_to_none=none)
+    return step not in LEFT_OUT
+
+
+def emptied_before_step(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """The optimizer steps with no gradients."""
+    backward(ddp, step, rank)
+    if step in LEFT_OUT:
+        optimizer.zero_grad()
+    optimizer.step()
+    optimizer.zero_grad()
+    return step not in LEFT_OUT
+
+
+def adding_up(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """Two exchanges for one step, without `no_sync`."""
+    backward(ddp, step, rank)
+    if step % 2:
+        optimizer.step()
+        optimizer.zero_grad()
+    return True
+
+
+def combining(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """The loop keeps the gradients of one task and joins them with those of the next."""
+    backward(ddp, step, rank)
+    kept = [parameter.grad.clone() for parameter in ddp.parameters()]
+    if step % 2:
+        for parameter, one, other in zip(ddp.parameters(), kept, ddp.kept, strict=True):
+            parameter.grad = one + other
+        optimizer.step()
+    ddp.kept = kept
+    optimizer.zero_grad()
+    return True
+
+
+def by_hand(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """No optimizer at all."""
+    backward(ddp, step, rank)
+    with torch.no_grad():
+        for parameter in ddp.parameters():
+            parameter.sub_(0.1 * parameter.grad)
+            parameter.grad = None
+    return True
+
+
+def in_a_closure(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """The optimizer calls the backward."""
+
+    def closure() -> float:
+        optimizer.zero_grad()
+        backward(ddp, step, rank)
+        return 0.0
+
+    optimizer.step(closure)
+    return True
+
+
+LOOPS: dict[str, tuple[Any, dict[str, Any]]] = {
+    "emptied-at-the-top": (skipping, {"none": True, "late": False}),
+    "zeroed-at-the-top": (skipping, {"none": False, "late": False}),
+    "emptied-after-the-step": (skipping, {"none": True, "late": True}),
+    "emptied-before-the-step": (emptied_before_step, {}),
+    "adding-up": (adding_up, {}),
+    "combining": (combining, {}),
+    "by-hand": (by_hand, {}),
+    "in-a-closure": (in_a_closure, {}),
+}
+
+
+def run(context: Context, name: str, explicit: bool) -> tuple[str, str]:
+    """Digests of the model and of what is still owed."""
+    loop, settings = LOOPS[name]
+    ddp: DistributedDataParallel = wrapped(net())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1, fused=True)
+    with compressed(ddp, TOPK, warmup_steps=0) as sync:
+        for step in range(STEPS + 1):
+            taken = loop(ddp, step, context.rank, optimizer, **settings)
+            if explicit:
+                _ = sync.commit() if taken else sync.abort()
+        return digest(list(ddp.parameters())), digest(sync.state_dict()["own"])
+
+
+@pytest.mark.parametrize("name", LOOPS)
+@pytest.mark.long_variants
+def test_a_silent_loop_is_understood(pool: Pool, name: str) -> None:
+    assert pool.run(run, 2, name, False) == pool.run(run, 2, name, True)
+
+
+def turns(context: Context, codec: str, normalise: bool) -> list[bool]:
+    """Whether a head's residual stays as it is while no rank uses the head."""
+
+    class Heads(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.heads = nn.ModuleList([nn.Linear(96, 96) for _ in range(2)])
+
+        def forward(self, x: torch.Tensor, head: int) -> torch.Tensor:
+            return self.heads[head](x).square().mean()
+
+    torch.manual_seed(0)
+    ddp, found, before = wrapped(Heads()), [], {}
+    with compressed(ddp, codec, warmup_steps=0, normalise=normalise) as sync:
+        for step in range(4):
+            ddp.zero_grad(set_to_none=False)
+            ddp(torch.randn(4, 96), step % 2).backward()
+            own = sync.state_dict()["own"]
+            name = f"heads.{1 - step % 2}.weight"
+            if step:
+                found.append(torch.equal(own[name], before[name]) and bool(own[name].any()))
+            before = own
+    return found
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("normalise", [False, True])
+def test_what_is_owed_to_a_head_waits_for_its_turn(pool: Pool, ranks: int, normalise: bool) -> None:
+    assert pool.run(turns, ranks, TOPK, normalise) == [[True] * 3] * ranks

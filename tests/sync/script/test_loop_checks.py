@@ -1,0 +1,150 @@
+"""A rank that exchanges nothing is named in its first step, under every codec; so is one that compresses alone."""
+
+from __future__ import annotations
+
+import socket
+from types import ModuleType
+
+import pytest
+import torch
+from torch import nn
+
+import trainingkit as tk
+from ranks import Context, Pool, RankFailed
+from support.compressed_models import INT4, batch, compressed, loss_of, net, wrapped
+from trainingkit.core.errors import ClusterError, StepError
+from trainingkit.sync.build import _not_in_ddp, build_sync
+from trainingkit.sync.script.drift import exceeds_rounding
+
+
+def bare(context: Context, codec: str) -> str:
+    """The loss goes through the bare model."""
+    ddp = wrapped(net())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    with compressed(ddp, codec):
+        loss_of(ddp.module, batch(0, context.rank)).backward()
+        try:
+            optimizer.step()
+        except StepError as error:
+            return str(error)
+    return ""
+
+
+def without_targets(context: Context, codec: str) -> None:
+    """In the third step rank 1's loss depends on no parameter."""
+    ddp = wrapped(net())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    build_sync(ddp, codec)
+    for step in range(4):
+        optimizer.zero_grad()
+        loss = loss_of(ddp, batch(step, context.rank))
+        if (context.rank, step) == (1, 2):
+            loss = torch.zeros((), requires_grad=True)
+        loss.backward()
+        optimizer.step()
+
+
+def local_steps(context: Context, codec: str) -> bool:
+    """Steps under `no_sync`, and one of a regulariser, are the script's own affair."""
+    ddp = wrapped(net())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    with compressed(ddp, codec):
+        for step in range(3):
+            with ddp.no_sync():
+                loss_of(ddp, batch(step, context.rank)).backward()
+            optimizer.step()
+        loss_of(ddp, batch(3, context.rank)).backward()
+        optimizer.step()
+        sum(parameter.square().sum() for parameter in ddp.parameters()).backward()
+        optimizer.step()
+    return True
+
+
+@pytest.mark.parametrize("codec", ["none", INT4])
+def test_a_rank_that_exchanges_nothing_is_named(pool: Pool, codec: str) -> None:
+    assert all("the bare model" in text for text in pool.run(bare, 2, codec))
+    assert all(pool.run(local_steps, 2, codec))
+    with pytest.raises(RankFailed, match="a loss that does not depend on the model"):
+        pool.run(without_targets, 2, codec)
+
+
+def alone(context: Context) -> str:
+    """Only rank 0 compresses."""
+    ddp = wrapped(net())
+    if context.rank == 0:
+        try:
+            build_sync(ddp, INT4, timeout_s=0.5)
+        except ClusterError as error:
+            return str(error)
+    return ""
+
+
+def test_one_rank_that_compresses_alone_is_told(pool: Pool) -> None:
+    assert "Call trainingkit.compress on every rank" in pool.run(alone, 2)[0]
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "advice"),
+    [
+        ("torch.distributed.fsdp", "FullyShardedDataParallel", "without compress"),
+        ("lightning.pytorch.core.module", "LightningModule", "on_train_start"),
+        ("transformers.modeling_utils", "PreTrainedModel", "on_train_begin"),
+        ("mine", "Net", "Wrap it first"),
+    ],
+)
+def test_the_advice_fits_the_way_of_training(module: str, name: str, advice: str) -> None:
+    kind = type(name, (nn.Module,), {"__module__": ModuleType(module).__name__})
+    assert advice in str(_not_in_ddp(kind()))
+
+
+def drifting(context: Context, codec: str, factor: float, at: int = 2) -> tuple[int, str] | None:
+    """Scale one layer on rank 1 only, and return the step and text of the resulting error."""
+    ddp = wrapped(net())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    with compressed(ddp, codec):
+        for step in range(6):
+            if (context.rank, step) == (1, at):
+                ddp.module[3].weight.data.mul_(factor)
+            optimizer.zero_grad()
+            try:
+                loss_of(ddp, batch(step, context.rank)).backward()
+            except StepError as error:
+                return step, str(error)
+            optimizer.step()
+    return None
+
+
+@pytest.mark.parametrize("codec", ["none", INT4])
+def test_drift_is_the_same_error_on_every_rank(pool: Pool, codec: str) -> None:
+    ((step, text),) = set(pool.run(drifting, 3, codec, 1.1))
+    host = socket.gethostname()
+    assert step == 4
+    assert f"3.weight differs between rank 0 (host {host}) and rank 1 (host {host})" in text
+    assert pool.run(drifting, 3, codec, 1 + 1e-6) == [None] * 3
+
+
+def test_a_difference_from_before_the_first_step_is_an_error_only_if_large(pool: Pool) -> None:
+    assert pool.run(drifting, 2, "none", 1.01, 0) == [None] * 2
+    assert all(pool.run(drifting, 2, "none", 1.5, 0))
+
+
+def test_a_scaled_update_is_drift_but_larger_rounding_noise_is_not() -> None:
+    for weights, change, noise in torch.randn(200, 3, 16, generator=torch.Generator().manual_seed(0)):
+        assert exceeds_rounding(1.06 * change, change, weights)
+        assert exceeds_rounding(noise, change, weights)
+        assert not exceeds_rounding(change + 0.12 * noise, change, weights)
+
+
+def attach_with_unequal_updates(context: Context) -> str:
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    config = {"run": {"folder": str(context.tmp / "run"), "steps": 8}, "sync": {"codec": "none"}}
+    with pytest.raises(StepError) as caught, tk.attach(model, optimizer, config) as kit:
+        optimizer.param_groups[0]["lr"] *= 1 + context.rank
+        for rows in kit.batches([batch(step, context.rank) for step in range(8)]):
+            kit.step(loss_of, rows)
+    return caught.value.problem
+
+
+def test_attach_reports_drift_under_plain_ddp(pool: Pool) -> None:
+    assert all("The replicas have drifted apart" in text for text in pool.run(attach_with_unequal_updates, 2))
