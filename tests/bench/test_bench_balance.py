@@ -8,27 +8,37 @@ from pathlib import Path
 import pytest
 
 from trainingkit import cli
-from trainingkit.bench.balance import stages
-from trainingkit.bench.balance.run import result_of
-from trainingkit.bench.balance.spec import BalanceSpec, Found, Setting
-from trainingkit.bench.result import read
+from trainingkit.bench.result import Result, read
+from trainingkit.bench.suite.balance import (
+    BalanceSettings,
+    Measurements,
+    Scenario,
+    StageTimes,
+    summarize,
+    time_scenarios,
+)
+from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import Worker, prepare_call
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.section import check
 from trainingkit.parallel.stage_partition import StagePartition
 
 
-def found(balanced: float) -> Found:
+def scenarios(balanced: float) -> list[Scenario]:
     """Six rounds at 4:4:4:1: the equal split has four samples a second, and the ideal is 13."""
     rates = {"off": [4.0] * 6, "auto": [balanced] * 6, "every": [12.4] * 6}
     rates |= {"auto without slowest": [12.0] * 6, "every without slowest": [11.8] * 6}
     idle = {"off": [0.56] * 6, "auto": [0.04] * 6, "every": [0.02] * 6}
     shares = [(100, [8, 8, 8, 8]), (106, [9, 9, 9, 5]), (109, [10, 10, 10, 2])]
-    even = Setting([1, 1, 1, 1], [], [], {"off": [13.0] * 6, "auto": [13.0] * 6}, idle, 10, [(10, [8] * 4)])
-    return Found([even, Setting([4, 4, 4, 1], [4.0, 4.0, 4.0, 1.0], [4.0, 4.0, 4.0, 0.8], rates, idle, 100, shares)])
+    even = Scenario([1, 1, 1, 1], [], [], {"off": [13.0] * 6, "auto": [13.0] * 6}, idle, 10, [(10, [8] * 4)])
+    return [even, Scenario([4, 4, 4, 1], [4.0, 4.0, 4.0, 1.0], [4.0, 4.0, 4.0, 0.8], rates, idle, 100, shares)]
+
+
+def result_of(measured: list[Scenario], stages: StageTimes | None = None) -> Result:
+    return summarize(BalanceSettings(), Measurements(TimeLimit(None), measured, stages))
 
 
 def test_figures_become_checks() -> None:
-    checks = {each.name: each for each in result_of(found(12.6), command="c").checks}
+    checks = {each.name: each for each in result_of(scenarios(12.6)).checks}
     assert checks["vs_plain@1:1:1:1"].value == 1.0
     assert checks["vs_equal_split@4:4:4:1"].value == pytest.approx(3.15)
     assert checks["vs_dropping_slowest@4:4:4:1"].value == pytest.approx(12.6 / 12.0)
@@ -40,40 +50,40 @@ def test_figures_become_checks() -> None:
     assert checks["mean_idle@4:4:4:1, every(4)"].value == 0.02
     assert checks["steps_to_balance@4:4:4:1"].value == 9
     assert all(each.holds for each in checks.values())
-    assert not result_of(found(12.0), command="c").holds
+    assert not result_of(scenarios(12.0)).holds
 
 
 def test_results_are_labeled_with_measured_speeds() -> None:
-    measured = found(12.6)
-    measured.settings[1].alone = [7.4, 7.2, 7.4, 1.0]
-    result = result_of(measured, command="c")
+    measured = scenarios(12.6)
+    measured[1].alone = [7.4, 7.2, 7.4, 1.0]
+    result = result_of(measured)
     assert result.rows[1]["measured_speeds"] == "7.4:7.2:7.4:1.0" and "7.4:7.2:7.4:1.0" in result.notes[0]
 
 
 def test_the_rival_leaves_out_the_slowest_worker_and_keeps_the_global_batch() -> None:
-    spec = BalanceSpec(speeds=[[4, 1, 3, 2]], cores=10)
-    assert spec.caps_without_slowest(0) == [4, 3, 2, 1]
-    assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(spec.overrides("auto without slowest"))
+    settings = BalanceSettings(speeds=("4:1:3:2",), cores=10)
+    assert settings.caps([4, 1, 3, 2], "auto without slowest") == [4, 3, 2, 1]
+    assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(settings.overrides("auto without slowest"))
 
 
 def test_stages_have_a_check_and_a_row() -> None:
     """Rank 1 needs 2 s for six blocks, rank 0 one: 9 blocks a second, and never waiting 12 would take 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]
-    result = stages.add_to(
-        result_of(found(12.6), command="c"), stages.Found(cuts, [2.4] * 6, [1.6] * 6, own_s=[1.0, 2.0])
-    )
+    result = result_of(scenarios(12.6), StageTimes(cuts, [2.4] * 6, [1.6] * 6, compute_s=[1.0, 2.0]))
     assert result.checks[-1].name == "vs_equal_cut@2:1 stages" and result.checks[-1].value == pytest.approx(1.5)
     assert result.rows[-1]["ideal_per_s"] == 6.0 and result.rows[-1]["shares"] == "8:4 blocks, equal 6:6"
 
 
-def test_what_was_found_survives_as_text() -> None:
-    assert Found.from_json(found(12.0).to_json()) == found(12.0)
+def test_scenarios_survive_the_way_from_the_worker() -> None:
+    with prepare_call(time_scenarios, BalanceSettings()) as call:
+        Worker(call.files.path).save(scenarios(12.0))
+        assert call.value() == scenarios(12.0)
 
 
-@pytest.mark.parametrize("speeds", [[[1]], [[1, 1], [1, 1, 1]], [[1, 0]]])
-def test_speeds_that_mean_nothing_are_refused(speeds: list[list[float]]) -> None:
+@pytest.mark.parametrize("speeds", ["1", "1:1,1:1:1", "1:0", "1:fast", "1:nan", ""])
+def test_speeds_that_mean_nothing_are_refused(speeds: str) -> None:
     with pytest.raises(ConfigError, match="speeds"):
-        check(BalanceSpec, {"speeds": speeds})
+        BalanceSettings.from_options({"speeds": speeds})
 
 
 @pytest.mark.slow

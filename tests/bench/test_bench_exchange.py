@@ -3,40 +3,48 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from trainingkit.bench.exchange.footprint import Footprint
-from trainingkit.bench.exchange.measure_footprint import simulated_footprint
-from trainingkit.bench.exchange.run import ExchangeSpec, run
-from trainingkit.bench.exchange.spec import FLAT, HIERARCHICAL, REAL, SIMULATED, TWIN, Task
-from trainingkit.bench.exchange.summary import Figures, flatness_of, gains, of_ring, summarise
+from trainingkit.bench.benchmark import Context
 from trainingkit.bench.paired import Turns
 from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.result import read, write
+from trainingkit.bench.suite import exchange
+from trainingkit.bench.suite.exchange import (
+    BENCHMARK,
+    FLAT,
+    HIERARCHICAL,
+    REAL,
+    SIMULATED,
+    TWIN,
+    ExchangeSettings,
+    Footprint,
+    IslandTrials,
+    Measurements,
+    flatness_of,
+    of_ring,
+    simulated_footprint,
+    speedups,
+    summarize,
+)
+from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import Worker
 from trainingkit.codec.size import message_bytes
 from trainingkit.core.errors import ConfigError
 from trainingkit.exchange.messages import HEADER_BYTES
 
-TASK = Task(how=SIMULATED, ranks=4, elements=100_000, bucket_elements=40_000)
+SIZES = {"size": "400kB", "bucket": "160kB"}
+SETTINGS = ExchangeSettings.from_options(SIZES)
+WORKLOAD = SETTINGS.workload()
 
 
-def turns(flat_s: float, hierarchical_s: float, rounds: int = 8) -> dict[str, Any]:
-    """As a worker's JSON: keys are texts."""
+def trials(flat_s: float, hierarchical_s: float, rounds: int = 8) -> IslandTrials:
     wobble = [1.0 + 0.001 * (number % 3) for number in range(rounds)]
     seconds = {FLAT: flat_s, TWIN: flat_s, HIERARCHICAL: hierarchical_s}
-    return {
-        "turns": {
-            "seconds": {n: {str(i): s * w for i, w in enumerate(wobble)} for n, s in seconds.items()},
-            "failed": {},
-            "rounds": rounds,
-        },
-        "sent_bytes": {FLAT: 3_000_000, TWIN: 3_000_000, HIERARCHICAL: 9_000_000},
-        "found": [[0, 1], [2, 3]],
-        "reason": "between the islands 0,1 + 2,3 256 kB take 100 ms",
-        "probe_s": 0.5,
-    }
+    turns = Turns({n: {i: s * w for i, w in enumerate(wobble)} for n, s in seconds.items()}, rounds=rounds)
+    sent_bytes = {FLAT: 3_000_000, TWIN: 3_000_000, HIERARCHICAL: 9_000_000}
+    return IslandTrials(turns, sent_bytes, [[0, 1], [2, 3]], "between the islands 0,1 + 2,3 256 kB take 100 ms", 0.5)
 
 
 def footprints(many_ram: int) -> dict[tuple[str, int], list[Footprint]]:
@@ -46,8 +54,7 @@ def footprints(many_ram: int) -> dict[tuple[str, int], list[Footprint]]:
 
 @pytest.mark.parametrize(("many_ram", "hierarchical_s", "hold"), [(1_000_000, 0.5, True), (1_200_000, 0.8, False)])
 def test_checks_hold_or_not_by_their_bounds(tmp_path: Path, many_ram: int, hierarchical_s: float, hold: bool) -> None:
-    figures = Figures(footprints(many_ram), turns(1.0, hierarchical_s))
-    result = summarise(TASK, figures, {"codec": TASK.codec}, command="trainingkit bench exchange")
+    result = summarize(SETTINGS, Measurements(TimeLimit(None), footprints(many_ram), trials(1.0, hierarchical_s)))
     assert [claim.name for claim in result.checks] == ["flatness", "hierarchical_vs_flat"]
     assert [claim.holds for claim in result.checks] == [hold, hold]
     assert any("The flat exchange against itself shows 1.000 (1.000 to 1.000)" in note for note in result.notes)
@@ -59,50 +66,50 @@ def test_checks_hold_or_not_by_their_bounds(tmp_path: Path, many_ram: int, hiera
 
 
 def test_without_a_lab_nothing_is_said_of_islands() -> None:
-    result = summarise(TASK, Figures(footprints(900_000), None), {}, command="")
+    result = summarize(SETTINGS, Measurements(TimeLimit(None), footprints(900_000)))
     assert [claim.name for claim in result.checks] == ["flatness"]
 
 
 def test_of_the_flat_exchange_s_two_turns_the_shorter_counts() -> None:
     seconds = {FLAT: {0: 3.0, 1: 2.0}, TWIN: {0: 2.0, 1: 4.0}, HIERARCHICAL: {0: 1.0, 1: 0.5}}
-    assert gains(Turns(seconds)) == [2.0, 4.0]
+    assert speedups(Turns(seconds)) == [2.0, 4.0]
 
 
 def test_flatness_is_the_worse_of_ram_and_bytes_over_a_ring() -> None:
-    few = Footprint(round(1.5 * 4 * TASK.elements), 1000)
-    ring = Footprint(round(2 * 63 / 64 * 4 * TASK.elements), 1000)
-    assert of_ring(TASK, 4, few) == pytest.approx(1.0) == of_ring(TASK, 64, ring)
-    assert flatness_of(TASK, few, ring) == pytest.approx(1.0)
-    assert flatness_of(TASK, few, Footprint(ring.sent_bytes, 1300)) == pytest.approx(1.3)
-    assert flatness_of(TASK, few, Footprint(2 * ring.sent_bytes, 500)) == pytest.approx(2.0)
+    few = Footprint(round(1.5 * 4 * WORKLOAD.elements), 1000)
+    ring = Footprint(round(2 * 63 / 64 * 4 * WORKLOAD.elements), 1000)
+    assert of_ring(WORKLOAD, 4, few.sent_bytes) == pytest.approx(1.0) == of_ring(WORKLOAD, 64, ring.sent_bytes)
+    assert flatness_of(WORKLOAD, few, ring) == pytest.approx(1.0)
+    assert flatness_of(WORKLOAD, few, Footprint(ring.sent_bytes, 1300)) == pytest.approx(1.3)
+    assert flatness_of(WORKLOAD, few, Footprint(2 * ring.sent_bytes, 500)) == pytest.approx(2.0)
 
 
 @pytest.mark.parametrize("ranks", [2, 4, 9])
-def test_simulated_ranks_send_what_real_ones_would(ranks: int) -> None:
-    task = TASK.model_copy(update={"ranks": ranks})
-    assert task.buckets == [40_000, 40_000, 20_000]
+def test_simulated_ranks_send_what_real_ones_would(ranks: int, tmp_path: Path) -> None:
+    assert WORKLOAD.buckets == [40_000, 40_000, 20_000]
     owners = 1 if ranks == 2 else ranks
-    shards = [-(-size // (64 * owners)) * 64 for size in task.buckets]
-    one = sum(HEADER_BYTES + message_bytes(task.codec, shard) for shard in shards)
-    found = simulated_footprint(task)
-    assert found.sent_bytes == (1 if ranks == 2 else 2) * (ranks - 1) * one
+    shards = [-(-size // (64 * owners)) * 64 for size in WORKLOAD.buckets]
+    one = sum(HEADER_BYTES + message_bytes(WORKLOAD.codec, shard) for shard in shards)
+    footprint = simulated_footprint((WORKLOAD, ranks), Worker(tmp_path))
+    assert footprint.sent_bytes == (1 if ranks == 2 else 2) * (ranks - 1) * one
 
 
 @pytest.mark.long
-def test_real_ranks_send_as_much_as_simulated_ones() -> None:
-    said: list[str] = []
-    wanted = ExchangeSpec(TASK, real=(3,), simulated=(3,), repeats=0, islands=())
-    result = run(wanted, command="trainingkit bench exchange", show=lambda status: said.append(status.part))
+def test_real_ranks_send_as_much_as_simulated_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    parts: list[str] = []
+    monkeypatch.setattr(exchange, "UNCHECKED_RANKS", {REAL: (3,), SIMULATED: (3,)})
+    settings = ExchangeSettings.from_options({**SIZES, "repeats": 0, "lab": False})
+    result = BENCHMARK.run(settings, Context(lambda status: parts.append(status.part)))
     real, simulated = sorted(result.rows, key=lambda row: row["how"])
     assert (real["how"], simulated["how"]) == (REAL, SIMULATED)
     assert real["sent_mb"] == simulated["sent_mb"] > 0
     assert simulated["ram_bytes_per_value"] > 0.9 * 8, "residuals with their twins are 8 bytes a value"
-    assert said == ["3 real ranks", "3 simulated ranks"]
+    assert parts == ["3 real ranks", "3 simulated ranks"]
 
 
-@pytest.mark.parametrize("islands", [(2, 3), (4,), (1, 1)])
-def test_islands_that_cannot_be_compared_are_refused(islands: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("islands", ["2+3", "1", "1+1"])
+def test_islands_that_cannot_be_compared_are_refused(islands: str) -> None:
     with pytest.raises(ConfigError, match="nothing to compare") as caught:
-        run(ExchangeSpec(TASK, islands=islands), command="")
+        BENCHMARK.run(ExchangeSettings(islands=islands))
     assert caught.value.field == "--islands"
     assert "for example 2+2" in str(caught.value)

@@ -3,36 +3,32 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from trainingkit.bench.parallel.errors import errors
-from trainingkit.bench.parallel.link_scores import RESCORED, rescore, score_links
-from trainingkit.bench.parallel.summary import formula, summarise
 from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.result import read, write
+from trainingkit.bench.stats import prediction_error
+from trainingkit.bench.suite.parallel.link_scores import RESCORED, rescore, score_links
+from trainingkit.bench.suite.parallel.meshes import Bubble, Layouts, MeshMeasurements, expected_bubble, summarize_meshes
 from trainingkit.core.errors import ConfigError
 
 
-def found(off: float) -> dict[str, dict[str, Any]]:
-    """As workers leave it in JSON, with everything `off` times as large as it should be."""
-    return {
-        "layouts": {
-            "parity": {"4 x shard": 1e-6 * off**5, "4 x pipeline": 0.0},
-            "replicas": {"sent_bytes": 140 * off, "fp32_bytes": 1000},
-            "predicted_s": {"4 x replicate": 1.0, "4 x shard": 2.0 * off},
-            "measured_s": {"4 x replicate": [1.1] * 9, "4 x shard": [2.1] * 9},
-        },
-        "bubble": {"idle": {"4": [0.21 * off] * 9, "8": [0.12] * 9}, "own_core": True},
-        "4 x shard": {"peak_bytes": [int(300e6 * off)] * 4},
-        "4 x replicate": {"peak_bytes": [1_000_000_000] * 4},
-    }
+def measured(off: float) -> MeshMeasurements:
+    """Return measurements with everything `off` times as large as it should be."""
+    layouts = Layouts(
+        parity={"4 x shard": 1e-6 * off**5, "4 x pipeline": 0.0},
+        replica_share=0.14 * off,
+        predicted_s={"4 x replicate": 1.0, "4 x shard": 2.0 * off},
+        measured_s={"4 x replicate": [1.1] * 9, "4 x shard": [2.1] * 9},
+    )
+    peak_bytes = {"4 x shard": [int(300e6 * off)] * 4, "4 x replicate": [1_000_000_000] * 4}
+    return MeshMeasurements(peak_bytes, Bubble(idle={4: [0.21 * off] * 9, 8: [0.12] * 9}), layouts)
 
 
 @pytest.mark.parametrize(("off", "hold"), [(1.0, True), (1.7, False)])
 def test_checks_hold_or_not(tmp_path: Path, off: float, hold: bool) -> None:
-    result = summarise(found(off), command="trainingkit bench parallel")
+    result = summarize_meshes(measured(off))
     names = ["parity", "peak_share", "bubble_error", "plan_error", "replica_bytes"]
     assert [claim.name for claim in result.checks] == names
     assert [claim.holds for claim in result.checks] == [hold] * len(names)
@@ -42,14 +38,15 @@ def test_checks_hold_or_not(tmp_path: Path, off: float, hold: bool) -> None:
 
 
 def test_what_was_not_measured_is_no_check() -> None:
-    assert [claim.name for claim in summarise({"bubble": found(1.0)["bubble"]}, command="x").checks] == ["bubble_error"]
-    assert summarise({}, command="x").checks == []
+    result = summarize_meshes(MeshMeasurements(bubble=measured(1.0).bubble))
+    assert [claim.name for claim in result.checks] == ["bubble_error"]
+    assert summarize_meshes(MeshMeasurements()).checks == []
 
 
 def test_the_bubble_of_equal_stages() -> None:
-    assert formula(4) == pytest.approx(0.2)
-    assert formula(4, 4) == pytest.approx(3 / 7)
-    assert errors(0.2, [0.25] * 5).value == pytest.approx(0.2)
+    assert expected_bubble(4) == pytest.approx(0.2)
+    assert expected_bubble(4, 4) == pytest.approx(3 / 7)
+    assert prediction_error(0.2, [0.25] * 5).value == pytest.approx(0.2)
 
 
 LINKS = Path(__file__).parents[2] / "benchmarks" / "results" / "parallel-links.json"
@@ -65,9 +62,9 @@ def test_the_planner_predicts_the_stored_steps_of_two_hosts() -> None:
 def test_scored_steps_do_not_influence_the_predictions() -> None:
     raw = read(LINKS).facts["raw"]
     raw["rates"] = {"1000mbit": raw["rates"]["1000mbit"]}
-    before = score_links(raw, command="x")
+    before = score_links(raw)
     raw["rates"]["1000mbit"]["measured_s"]["shard"] = [0.01] * 5
-    after = score_links(raw, command="x")
+    after = score_links(raw)
     assert [row["predicted_s"] for row in after.rows] == [row["predicted_s"] for row in before.rows]
     assert [check.value > 10 for check in after.checks] == [True, True]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -92,3 +92,16 @@ def mean_interval(samples: Sequence[float]) -> Interval:
     t = T_95[min(len(samples) - 1, len(T_95)) - 1]
     half = t * statistics.stdev(samples) / math.sqrt(len(samples))
     return Interval(value, value - half, value + half)
+
+
+def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
+    """Return a prediction's relative error against the median of repeated measurements, with bounds."""
+    median = median_interval(measured_s)
+    ends = [abs(predicted_s / each - 1) for each in (median.value, median.low, median.high)]
+    return Interval(ends[0], min(ends), max(ends) if all(map(math.isfinite, ends)) else math.nan)
+
+
+def worst_prediction_error(pairs: Iterable[tuple[float, list[float]]]) -> Interval:
+    """Return the largest error and the largest bounds over pairs of a prediction and its measurements."""
+    every = [prediction_error(*pair) for pair in pairs]
+    return Interval(*(max(getattr(each, end) for each in every) for end in ("value", "low", "high")))

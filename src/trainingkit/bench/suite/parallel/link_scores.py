@@ -10,9 +10,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from trainingkit.bench.parallel.errors import WORST, worst_error
 from trainingkit.bench.result import Check, Result, make_check, make_result, read
-from trainingkit.bench.stats import Interval
+from trainingkit.bench.stats import Interval, worst_prediction_error
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner.calibration import ObservedRun, calibrate
 from trainingkit.planner.cluster import Cluster, probed_cluster
@@ -23,6 +22,7 @@ from trainingkit.planner.search import Plan
 from trainingkit.planner.search.ranking import timed_plan
 
 ERROR_GOAL, REGRET_GOAL = "<= 0.15", "<= 0.05"
+WORST_LAYOUT = "the 90 % interval of the worst layout"
 NOTES = [
     "plan_error: the relative error of the calibrated step time against the measured median, for the worst layout. "
     "Two netlab hosts with one CPU worker each train a decoder of 0.9 million parameters.",
@@ -49,7 +49,7 @@ class _Case:
         return timed_plan(self.job, fastest_hosts(cluster, self.layout.devices), self.layout)
 
 
-def score_links(raw: Mapping[str, Any], *, command: str) -> Result:
+def score_links(raw: Mapping[str, Any]) -> Result:
     """Build the result, which keeps the measurements in `facts["raw"]`."""
     checks: list[Check] = []
     rows: list[dict[str, Any]] = []
@@ -62,15 +62,16 @@ def score_links(raw: Mapping[str, Any], *, command: str) -> Result:
         probed = probed_cluster(measured["probe"])
         calibrated = calibrate(run, probed)
         error, uncalibrated, unprobed = (
-            worst_error((case.plan(cluster).step_s, case.measured_s) for case in cases.values())
+            worst_prediction_error((case.plan(cluster).step_s, case.measured_s) for case in cases.values())
             for cluster in (calibrated, probed, calibrate(run))
         )
         regret = max(_regrets(list(cases.values()), calibrated))
         checks += [
-            make_check(f"plan_error@{rate}", error, ERROR_GOAL, bounds=WORST),
-            make_check(f"plan_regret@{rate}", Interval(regret, regret, regret), REGRET_GOAL, bounds="the value itself"),
+            make_check(f"plan_error@{rate}", error, ERROR_GOAL, bounds=WORST_LAYOUT),
+            make_check(f"plan_regret@{rate}", Interval.exact(regret), REGRET_GOAL, bounds="the value itself"),
         ]
-        both = worst_error((c.plan(calibrated).step_s, c.measured_s) for c in cases.values() if c.layout.devices > 1)
+        on_both = [case for case in cases.values() if case.layout.devices > 1]
+        both = worst_prediction_error((case.plan(calibrated).step_s, case.measured_s) for case in on_both)
         notes.append(
             f"At {rate}, plan_error is {uncalibrated.value:.3f} uncalibrated, and {unprobed.value:.3f} when calibrated "
             f"without the probe. The calibrated layouts on both hosts are within {both.value:.3f}."
@@ -79,7 +80,7 @@ def score_links(raw: Mapping[str, Any], *, command: str) -> Result:
             predicted_s = case.plan(calibrated).step_s
             times = {"step_s": case.step_s, "predicted_s": predicted_s, "of_measured": predicted_s / case.step_s}
             rows.append({"link": rate, "mesh": name, **times, "uncalibrated_s": case.plan(probed).step_s})
-    return make_result("parallel-links", command=command, checks=checks, rows=rows, facts={"raw": raw}, notes=notes)
+    return make_result("parallel-links", checks=checks, rows=rows, facts={"raw": raw}, notes=notes)
 
 
 def rescore(path: Path) -> Result:
@@ -90,7 +91,7 @@ def rescore(path: Path) -> Result:
     """
     stored = read(path)
     try:
-        new = score_links(stored.facts["raw"], command=stored.command)
+        new = score_links(stored.facts["raw"])
     except (LookupError, TypeError, ValueError) as error:
         raise ConfigError(
             "This result has no usable link measurements.",
