@@ -11,6 +11,7 @@ import pytest
 
 from ranks import until
 from ranks.cli import orphans, run_cli, start_cli
+from trainingkit.cluster import worker_memory
 from trainingkit.config.recipe import load_recipe
 from trainingkit.verify import preflight
 from trainingkit.verify.reference import Reference
@@ -148,7 +149,7 @@ def test_an_impossible_comparison_starts_no_workers(folder: Path, setting: str, 
 )
 def test_activations_and_the_trace_must_fit(folder: Path, monkeypatch, limit: str, size: int, text: str) -> None:
     reference = Reference(load_recipe(str(folder / "my.toml"), ["batch.size=256"]))
-    monkeypatch.setattr(preflight, limit, lambda *_: size)
+    monkeypatch.setattr(worker_memory if limit == "available_memory" else preflight, limit, lambda *_: size)
     with pytest.raises(CannotVerify, match=text):
         preflight.check_reference(reference, 1, folder)
 

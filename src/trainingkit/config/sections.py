@@ -18,6 +18,14 @@ from trainingkit.core.files import user_path
 from trainingkit.core.section import Section
 from trainingkit.core.units import parse_bytes, parse_seconds
 
+BUDGET = "memory.budget"
+AUTO_BALANCE = "auto"
+"""Split batches by measured speed."""
+NO_BALANCE = "off"
+"""Split batches equally."""
+CLUSTER_FILE = ".toml"
+"""Suffix of a `trainingkit probe` file. It acts like "auto", but starts from the probed speeds."""
+
 
 class RunSection(Section):
     """The `[run]` table: run folder, length, seed, device and restarts."""
@@ -105,6 +113,11 @@ class MemorySection(Section):
         if budget is not None and not _is_size(budget):
             raise ValueError("a size above 0, such as '6GiB'")
         return budget
+
+    @property
+    def budget_bytes(self) -> int | None:
+        """The budget in bytes, or None without one."""
+        return None if self.budget is None else parse_bytes(self.budget, field=BUDGET)
 
 
 class BatchSection(Section):
@@ -226,7 +239,7 @@ class MembershipSection(Section):
 def _is_size(text: str) -> bool:
     """Return whether `text` is a positive size in bytes."""
     try:
-        return parse_bytes(text, field="memory.budget") > 0
+        return parse_bytes(text, field=BUDGET) > 0
     except ConfigError:
         return False
 
@@ -237,14 +250,6 @@ def _is_time(text: str) -> bool:
         return parse_seconds(text, field="snapshot") > 0.0
     except ConfigError:
         return False
-
-
-AUTO_BALANCE = "auto"
-"""Split batches by measured speed."""
-NO_BALANCE = "off"
-"""Split batches equally."""
-CLUSTER_FILE = ".toml"
-"""Suffix of a `trainingkit probe` file. It acts like "auto", but starts from the probed speeds."""
 
 
 def is_adaptive_split(setting: str | Sequence[float]) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.worker_memory import require_free_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.pyref import load_ref
 from trainingkit.core.units import format_bytes
@@ -117,11 +117,6 @@ def _state_bytes(model: nn.Module) -> int:
 
 
 def _require_memory(needed: int, subject: str, advice: str) -> None:
-    available = available_memory()
-    if needed > available:
-        raise CannotVerify(
-            f"{subject} does not fit in one process, so there is nothing to compare the run with.",
-            found=f"about {format_bytes(needed)} needed in fp32",
-            expected=f"at most {format_bytes(available)}, which is free now",
-            next_step=advice,
-        )
+    problem = f"{subject} does not fit in one process, so there is nothing to compare the run with."
+    found = f"about {format_bytes(needed)} needed in fp32"
+    require_free_memory(needed, problem, found=found, next_step=advice, error=CannotVerify)

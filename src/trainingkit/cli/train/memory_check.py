@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trainingkit.cluster.machine import available_memory
-from trainingkit.cluster.worker_memory import PROCESS_BYTES, check_workers_fit
-from trainingkit.core.units import format_bytes, parse_bytes
+from trainingkit.cluster.worker_memory import PROCESS_BYTES
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import format_bytes
 from trainingkit.device import find_cuda
 from trainingkit.parallel import Degrees
 
@@ -32,8 +33,7 @@ class MinimumMemory(NamedTuple):
 def minimum_memory(recipe: Recipe, info: DataInfo, *, hosts: int = 1) -> list[MinimumMemory]:
     """Return the bounds for each pipeline position. `parallel = "auto"` is assumed to shard over all ranks."""
     from trainingkit.trainer.memory.accounting import EXCHANGE
-    from trainingkit.trainer.memory.footprint import footprints, lower_bound
-    from trainingkit.trainer.memory.traced_run import build_on_meta
+    from trainingkit.trainer.memory.footprint import build_on_meta, footprints, lower_bound
 
     section, ranks = recipe.parallel, recipe.workers * hosts
     replicas = section.replicate or max(1, ranks // (section.shard * section.tensor * section.pipeline))
@@ -57,8 +57,7 @@ def check_memory(recipe: Recipe, info: DataInfo, parameters: int | None, *, host
     Args:
         parameters: The size of the model, or None if only running the user's code would tell.
     """
-    free = available_memory()
-    budget = None if recipe.memory.budget is None else parse_bytes(recipe.memory.budget, field="memory.budget")
+    free, budget = available_memory(), recipe.memory.budget_bytes
     bounds = [MinimumMemory(PROCESS_BYTES)]
     ample = PROCESS_BYTES + AMPLE_BYTES_PER_PARAMETER * (parameters or 0)
     knows_layout = hosts == 1 or not recipe.parallel.auto
@@ -72,4 +71,20 @@ def check_memory(recipe: Recipe, info: DataInfo, parameters: int | None, *, host
     return (
         f"memory.budget is {format_bytes(budget)}, but a worker needs {format_bytes(needed)} without activations. "
         "The run will stop when it exceeds the budget; `trainingkit memory` shows how to reduce memory.",
+    )
+
+
+def check_workers_fit(workers: int, each: int, *, available_bytes: int) -> None:
+    """Raise `ConfigError`, with the number of workers that would fit, unless each can have `each` bytes."""
+    if workers * each <= available_bytes:
+        return
+    most = available_bytes // each
+    raise ConfigError(
+        "The workers do not fit in this machine's memory.",
+        field="workers",
+        found=f"{workers} workers x at least {format_bytes(each)} = {format_bytes(workers * each)}",
+        expected=f"at most {format_bytes(available_bytes)}, which is free now: {most} workers",
+        next_step=f"Use --workers {most}."
+        if most
+        else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
     )

@@ -13,7 +13,6 @@ from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.units import parse_bytes
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
@@ -61,7 +60,7 @@ def make_balance(
         return LoadBalancer(setting, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
     places = gather_rank_hardware(session)
     hosts = [host for host, _ in places]
-    budget = parse_bytes(config.memory.budget, field="memory.budget") if config.memory.budget is not None else None
+    budget = config.memory.budget_bytes
     memory = MemoryHeadroom(session.device, sharing=hosts.count(hosts[session.rank]), budget=budget)
     free = on_all_ranks(session.snapshot_group, memory.free_bytes, doing="comparing memory")
     earlier = SpeedCache(name_workers(places), _workload_hash(config), free)

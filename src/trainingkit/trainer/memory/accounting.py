@@ -20,7 +20,7 @@ from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_memory
-from trainingkit.core.units import format_bytes, parse_bytes
+from trainingkit.core.units import format_bytes
 from trainingkit.optim.small_states import can_be_small
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
@@ -140,10 +140,8 @@ def _replicated_remedies(
         small_states = _can_quantize_states(recipe)
     if small_states:
         yield _quantized_states(held, "" if recipe else "trainingkit.small_states(optimizer)")
-    current_budget = config.memory.budget
-    too_large = (
-        current_budget is not None and limit is not None and limit < parse_bytes(current_budget, field="memory.budget")
-    )
+    current_budget = config.memory.budget_bytes
+    too_large = current_budget is not None and limit is not None and limit < current_budget
     if blocks > 1 and (current_budget is None or too_large):
         saved = round(activations * (1 - 1 / blocks))
         budget = limit if limit is not None else sum(held.values()) - saved // 2

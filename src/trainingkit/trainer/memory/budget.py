@@ -30,8 +30,9 @@ from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, return_freed_m
 from trainingkit.cluster.peak_memory import peak_bytes, reset_peak
 from trainingkit.compat.tensors import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import StepError
-from trainingkit.core.units import format_bytes, parse_bytes
+from trainingkit.core.units import format_bytes
 from trainingkit.device import synchronize
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState, disable_kv_cache
@@ -190,7 +191,6 @@ MEASURE_STEP, CHOOSE_STEP = 2, 3
 """The steps, counted from process start, in which blocks are measured and chosen."""
 USABLE_FRACTION = 0.97
 """Fraction of the budget to fill. The rest absorbs variation between batches."""
-BUDGET = "memory.budget"
 LOADING, STEP, EVALUATION, SNAPSHOT = "loading", "step", "evaluation", "snapshot"
 """The phases of a run."""
 
@@ -363,13 +363,14 @@ def retains_freed_memory(config: KitConfig, model: nn.Module) -> bool:
     Activation checkpointing normally compensates for the resulting fragmentation. It cannot if the model's state takes
     much of the budget, or if the blocks have convolutions, whose temporary copies fragment the heap either way.
     """
-    if config.memory.budget is None:
+    budget = config.memory.budget_bytes
+    if budget is None:
         return True
     layers = (layer for block in model_blocks(model, outline_model(model)) for layer in block.modules())
     if any(isinstance(layer, (nn.Conv2d, nn.Conv3d)) for layer in layers):
         return False
     state = sum(each.nbytes * (4 if each.requires_grad else 1) for each in model.parameters())  # as with AdamW
-    return state < parse_bytes(config.memory.budget, field=BUDGET) / 3
+    return state < budget / 3
 
 
 def begin_loading(config: KitConfig, device: torch.device) -> None:
@@ -382,11 +383,12 @@ def make_budget(
     config: KitConfig, model: nn.Module, device: torch.device, held: MemoryAccounting, stop: StopRequest
 ) -> MemoryBudget | None:
     """Return the memory budget that `config` asks for, or None. A script's own loading does not count against it."""
-    if config.memory.budget is None:
+    limit = config.memory.budget_bytes
+    if limit is None:
         return None
     if device.type == "cpu" and not retains_freed_memory(config, model):
         return_freed_memory()
-    budget = MemoryBudget(parse_bytes(config.memory.budget, field=BUDGET), model, device, held, stop)
+    budget = MemoryBudget(limit, model, device, held, stop)
     if isinstance(config, Recipe):
         budget.end_phase(LOADING)
     else:

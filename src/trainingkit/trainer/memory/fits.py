@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-
-import torch
+from typing import TYPE_CHECKING
 
 from trainingkit.cluster.machine import available_memory
-from trainingkit.config.recipe import Recipe
-from trainingkit.core.units import parse_bytes
+from trainingkit.config.sections import BUDGET
 from trainingkit.device import unreserved_bytes
-from trainingkit.trainer.memory.accounting import Remedy, find_remedies
-from trainingkit.trainer.memory.budget import BUDGET, USABLE_FRACTION
-from trainingkit.trainer.memory.predict import Prediction, predict
+
+if TYPE_CHECKING:
+    import torch
+
+    from trainingkit.config.recipe import Recipe
+    from trainingkit.trainer.memory.accounting import Remedy
+    from trainingkit.trainer.memory.predict import Prediction
 
 GPU_SHARE = 0.9
 """Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""
@@ -55,7 +57,13 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
     Raises:
         ConfigError, DataError, ModelError: In the same cases as `predict`.
     """
-    limit, limited_by = _limit(recipe, ranks // hosts, device)
+    from trainingkit.trainer.memory.accounting import find_remedies
+    from trainingkit.trainer.memory.budget import USABLE_FRACTION
+    from trainingkit.trainer.memory.predict import predict
+
+    limit, limited_by = _free_memory(ranks // hosts, device)
+    if (budget := recipe.memory.budget_bytes) is not None and budget <= limit:
+        limit, limited_by = budget, BUDGET
     prediction, least = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
     if prediction.total > limit and limited_by == BUDGET and prediction.blocks:
         least = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
@@ -76,15 +84,8 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
     )
 
 
-def _limit(recipe: Recipe, ranks: int, device: torch.device) -> tuple[int, str]:
-    """Return the smaller of the free memory and the budget, with its description."""
-    free = _free_memory(ranks, device)
-    if recipe.memory.budget is None:
-        return free
-    return min((parse_bytes(recipe.memory.budget, field=BUDGET), BUDGET), free, key=lambda limit: limit[0])
-
-
 def _free_memory(ranks: int, device: torch.device) -> tuple[int, str]:
+    """Return the free bytes of each of a host's `ranks`, and a description of that limit."""
     if device.type == "cuda":
         free = unreserved_bytes(device)  # excludes the CUDA context, which a worker needs too
         return int(GPU_SHARE * free), f"{GPU_SHARE:.0%} of the GPU's free memory"

@@ -7,7 +7,7 @@ check uses this count directly, and `predict.py` adds the activations.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -119,6 +119,12 @@ class Footprint:
     states: Mapping[str, int]
     after_backward: int
     gathers_cast: bool
+
+
+def build_on_meta(build: Callable[[], nn.Module]) -> nn.Module:
+    """Build a model on the meta device, where tensors have a shape but no storage."""
+    with torch.device("meta"):
+        return build()
 
 
 def lower_bound(phases: Phases, *, without: Iterable[str] = ()) -> int:

@@ -22,12 +22,12 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.allocator import return_free_pages
-from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.peak_memory import process_bytes
+from trainingkit.cluster.worker_memory import require_free_memory
 from trainingkit.codec import Codec
 from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
 from trainingkit.config.recipe import Recipe
-from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
+from trainingkit.core.errors import ModelError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import eval_batches
@@ -209,16 +209,14 @@ def _as_model_error() -> Iterator[None]:
 
 def _check_free_memory(recipe: Recipe, corpus: Corpus) -> None:
     """Raise ConfigError before building the model if a real step would not fit in free memory."""
-    count = recipe.model_section().parameter_count(corpus.info) or 0
-    needed, free = BYTES_PER_PARAMETER * count, available_memory()
-    if needed > free:
-        raise ConfigError(
-            "This model does not run on fake tensors, and is too large to measure on this machine.",
-            field="model",
-            found=f"at least {format_bytes(needed)} for parameters, gradients and states",
-            expected=f"at most {format_bytes(free)}, which is free now",
-            next_step="Run this on a machine with more memory, or with a smaller model of the same kind.",
-        )
+    needed = BYTES_PER_PARAMETER * (recipe.model_section().parameter_count(corpus.info) or 0)
+    require_free_memory(
+        needed,
+        "This model does not run on fake tensors, and is too large to measure on this machine.",
+        field="model",
+        found=f"at least {format_bytes(needed)} for parameters, gradients and states",
+        next_step="Run this on a machine with more memory, or with a smaller model of the same kind.",
+    )
 
 
 def _first_samples(tensor: torch.Tensor, count: int) -> torch.Tensor:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -49,12 +49,6 @@ def fake_tensor_mode() -> contextlib.AbstractContextManager[Any]:
     with mode:  # trigger lazy imports now, so that they are not attributed to the model
         nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
     return mode
-
-
-def build_on_meta(build: Callable[[], nn.Module]) -> nn.Module:
-    """Build a model on the meta device; see `materialize`."""
-    with torch.device("meta"):
-        return build()
 
 
 def materialize(model: nn.Module, device: torch.device) -> None:
