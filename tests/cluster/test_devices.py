@@ -15,7 +15,6 @@ import torch
 
 from ranks.cli import run_cli
 from ranks.context import Context
-from trainingkit.cli.train import memory_check
 from trainingkit.cluster import devices
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.rendezvous import find_ranks
@@ -23,6 +22,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.start import load_for_host
 from trainingkit.launch.worker_count import fit_workers_to_devices, note_idle_devices
+from trainingkit.trainer.memory import check
 
 STAND_IN = """
 import torch
@@ -146,10 +146,10 @@ def test_host_memory_is_judged_by_what_stays_on_the_host(
     sizes = ["model.layers=1", "model.hidden=8192", "model.feed_forward=33600"]
     recipe = load_recipe("default", [*sizes, "sync.codec=none", *setting.split()])
     info: Any = SimpleNamespace(task="language", vocab_size=256, seq_len=64)
-    monkeypatch.setattr(memory_check, "available_memory", lambda: free_gb * 10**9)
-    monkeypatch.setattr(memory_check, "find_cuda", lambda: SimpleNamespace(count=len(cards)))
+    monkeypatch.setattr(check, "available_memory", lambda: free_gb * 10**9)
+    monkeypatch.setattr(check, "find_cuda", lambda: SimpleNamespace(count=len(cards)))
     with contextlib.nullcontext() if fits else pytest.raises(ConfigError, match="do not fit"):
-        memory_check.check_memory(recipe, info, recipe.model_section().parameter_count(info))
+        check.check_memory(recipe, info, recipe.model_section().parameter_count(info))
 
 
 def test_idle_gpus_are_reported_unless_the_user_chose_the_workers(capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,9 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trainingkit.cluster.machine import physical_cores, threads_per_worker, usable_cores
-from trainingkit.cluster.worker_memory import check_workers_fit, worker_bytes
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.pool import launch
+from trainingkit.trainer.memory.check import check_workers_fit
+from trainingkit.trainer.worker_memory import worker_bytes
 
 
 @given(st.integers(1, 500), st.integers(0, 10**10), st.integers(0, 10**13))

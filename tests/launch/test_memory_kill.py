@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from trainingkit.cluster.machine import OomKills
-from trainingkit.cluster.worker_memory import PROCESS_BYTES
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch import verdicts
+from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 DIED = Verdict(1, "failed", "Rank 1 died: killed by SIGKILL.", 1)
 

@@ -17,7 +17,7 @@ from trainingkit.precision.build import build_compute
 from trainingkit.precision.matmuls import Autocast, FormatOption
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.trainer.callbacks import Callback
-from trainingkit.trainer.memory.traced_run import build_on_meta
+from trainingkit.trainer.memory.footprint import build_on_meta
 from trainingkit.trainer.setup.prepare_model import build_initial_model, cast_for_prediction, prepare_local_model
 from trainingkit.trainer.trainer import Trainer
 

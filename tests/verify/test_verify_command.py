@@ -11,8 +11,8 @@ import pytest
 
 from ranks import until
 from ranks.cli import orphans, run_cli, start_cli
-from trainingkit.cluster import worker_memory
 from trainingkit.config.recipe import load_recipe
+from trainingkit.trainer import worker_memory
 from trainingkit.verify import preflight
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter, validators
 
 if TYPE_CHECKING:
-    from trainingkit.trainer.memory.fits import MemoryFit
+    from trainingkit.trainer.memory.check import MemoryFit
     from trainingkit.trainer.memory.footprint import Phases
 
 
@@ -65,7 +65,7 @@ def memory(
     from trainingkit.device import find_cuda
     from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
-    from trainingkit.trainer.memory.fits import check_fit
+    from trainingkit.trainer.memory.check import check_fit
 
     overrides = [*workers_overrides(workers), *(set_ or [])]
     overrides = [*source_overrides(recipe, model=model, data=data), *overrides]

@@ -7,7 +7,6 @@ import dataclasses
 import sys
 from typing import TYPE_CHECKING
 
-from trainingkit.cli.train.memory_check import check_memory
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import joined_before
 from trainingkit.config.compatibility import check_compatibility
@@ -15,6 +14,7 @@ from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.in_memory import left_in_memory
+from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
 

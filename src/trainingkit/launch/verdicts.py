@@ -49,8 +49,8 @@ class MemoryKills:
 
     def _estimate_memory(self, rank: int) -> dict[str, int]:
         """Estimate a rank's memory by category from its latest timeline, or else from the parameter count."""
-        from trainingkit.cluster.worker_memory import PROCESS_BYTES
         from trainingkit.trainer.memory.accounting import PROCESS
+        from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
         seen = timeline.read(self._run.timeline(rank))
         if seen is not None and seen.memory:

@@ -9,13 +9,13 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from trainingkit.cluster.worker_memory import require_free_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.pyref import load_ref
 from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import Batch
 from trainingkit.recovery.diskspace import free_bytes
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.worker_memory import require_free_memory
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from trainingkit.cli.train.memory_check import minimum_memory
 from trainingkit.cluster.machine import threads_per_worker
-from trainingkit.cluster.worker_memory import PROCESS_BYTES
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count
 from trainingkit.launch.checks import check_start
+from trainingkit.trainer.memory.check import minimum_memory
+from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe

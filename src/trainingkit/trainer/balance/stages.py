@@ -19,7 +19,6 @@ from typing import Any
 
 from torch import nn
 
-from trainingkit.cluster.worker_memory import worker_bytes
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core import decisions
@@ -35,6 +34,7 @@ from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.worker_memory import worker_bytes
 
 SPEEDS_CHOICE = "speeds"
 """Key in `decisions.jsonl` of each rank's speed relative to the fastest."""

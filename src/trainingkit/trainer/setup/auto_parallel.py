@@ -21,7 +21,6 @@ from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, gather_links, measure_pair
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.cluster.rank import Place
-from trainingkit.cluster.worker_memory import worker_bytes
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.core import decisions
@@ -40,6 +39,7 @@ from trainingkit.trainer.balance.stages import record_speeds
 from trainingkit.trainer.session.session import Session, build_mesh
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.planning import plan_recipe
+from trainingkit.trainer.worker_memory import worker_bytes
 
 GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 

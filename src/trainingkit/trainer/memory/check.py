@@ -1,19 +1,32 @@
-"""Compare a recipe's minimum memory with this host's free memory and with `memory.budget`, before launch."""
+"""Check whether a recipe fits in this host's free memory and in `memory.budget`.
+
+    check_memory   before every launch: a lower bound from the shapes of the parameters (`footprint.py`)
+    check_fit      for `trainingkit memory`: the predicted peak with activations (`predict.py`), and remedies
+
+Most launches need neither a model nor torch here, so the modules that do are imported on first use.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from trainingkit.cluster.machine import available_memory
-from trainingkit.cluster.worker_memory import PROCESS_BYTES
+from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
-from trainingkit.device import find_cuda
+from trainingkit.device import find_cuda, unreserved_bytes
 from trainingkit.parallel import Degrees
+from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 if TYPE_CHECKING:
+    import torch
+
     from trainingkit.config.recipe import Recipe
     from trainingkit.core.datainfo import DataInfo
+    from trainingkit.trainer.memory.accounting import Remedy
+    from trainingkit.trainer.memory.predict import Prediction
 
 AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""
@@ -87,4 +100,82 @@ def check_workers_fit(workers: int, each: int, *, available_bytes: int) -> None:
         next_step=f"Use --workers {most}."
         if most
         else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
+    )
+
+
+GPU_SHARE = 0.9
+"""Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""
+
+
+@dataclass(frozen=True)
+class MemoryFit:
+    """A memory prediction and the limit that applies to it.
+
+    Args:
+        limit: Bytes available to one rank, including the process overhead.
+        limited_by: A description of where the limit comes from.
+        least: Peak bytes with all blocks checkpointed, or None if that was not predicted.
+        remedies: Suggested remedies if the recipe does not fit.
+        host_limit: Free host memory per rank, which limits the host tensors of a GPU run.
+    """
+
+    prediction: Prediction
+    limit: int
+    limited_by: str
+    least: int | None
+    remedies: Sequence[Remedy]
+    host_limit: int = 0
+
+    @property
+    def fits(self) -> bool:
+        """Whether the recipe fits, if necessary with activation checkpointing."""
+        return min(self.prediction.total, self.least or self.prediction.total) <= self.limit
+
+    @property
+    def host_fits(self) -> bool:
+        """Whether the host tensors of a GPU run fit."""
+        return self.prediction.host <= self.host_limit
+
+
+def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 1) -> MemoryFit:
+    """Predict peak memory and compare it with each rank's part of the free memory, or a smaller `memory.budget`.
+
+    Raises:
+        ConfigError, DataError, ModelError: In the same cases as `predict`.
+    """
+    from trainingkit.trainer.memory.accounting import find_remedies
+    from trainingkit.trainer.memory.budget import USABLE_FRACTION
+    from trainingkit.trainer.memory.predict import predict
+
+    limit, limited_by = _free_memory(ranks // hosts, device)
+    if (budget := recipe.memory.budget_bytes) is not None and budget <= limit:
+        limit, limited_by = budget, BUDGET
+    prediction, least = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
+    if prediction.total > limit and limited_by == BUDGET and prediction.blocks:
+        least = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
+    excess = prediction.total - limit
+    blocks = 0 if least is not None else prediction.blocks
+    remedies = (
+        find_remedies(prediction.parts, recipe, ranks=ranks, blocks=blocks, missing=excess, limit=limit)
+        if excess > 0
+        else []
+    )
+    return MemoryFit(
+        prediction,
+        limit,
+        limited_by,
+        least,
+        remedies if least is None or least > USABLE_FRACTION * limit else [],
+        available_memory() * hosts // ranks,
+    )
+
+
+def _free_memory(ranks: int, device: torch.device) -> tuple[int, str]:
+    """Return the free bytes of each of a host's `ranks`, and a description of that limit."""
+    if device.type == "cuda":
+        free = unreserved_bytes(device)  # excludes the CUDA context, which a worker needs too
+        return int(GPU_SHARE * free), f"{GPU_SHARE:.0%} of the GPU's free memory"
+    return (
+        available_memory() // ranks,
+        f"free memory of this machine, shared by {ranks}" if ranks > 1 else "free memory",
     )
