@@ -112,3 +112,56 @@ def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
 def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
     """Return a context in which Dynamo keeps at least this many graphs per function. Only its config can be patched."""
     return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))
+
+
+def fake_tensor_mode() -> AbstractContextManager[Any]:
+    """Return a context in which new tensors are fake: they have a shape, dtype and device, but no storage.
+
+    Meta tensors would not do, because operators choose their kernels by device. The mode has the same interface in
+    PyTorch 2.11 to 2.13.
+
+    Raises:
+        ImportError, TypeError: If this PyTorch version has no compatible `FakeTensorMode`.
+    """
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    mode = FakeTensorMode(allow_non_fake_inputs=True)
+    with mode:  # trigger lazy imports now, so that they are not attributed to the model
+        torch.nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
+    return mode
+
+
+def is_cast(operator: object) -> bool:
+    """Return whether a dispatched operator is the one behind `Tensor.to`, which has no public name."""
+    return operator is torch.ops.aten._to_copy.default
+
+
+class CrossEntropyNode:
+    """What the autograd node of a cross-entropy has saved. The loss itself does not reveal its denominator."""
+
+    def __init__(self, node: Any) -> None:
+        self.node = node
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether the reduction is "mean", which autograd stores as 1."""
+        return self.node._saved_reduction == 1
+
+    @property
+    def denominator(self) -> Tensor:
+        """The total weight of the targets, on the device of the loss."""
+        return self.node._saved_total_weight
+
+    @property
+    def target(self) -> Tensor:
+        """The labels, including ignored ones."""
+        return self.node._saved_target
+
+    @property
+    def has_class_weights(self) -> bool:
+        """Whether classes are weighted."""
+        return self.node._saved_weight is not None
+
+    def ignores(self, label: int) -> bool:
+        """Return whether `label` is the ignore index."""
+        return (self.node._saved_ignore_index - label) % 2**64 == 0  # autograd reports it as unsigned

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.compat.tensors import CrossEntropyNode
 from trainingkit.core.errors import StepError
 from trainingkit.sync.contract import Sync
 from trainingkit.trainer.batch import count_targets
@@ -74,22 +75,21 @@ TRANSPARENT_NODES = (
     "ViewBackward0",
 )
 """Autograd nodes that may lie between a loss and its cross-entropy: casts, scaling and auxiliary terms."""
-MEAN = 1
-"""The value of `reduction="mean"` in the autograd graph."""
 
 
 def loss_weight(loss: torch.Tensor, batch: Any) -> float:
     """Return the denominator of a mean loss: read from its cross-entropy node, or else estimated from the batch."""
-    node = find_cross_entropy(loss)
-    return float(count_targets(batch) if node is None else node._saved_total_weight)
+    cross_entropy = find_cross_entropy(loss)
+    return float(count_targets(batch) if cross_entropy is None else cross_entropy.denominator)
 
 
-def find_cross_entropy(loss: torch.Tensor) -> Any:
+def find_cross_entropy(loss: torch.Tensor) -> CrossEntropyNode | None:
     """Return the autograd node of the mean cross-entropy that a loss consists of, or None."""
     node: Any = loss.grad_fn
     while type(node).__name__ in TRANSPARENT_NODES:
         node = node.next_functions[0][0]
-    return node if type(node).__name__.startswith("NllLoss") and node._saved_reduction == MEAN else None
+    cross_entropy = CrossEntropyNode(node)
+    return cross_entropy if type(node).__name__.startswith("NllLoss") and cross_entropy.is_mean else None
 
 
 def mean_loss(losses: list[torch.Tensor], weights: list[float]) -> float:

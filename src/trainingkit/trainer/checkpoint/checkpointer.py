@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
+from trainingkit.compat.ddp import ignored_names
 from trainingkit.compat.parallel import local_shard
 from trainingkit.config.sections import SnapshotSection
 from trainingkit.core import decisions, records
@@ -313,7 +314,7 @@ class Checkpointer:
     def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Select the parameters that the replicas train together from a snapshot's tensors."""
         module = unwrap_model(self._model)
-        ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        ignored = ignored_names(module)
         names = [name for name, p in module.named_parameters() if p.requires_grad and name not in ignored]
         return {name: tensors[f"model/{name}"] for name in names if f"model/{name}" in tensors}
 

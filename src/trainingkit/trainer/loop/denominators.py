@@ -6,7 +6,7 @@ host. For the first micro-batches the true value is read, which eliminates the w
 predicted whenever the remaining ways agree, and read otherwise.
 
 The GPU compares every prediction with the true value and makes the gradient NaN if they differ, so that no rank applies
-it. `guards/denominator.py` then repeats the step, and this rank stops predicting.
+it. `DenominatorGuard` then repeats the step, and this rank stops predicting.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from trainingkit.compat.tensors import CrossEntropyNode, version
 from trainingkit.device import HostCopy
 from trainingkit.trainer.batch import IGNORED, count_targets, fields, find_labels, first_tensor
 from trainingkit.trainer.loss import find_cross_entropy
@@ -54,17 +55,17 @@ class DenominatorPredictor:
         source, copy = _key_tensor(batch), _key_tensor(on_device)
         self._latest = None
         if source is not None and copy is not None and source.is_cpu and not copy.is_inference():
-            self._latest = _HostCounts(weakref.ref(copy), copy._version, count_targets(batch), _count_by_rule(batch))
+            self._latest = _HostCounts(weakref.ref(copy), version(copy), count_targets(batch), _count_by_rule(batch))
 
     def weigh(self, loss: torch.Tensor, batch: Any) -> float:
         """Return the denominator of the loss. If it is a wrong prediction, the loss's gradient will be NaN."""
-        counts, node = self._counts_of(batch), find_cross_entropy(loss)
-        if node is None:
+        counts, cross_entropy = self._counts_of(batch), find_cross_entropy(loss)
+        if cross_entropy is None:
             return float(count_targets(batch) if counts is None else counts.estimate)
-        actual = node._saved_total_weight.detach()
-        if counts is None or not _counts_labels(node, actual):
+        actual = cross_entropy.denominator.detach()
+        if counts is None or not _counts_labels(cross_entropy, actual):
             return float(actual)
-        by_rule = counts.by_rule | {"all targets": node._saved_target.numel()}
+        by_rule = counts.by_rule | {"all targets": cross_entropy.target.numel()}
         rules = set(by_rule) if self._rules is None else self._rules & set(by_rule)
         candidates = {by_rule[rule] for rule in rules}
         if self._reads < CALIBRATION_BATCHES or len(candidates) != 1 or 0 in candidates:
@@ -74,7 +75,7 @@ class DenominatorPredictor:
             return weight
         weight = float(candidates.pop())
         self._unverified.append((weight, HostCopy(actual)))
-        node.register_hook(
+        cross_entropy.node.register_hook(
             partial(_scale_first_class, torch.ones_like(actual).masked_fill_(actual != weight, math.nan))
         )
         return weight
@@ -97,7 +98,7 @@ class DenominatorPredictor:
         latest, tensor = self._latest, _key_tensor(batch)
         if latest is None or tensor is None or latest.tensor() is not tensor:
             return None
-        return latest if tensor._version == latest.version else None
+        return latest if version(tensor) == latest.version else None
 
 
 def _scale_first_class(factor: torch.Tensor, input_gradients: Any, _output_gradients: Any) -> None:
@@ -112,10 +113,10 @@ def _key_tensor(batch: Any) -> torch.Tensor | None:
     return first_tensor(batch) if labels is None else labels
 
 
-def _counts_labels(node: Any, total: torch.Tensor) -> bool:
+def _counts_labels(cross_entropy: CrossEntropyNode, total: torch.Tensor) -> bool:
     """Return whether a cross-entropy's denominator is the exact number of its targets other than `IGNORED`."""
-    ignores_default = (node._saved_ignore_index - IGNORED) % 2**64 == 0  # autograd reports it as unsigned
-    return type(total) is torch.Tensor and total.element_size() >= 4 and ignores_default and node._saved_weight is None
+    is_exact = type(total) is torch.Tensor and total.element_size() >= 4
+    return is_exact and cross_entropy.ignores(IGNORED) and not cross_entropy.has_class_weights
 
 
 def _count_by_rule(batch: Any) -> dict[str, int]:

@@ -23,10 +23,9 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, keep_freed_memory, return_free_pages
-from trainingkit.compat.tensors import tree_leaves
+from trainingkit.compat.tensors import TorchDispatchMode, storage_key, tree_leaves
 from trainingkit.models.deferred import DeferredTensor
 
 MIN_CHANNELS = 4
@@ -243,7 +242,7 @@ class AllocationTracer(TorchDispatchMode):
     def name(self, tensors: Iterable[torch.Tensor], name: str) -> None:
         """Move already allocated tensors to the category `name`."""
         for tensor in tensors:
-            entry = self._live.get(tensor.untyped_storage()._cdata)
+            entry = self._live.get(storage_key(tensor.untyped_storage()))
             if entry is not None:
                 self._names[entry[0]] = name
 
@@ -307,7 +306,7 @@ class AllocationTracer(TorchDispatchMode):
         if self._on_gpu and tensor.device.type == "cpu":
             return
         storage = tensor.untyped_storage()
-        key = storage._cdata
+        key = storage_key(storage)
         if key not in self._live:
             block = self._allocate(round(factor * storage.nbytes()), self._name)
             self._live[key] = block[0], weakref.ref(storage, partial(self._on_storage_freed, key, block))

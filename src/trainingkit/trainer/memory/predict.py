@@ -24,6 +24,7 @@ from torch import nn
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.peak_memory import process_bytes
 from trainingkit.codec import Codec
+from trainingkit.compat.tensors import fake_tensor_mode
 from trainingkit.config.compatibility import check_compatibility, checkpointing_mode
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ModelError, TrainingKitError
@@ -40,7 +41,7 @@ from trainingkit.trainer.memory.accounting import GRADIENTS, PROCESS
 from trainingkit.trainer.memory.allocations import AllocationTracer, NoHeap, worker_heap
 from trainingkit.trainer.memory.budget import retains_freed_memory
 from trainingkit.trainer.memory.footprint import Footprint, Phases, build_on_meta, footprints, initial_codec
-from trainingkit.trainer.memory.traced_run import TracedRun, fake_tensor_mode
+from trainingkit.trainer.memory.traced_run import TracedRun
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, has_large_compact_base, predicted_compute
 from trainingkit.trainer.worker_memory import require_free_memory

@@ -11,7 +11,6 @@ to get equal numbers of tokens.
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
@@ -20,7 +19,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.tensors import tree_leaves
+from trainingkit.compat.modules import buffer_table, parameter_table
+from trainingkit.compat.tensors import is_cast, tree_leaves
 from trainingkit.config.recipe import Recipe
 from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers
@@ -35,20 +35,6 @@ from trainingkit.trainer.memory.budget import EVALUATION, SNAPSHOT, STEP, before
 from trainingkit.trainer.memory.footprint import IN_FLIGHT, Footprint
 from trainingkit.trainer.setup.packing_and_fusion import fuse_unchecked
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
-
-
-def fake_tensor_mode() -> contextlib.AbstractContextManager[Any]:
-    """Return a context in which new tensors are fake.
-
-    Raises:
-        ImportError, TypeError: If this PyTorch version has no compatible `FakeTensorMode`.
-    """
-    from torch._subclasses.fake_tensor import FakeTensorMode
-
-    mode = FakeTensorMode(allow_non_fake_inputs=True)
-    with mode:  # trigger lazy imports now, so that they are not attributed to the model
-        nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
-    return mode
 
 
 def materialize(model: nn.Module, device: torch.device) -> None:
@@ -66,10 +52,10 @@ def materialize(model: nn.Module, device: torch.device) -> None:
         return new[id(tensor)]
 
     for module in modules_of(model):
-        for tensors in (module._parameters, module._buffers):
+        for tensors in (parameter_table(module), buffer_table(module)):
             for name, tensor in tensors.items():
                 if tensor is not None:
-                    tensors[name] = on_device(tensor)  # pyright: ignore[reportArgumentType]
+                    tensors[name] = on_device(tensor)
 
 
 class MeshScale:
@@ -95,7 +81,7 @@ class MeshScale:
 
     def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
         """Return the factor on the size of `tensor`, which `func(*args)` has created."""
-        if func is torch.ops.aten._to_copy.default and id(args[0]) in self._casts:
+        if is_cast(func) and id(args[0]) in self._casts:
             return self._casts[id(args[0])]
         is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
         return self._factor / (self._share.degrees.tensor if is_split else 1)

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.machine import describe_versions
+from trainingkit.compat.modules import is_compile_wrapper
 from trainingkit.config.compatibility import checkpointing_mode, features_of
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import Feature
@@ -151,7 +152,7 @@ def _fusion_obstacle(model: nn.Module, config: KitConfig, *, on_mesh: bool) -> s
         return "it does not support model parallelism"
     if checkpointing_mode(config) == "selective":
         return "selective checkpointing saves the outputs of matmuls, which they modify in place"
-    if any(is_wrapped(module, Slot.COMPILE) or "_orig_mod" in module._modules for module in model.modules()):
+    if any(is_wrapped(module, Slot.COMPILE) or is_compile_wrapper(module) for module in model.modules()):
         return "torch.compile fuses the blocks instead"
     return None
 

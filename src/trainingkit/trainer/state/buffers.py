@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from trainingkit.compat.modules import buffer_table
 from trainingkit.compat.tensors import copy_all
 from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import BufferBroadcast
@@ -81,7 +82,7 @@ class ModelBuffers:
             for module, name, buffer, before in self._before if self._in_step else ():
                 if buffer is not None and before is not None:
                     buffer.detach().copy_(before)
-                module._buffers[name] = buffer
+                buffer_table(module)[name] = buffer
 
     def discard_backup(self) -> None:
         """Invalidate the backup at the end of a step."""
@@ -92,7 +93,7 @@ class ModelBuffers:
         copies: dict[int, torch.Tensor] = {}
         self._before = []
         for module in self._walk.modules:
-            for name, buffer in module._buffers.items():
+            for name, buffer in buffer_table(module).items():
                 if buffer is not None and id(buffer) not in copies:
                     live[id(buffer)], copies[id(buffer)] = buffer, buffer.detach().clone()
                 self._before.append(_Backup(module, name, buffer, copies.get(id(buffer))))

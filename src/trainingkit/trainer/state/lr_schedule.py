@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, MultiplicativeLR, ReduceLROnPlateau
 
+from trainingkit.compat.modules import nested_schedulers
 from trainingkit.optim import ScheduleSection
 from trainingkit.trainer.state.plainstate import decode_arrays, encode_arrays
 
@@ -174,7 +175,7 @@ _CHANGED = "The script's learning-rate scheduler has changed since the run was s
 def _parts(scheduler: Any) -> Iterator[Any]:
     """Yield a scheduler and all schedulers nested in it."""
     yield scheduler
-    for inner in getattr(scheduler, "_schedulers", ()):
+    for inner in nested_schedulers(scheduler):
         yield from _parts(inner)
 
 
