@@ -13,18 +13,18 @@ from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_bucke
 from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
 from trainingkit.advise.link_rate import link_of, stated_link
 from trainingkit.advise.run import failure_line
-from trainingkit.bench.advise.comparison import (
-    PROVED,
-    Comparison,
-    ComparisonSpec,
-    check_of,
-    error_of,
-    name_of,
-    rows_of,
-    summarise,
-)
 from trainingkit.bench.paired import Turns
 from trainingkit.bench.result import read
+from trainingkit.bench.suite.advise import (
+    TIMED_LEVELS,
+    AdviseSettings,
+    Comparison,
+    link_check,
+    link_rows,
+    name_of,
+    prediction_error,
+    summarize,
+)
 from trainingkit.cluster.probe.collectives import AllReduceTiming
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.advice import advise
@@ -123,40 +123,40 @@ def test_a_log_tells_why_its_process_died():
 
 
 def test_an_error_has_the_bounds_of_the_measured_median():
-    found = error_of(1.1, [1.0] * 5)
+    found = prediction_error(1.1, [1.0] * 5)
     assert (found.value, found.low, found.high) == pytest.approx((0.1, 0.1, 0.1))
-    spread = error_of(1.0, [0.9, 0.95, 1.0, 1.1, 1.2])
+    spread = prediction_error(1.0, [0.9, 0.95, 1.0, 1.1, 1.2])
     assert spread.value == 0.0 and spread.low == 0.0 and spread.high > 0.05
-    assert math.isnan(error_of(1.0, [1.0] * 4).high)
+    assert math.isnan(prediction_error(1.0, [1.0] * 4).high)
 
 
 def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
     """Measured steps that are `factor` times those predicted."""
-    facts = estimate_inputs(StatedWorkload(params=1_000_000, step_s=0.5, ranks=4, link=Link(1e6)), PROVED)
+    facts = estimate_inputs(StatedWorkload(params=1_000_000, step_s=0.5, ranks=4, link=Link(1e6)), TIMED_LEVELS)
     made = Turns()
     for number in range(turns):
         made.add("none", number, 0.5)
         for row in advise(facts.situation).rows:
             made.add(name_of(row.level), number, factor * row.step_s)
     said = {name_of(row.level): row.sent_bytes for row in advise(facts.situation).rows}
-    return Comparison.from_turns("8mbit", facts, made, said)
+    return Comparison("8mbit", facts.to_json(), made, said)
 
 
 def test_a_proof_holds_when_every_level_is_near_and_not_when_turns_are_few():
-    assert check_of(comparison()).holds and check_of(comparison()).value == pytest.approx(0.0, abs=1e-9)
-    far = check_of(comparison(1.25))
+    assert link_check(comparison()).holds and link_check(comparison()).value == pytest.approx(0.0, abs=1e-9)
+    far = link_check(comparison(1.25))
     assert far.name == "advise_error@8mbit" and far.value == pytest.approx(0.2) and not far.holds
-    assert not check_of(comparison(turns=4)).holds
-    rows = rows_of(comparison(1.25))
-    assert [row["rung"] for row in rows] == ["no exchange", *map(name_of, PROVED)]
+    assert not link_check(comparison(turns=4)).holds
+    rows = link_rows(comparison(1.25))
+    assert [row["rung"] for row in rows] == ["no exchange", *map(name_of, TIMED_LEVELS)]
     assert rows[1]["error"] == pytest.approx(-0.2) and rows[1]["sent_mb"] == rows[1]["said_mb"]
 
 
 def test_a_level_that_failed_is_named():
     broken = comparison()
-    broken.failed["all|bf16"] = "rank 1: Connection reset"
+    broken.turns.failed["all|bf16"] = "rank 1: Connection reset"
     with pytest.raises(ClusterError, match="could not be timed") as caught:
-        summarise(ComparisonSpec(), [broken], command="x")
+        summarize(AdviseSettings(), [broken])
     assert caught.value.field == "all|bf16" and "Connection reset" in str(caught.value)
 
 
@@ -169,8 +169,8 @@ def test_the_bench_predicts_and_measures_in_a_lab(tmp_path):
     assert done.code == 1, done.stderr  # two rounds give no bounds
     result = read(tmp_path / "advise.json")
     rows = {row["rung"]: row for row in result.rows}
-    assert set(rows) == {"no exchange", *map(name_of, PROVED)}
-    for level in PROVED:
+    assert set(rows) == {"no exchange", *map(name_of, TIMED_LEVELS)}
+    for level in TIMED_LEVELS:
         row = rows[name_of(level)]
         assert row["said_mb"] == pytest.approx(row["sent_mb"], rel=0.05), level
         assert row["measured_s"] > 0 and row["turns"] == 2

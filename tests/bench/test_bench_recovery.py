@@ -5,15 +5,22 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from pydantic import TypeAdapter
 
 from trainingkit import cli
-from trainingkit.bench.recovery.losses import Losses
-from trainingkit.bench.recovery.run import cpu_overhead, result_of
-from trainingkit.bench.recovery.spec import RecoveryMeasurements, RecoverySpec, Round, TrialTimes
 from trainingkit.bench.result import read
+from trainingkit.bench.suite.recovery import (
+    RecoveryMeasurements,
+    RecoverySettings,
+    Round,
+    SeedLosses,
+    TrialTimes,
+    cpu_overhead,
+    summarize,
+)
 
 
-def found(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
+def measurements(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
     """Seven rounds on two busy cores: turns of 6 s, 12 of the processors', and what was given on top."""
     journal = 12.0 * (1 + journal_share)
     cpu = TrialTimes(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
@@ -24,13 +31,17 @@ def found(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
         wire_bytes=100.0,
         trained_per_s=2.0,
         replayed_per_s=30.0,
-        replayed_steps=60,
     )
 
 
 def test_figures_become_checks() -> None:
-    losses = Losses((2.0, 2.2, 2.1), (2.0, 2.3, 2.1), (30, 31, 32), ("a", "b", "c"))
-    result = result_of(RecoverySpec(), found(0.005, 0.3), losses, command="c")
+    measured = measurements(0.005, 0.3)
+    measured.losses = [
+        SeedLosses(0, 2.0, 2.0, 30, "a"),
+        SeedLosses(1, 2.2, 2.3, 31, "b"),
+        SeedLosses(2, 2.1, 2.1, 32, "c"),
+    ]
+    result = summarize(RecoverySettings(), measured)
     checks = {check.name: check for check in result.checks}
     assert checks["cpu_overhead"].value == pytest.approx(0.01) and checks["cpu_overhead"].holds
     assert checks["replay_rate"].value == 15.0 and checks["replay_rate"].holds
@@ -42,20 +53,21 @@ def test_figures_become_checks() -> None:
     assert result.rows[3] == {
         "seed": 1, "loss": 2.2, "loss_after_recovery": 2.3, "killed_after": 31, "replayed": "b"
     }  # fmt: skip
-    assert not result_of(RecoverySpec(), found(0.005, 1.2), None, command="c").holds
+    assert not summarize(RecoverySettings(), measurements(0.005, 1.2)).holds
 
 
 def test_a_snapshot_costs_more_where_it_comes_more_often_whatever_single_rounds_say() -> None:
     """Rounds in which noise makes the snapshot cheap are not those in which it makes the journal dear."""
-    dear, cheap = found(0.08, -3.0).rounds[:1], found(0.0, 0.6).rounds[:1]
-    rounds = [*dear * 2, *cheap * 3, *found(0.0, 3.0).rounds[:2]]
+    dear, cheap = measurements(0.08, -3.0).rounds[:1], measurements(0.0, 0.6).rounds[:1]
+    rounds = [*dear * 2, *cheap * 3, *measurements(0.0, 3.0).rounds[:2]]
     often, seldom = cpu_overhead(rounds, 10.0), cpu_overhead(rounds, 30.0)
     assert (seldom.value, often.value) == (pytest.approx(0.01), pytest.approx(0.03))
     assert often.high > seldom.high
 
 
-def test_what_was_found_survives_as_text() -> None:
-    assert RecoveryMeasurements.from_json(found(0.01, 0.5).to_json()) == found(0.01, 0.5)
+def test_the_measurements_survive_json() -> None:
+    adapter = TypeAdapter(RecoveryMeasurements)
+    assert adapter.validate_json(adapter.dump_json(measurements(0.01, 0.5))) == measurements(0.01, 0.5)
 
 
 @pytest.mark.slow

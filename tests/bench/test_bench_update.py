@@ -9,7 +9,7 @@ import torch
 
 from ranks.cli import run_cli
 from trainingkit.bench.result import read
-from trainingkit.bench.update import large
+from trainingkit.bench.suite import update
 
 
 @pytest.mark.long
@@ -28,13 +28,13 @@ def test_all_ways_make_the_same_update() -> None:
     start = [torch.randn(shape) * 0.02 for shape in ((80, 64), (64,))]
     gradients = [torch.randn_like(tensor) for tensor in start]
     found = {}
-    for name in (large.KIT, large.FUSED, large.LOOP, large.SMALL):
+    for name in (update.RECIPE, update.FUSED, update.LOOP, update.RECIPE_8BIT):
         model = torch.nn.ParameterList(torch.nn.Parameter(tensor.clone()) for tensor in start)
         for parameter, gradient in zip(model, gradients, strict=True):
             parameter.grad = gradient.clone()
-        large.build_update_functions(model)[0][name]()
+        update.build_update_functions(model)[0][name]()
         found[name] = torch.cat([parameter.detach().view(-1) for parameter in model])
-    moved = (found[large.FUSED] - torch.cat([tensor.view(-1) for tensor in start])).norm()
-    assert torch.equal(found[large.KIT], found[large.FUSED])
-    for name in (large.LOOP, large.SMALL):
-        assert (found[name] - found[large.FUSED]).norm() < 1e-3 * moved, name
+    moved = (found[update.FUSED] - torch.cat([tensor.view(-1) for tensor in start])).norm()
+    assert torch.equal(found[update.RECIPE], found[update.FUSED])
+    for name in (update.LOOP, update.RECIPE_8BIT):
+        assert (found[name] - found[update.FUSED]).norm() < 1e-3 * moved, name

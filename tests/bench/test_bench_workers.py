@@ -13,7 +13,7 @@ import pytest
 
 from trainingkit.bench.benchmark import Settings
 from trainingkit.bench.paired import Turns
-from trainingkit.bench.workers import Interrupted, Worker, run_here
+from trainingkit.bench.workers import Interrupted, Worker, gather_here, run_here
 from trainingkit.core.errors import ClusterError
 
 
@@ -55,6 +55,10 @@ def test_the_job_and_the_value_of_rank_zero_keep_their_types() -> None:
     assert (measured.job, measured.world_size, measured.turns.seconds) == (job, 2, {"plain": {7: 0.25}})
     assert math.isnan(measured.limits[0]) and measured.limits[1:] == (math.inf,)
     assert reports == [{"part": "timing", "done": 0.5, "rank": 0}]
+
+
+def test_the_values_of_all_ranks_can_be_gathered() -> None:
+    assert [each.turns.seconds["plain"][7] for each in gather_here(work, Job(), workers=2)] == [0.25, 1.25]
 
 
 def test_a_crash_names_the_rank() -> None:

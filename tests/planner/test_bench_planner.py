@@ -7,28 +7,30 @@ from pathlib import Path
 import pytest
 
 from support.planner_rows import GPT, write
-from trainingkit.bench.planner import GOALS, run
-from trainingkit.cli.bench.planner import measured_runs
+from trainingkit.bench.suite.planner import BENCHMARK, GOALS, PlannerSettings, measured_runs
 from trainingkit.planner.score.rows import read_rows
 
 
 @pytest.mark.long
-def test_all_checks_by_name_with_their_goals(tmp_path: Path) -> None:
-    file = write(
-        tmp_path / "runs.csv", GPT, {**GPT, "id": "A2", "peak_mem_gib": "40"}, {**GPT, "id": "A3", "gpu": "TPUv4"}
+def test_all_checks_by_name_with_their_goals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    data = tmp_path / "benchmarks" / "data"
+    data.mkdir(parents=True)
+    write(
+        data / "published_runs.csv", GPT, {**GPT, "id": "A2", "peak_mem_gib": "40"}, {**GPT, "id": "A3", "gpu": "TPUv4"}
     )
-    unseen = write(tmp_path / "unseen.csv", {**GPT, "source": "Others", "step_time_s": "1000"})
-    result = run(file, command="trainingkit bench planner", unseen=unseen)
+    write(data / "unseen_runs.csv", {**GPT, "source": "Others", "step_time_s": "1000"})
+    result = BENCHMARK.run(PlannerSettings())
     names = {"mape_factor", "coverage", "coverage_max", *GOALS}
     assert {check.name for check in result.checks} == names | {"mem_coverage", "mem_coverage_max"}
     covered = {check.goal: (check.value, check.holds) for check in result.checks if check.name.startswith("coverage")}
     assert covered == {">= 0.85": (2 / 3, False), "<= 0.95": (2 / 3, True)}
     assert result.facts["unseen_coverage"] == 0
-    bare = run(write(tmp_path / "bare.csv", GPT), command="trainingkit bench planner")
+    bare = BENCHMARK.run(PlannerSettings(file=write(tmp_path / "bare.csv", GPT)))
     assert {check.name for check in bare.checks} == names - {"mem_mape"}
     assert bare.rows[-1]["source"] == "mean of sources"
     assert result.rows[-1]["source"] == "unseen: mean of sources"
-    assert result.facts["file"] == "runs.csv"
+    assert (result.facts["file"], bare.facts["file"]) == ("published_runs.csv", "bare.csv")
     assert any("TPUv4" in note for note in result.notes)
     search = next(check for check in result.checks if check.name == "search_s")
     assert search.goal == "<= 5.0000"

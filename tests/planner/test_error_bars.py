@@ -10,7 +10,7 @@ from statistics import fmean
 import pytest
 
 from support.planner_rows import GPT, write
-from trainingkit.cli.bench.planner import measured_runs
+from trainingkit.bench.suite.planner import measured_runs
 from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.error_bars import Bar, Residuals, error_bar, interval, stored_residuals

@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.messages import max_over_ranks
@@ -22,6 +24,7 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.records import Record, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
+from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loss import call_model
@@ -35,6 +38,13 @@ STEPS = 1_000_000
 RecordT = TypeVar("RecordT", bound=Record)
 
 
+def build_model(recipe: Recipe, corpus: Corpus, session: Session) -> tuple[nn.Module, Optimizer]:
+    """Build a recipe's model in training mode from the recipe's seed, and its optimizer."""
+    seed_all(recipe.run.seed)
+    model = recipe.model_section().build(corpus.info).to(session.device).train()
+    return model, recipe.optimizer_section().build(model)
+
+
 class Training:
     """A model with its `Kit` and an endless stream of batches.
 
@@ -45,9 +55,7 @@ class Training:
     def __init__(self, session: Session, recipe: Recipe) -> None:
         self.recipe = recipe
         corpus: Any = recipe.data_section().open()
-        seed_all(recipe.run.seed)
-        model = recipe.model_section().build(corpus.info).to(session.device)
-        optimizer = recipe.optimizer_section().build(model)
+        model, optimizer = build_model(recipe, corpus, session)
         rate = RecipeSchedule(optimizer, recipe.schedule_section(), STEPS)
         self.kit = Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info)
         self.kit.model.train()

@@ -28,6 +28,7 @@ from pydantic_core import to_jsonable_python
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.files import write_atomic
 from trainingkit.launch.jobfolder import REQUEST, JobFolder, OnReport, job_folder
 
 if TYPE_CHECKING:
@@ -101,23 +102,36 @@ def run_here(
         ClusterError: If a worker failed.
         Interrupted: If a signal stopped the workers.
     """
+    with prepare_call(function, job) as call:
+        _launch_here(call, workers, on_report)
+        return call.value()
+
+
+def gather_here(
+    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int, on_report: OnReport = _ignore
+) -> list[ValueT]:
+    """Run `function` like `run_here`, and return the values of all ranks."""
+    with prepare_call(function, job) as call:
+        _launch_here(call, workers, on_report)
+        return [call.value(rank) for rank in range(workers)]
+
+
+def _launch_here(call: Call[Any], workers: int, on_report: OnReport) -> None:
     from trainingkit.launch.pool import launch
 
-    with prepare_call(function, job) as call:
-        with call.files.followed(on_report):
-            ended = launch(call.arguments, workers=workers, threads=1, grace_s=GRACE_S)
-        if ended.signal is not None:
-            raise KeyboardInterrupt
-        if ended.crashed:
-            rank, how = next(iter(ended.crashed.items()))
-            raise ClusterError(
-                "A benchmark worker failed.",
-                field=f"rank {rank}",
-                found=how,
-                expected="all workers to finish",
-                next_step="See the worker's error above. A smaller --scale or --size needs less memory.",
-            )
-        return call.value()
+    with call.files.followed(on_report):
+        ended = launch(call.arguments, workers=workers, threads=1, grace_s=GRACE_S)
+    if ended.signal is not None:
+        raise KeyboardInterrupt
+    if ended.crashed:
+        rank, how = next(iter(ended.crashed.items()))
+        raise ClusterError(
+            "A benchmark worker failed.",
+            field=f"rank {rank}",
+            found=how,
+            expected="all workers to finish",
+            next_step="See the worker's error above. A smaller --scale or --size needs less memory.",
+        )
 
 
 def run_in_lab(
@@ -167,12 +181,12 @@ class Call(Generic[ValueT]):
         """The interpreter's arguments that run one rank."""
         return ("-m", __name__, f"{self.function.__module__}:{self.function.__name__}", str(self.files.path))
 
-    def value(self) -> ValueT:
-        """Return what rank 0 returned or saved last."""
-        return _from_json(self.files.measured, get_type_hints(self.function)["return"])
+    def value(self, rank: int = 0) -> ValueT:
+        """Return what a rank returned, or what rank 0 saved last."""
+        return _from_json(_value_file(self.files, rank), get_type_hints(self.function)["return"])
 
     def partial(self) -> ValueT | None:
-        """Return the same, or None if rank 0 has not saved anything yet."""
+        """Return rank 0's value, or None if it has not saved one yet."""
         return self.value() if self.files.measured.exists() else None
 
 
@@ -187,6 +201,10 @@ def prepare_call(function: Callable[[JobT, Worker], ValueT], job: JobT) -> Itera
             raise Interrupted(call.partial()) from None
 
 
+def _value_file(files: JobFolder, rank: int) -> Path:
+    return files.path / f"value-{rank}.json" if rank else files.measured
+
+
 def _to_json(value: Any) -> str:
     return json.dumps(value, default=lambda item: to_jsonable_python(item, inf_nan_mode="constants"))
 
@@ -199,7 +217,8 @@ def _run_rank(target: str, folder: str) -> None:
     faulthandler.enable()
     function, worker = pkgutil.resolve_name(target), Worker(Path(folder))
     job_type = next(iter(get_type_hints(function).values()))
-    worker.save(function(_from_json(worker.files.spec, job_type), worker))
+    value = function(_from_json(worker.files.spec, job_type), worker)
+    write_atomic(_value_file(worker.files, worker.rank), _to_json(value))
 
 
 if __name__ == "__main__":

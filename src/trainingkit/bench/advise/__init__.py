@@ -1,1 +1,0 @@
-"""Compare the step times that `trainingkit advise` predicts with those measured in a network lab."""

@@ -1,1 +1,0 @@
-"""Measure the accuracy of memory prediction, and whether `memory.budget` is met and at what cost in speed."""

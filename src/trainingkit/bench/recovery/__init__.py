@@ -1,1 +1,0 @@
-"""Measure the overhead of the journal and snapshots, and the speed of recovery."""

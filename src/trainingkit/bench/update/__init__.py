@@ -1,1 +1,0 @@
-"""Benchmark the time and memory of optimizer updates, and the overhead of the training loop."""
