@@ -20,7 +20,7 @@ from trainingkit.bench.result import read
 
 UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.glob("bench/*.py")}
 NAMES = [name for name in benchmark_names() if name not in UNPORTED]
-NEEDS: dict[str, str] = {}
+NEEDS: dict[str, str] = {"advise": "can_lab"}
 """The fixture that skips a benchmark's smallest run on a machine that lacks what it needs."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
 

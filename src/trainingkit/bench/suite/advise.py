@@ -131,15 +131,15 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
 
     with open_rank(RankSettings(settings.hosts, settings.scale, settings.seed, timeout_s=TIMEOUT_S)) as rank:
         replicas, group, comparisons = _warm_up(rank, worker), rank.joined.group, []
-        stopwatch = StepTimer(_describe_step(rank), group)
-        stopwatch.warm()
+        timer = StepTimer(_describe_step(rank), group)
+        timer.warm()
         trials, total_trials = 0, len(settings.links) * settings.rounds * len(replicas)
         for link in settings.links:
             rank.set_links(worker.files, link)
-            costs = measure_costs(stopwatch, group, TIMED_LEVELS, ranks=rank.world_size, link=None, report=report)
+            costs = measure_costs(timer, group, TIMED_LEVELS, ranks=rank.world_size, link=None, report=report)
             turns, steps = Turns(), []
             for number in range(settings.rounds):
-                steps.append(stopwatch.step())
+                steps.append(timer.step())
                 for name in order([name for name in replicas if name not in turns.failed], number, settings.seed):
                     report("timing", trials / total_trials, name)
                     trials += 1
@@ -147,7 +147,7 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
                         turns.add(name, number, rank.turn(replicas[name], 1).seconds)
                     except ContenderFailed as error:
                         turns.failed[name] = str(error)
-            facts = combine_measurements(stopwatch, steps, costs, TIMED_LEVELS, ranks=rank.world_size)
+            facts = combine_measurements(timer, steps, costs, TIMED_LEVELS, ranks=rank.world_size)
             reported_bytes = {name: replica.reported_bytes for name, replica in replicas.items()}
             comparisons.append(Comparison(link, facts.to_json(), turns, reported_bytes))
         for replica in replicas.values():
