@@ -14,10 +14,10 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
-from trainingkit.bench.gpu.training import compare_with_trl
 from trainingkit.bench.result import read
 from trainingkit.bench.suite.finetune.run import Launch, summarize
 from trainingkit.bench.suite.finetune.workload import CHARACTERS_PER_TOKEN, Batches, write_default_chats
+from trainingkit.bench.suite.gpu.checks import compare_with_trl
 
 FACTS = {"model": "m", "data": "d", "steps": 6, "samples_per_step": 4, "tokens": 1, "labeled_tokens": 1}
 FACTS |= {"device": "cpu", "compute": "fp32", "threads": 1}

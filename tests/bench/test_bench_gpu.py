@@ -12,9 +12,8 @@ import pytest
 
 from ranks import until
 from ranks.cli import CliRun, run_cli, start_cli
-from trainingkit.bench.gpu.spec import CHECKS
-from trainingkit.bench.gpu.steps import find_problems
-from trainingkit.bench.gpu.training import STEPS, compare_losses
+from trainingkit.bench.suite.gpu.checks import STEPS, compare_losses, find_problems
+from trainingkit.bench.suite.gpu.report import CHECKS
 
 COMMAND = ("bench", "gpu", "--quick")
 NO_LIMIT = ("--minutes", "600")
@@ -23,7 +22,7 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 60)
 
 FAULTY_WORKER = """
 import os, pathlib, signal, sys
-from trainingkit.bench.gpu import kernels, worker
+from trainingkit.bench.suite.gpu import kernels, worker
 from trainingkit.launch.jobfolder import JobFolder
 
 def hang():
@@ -36,7 +35,7 @@ worker.main(JobFolder(pathlib.Path(sys.argv[1])))
 """
 WITH_FAULTY_WORKER = """
 from trainingkit import cli
-from trainingkit.bench.gpu import run
+from trainingkit.bench.suite.gpu import run
 run.WORKER = "faulty_worker"
 cli.main()
 """

@@ -6,12 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.bench.precision.models import decoder
-from trainingkit.bench.precision.run import result_of
-from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
-from trainingkit.bench.precision.trainings import train_pair, work_of
-from trainingkit.bench.precision.turns import INSIDE, PLAIN, SAMPLED, WATCHED, cost_of_choosing
-from trainingkit.bench.precision.useful_steps import UsefulSteps
+from trainingkit.bench.suite.precision.run import result_of
+from trainingkit.bench.suite.precision.spec import BenchSpec, Pair, PrecisionMeasurements
+from trainingkit.bench.suite.precision.training import (
+    INSIDE,
+    PLAIN,
+    SAMPLED,
+    WATCHED,
+    cost_of_choosing,
+    decoder,
+    flop_shares,
+    train_pair,
+)
+from trainingkit.bench.suite.precision.useful_steps import UsefulSteps
 
 PAIRS = [Pair(model, seed, 2.0, 2.002, 0.86, {"fp8": 28}, 28) for model, seed in BenchSpec().trainings]
 MEMORY = {"fp32": {"activations": 80, "weights": 20}, "few bits": {"activations": 40, "weights": 15}}
@@ -43,7 +50,7 @@ def test_both_trainings_of_a_pair_begin_alike_and_layers_go_down(tmp_path: Path)
     assert seen == [0, 1, 2, 3]
     assert abs(pair.gap) < 0.01
     assert pair.formats == {"fp8": 7}
-    work = sum(work_of(job, job.build(0)).values())
+    work = sum(flop_shares(job, job.build(0)).values())
     assert 0.3 < work < 1.0
     assert pair.low == pytest.approx(work / 2)
 

@@ -13,7 +13,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import INTERRUPTED
 
 if TYPE_CHECKING:
-    from trainingkit.bench.gpu.report import Report
+    from trainingkit.bench.suite.gpu.report import Report
 
 MAX_MINUTES = 24 * 60
 
@@ -57,7 +57,7 @@ def bench_gpu(
             expected=f"more than 0 and at most {MAX_MINUTES}",
             next_step="For example: --minutes 20",
         )
-    from trainingkit.bench.gpu.run import run
+    from trainingkit.bench.suite.gpu.run import run
     from trainingkit.cli.progress import progress
 
     with progress() as show:
@@ -68,7 +68,7 @@ def bench_gpu(
 
 
 def _select_checks(only: str | None) -> list[str]:
-    from trainingkit.bench.gpu.spec import CHECKS
+    from trainingkit.bench.suite.gpu.report import CHECKS
 
     wanted = set(CHECKS) if only is None else {name.strip().lower() for name in only.split(",")}
     if unknown := wanted - CHECKS.keys():

@@ -42,8 +42,8 @@ def bench_precision(
     page
         Write an HTML report to this file.
     """
-    from trainingkit.bench.precision.run import run
-    from trainingkit.bench.precision.spec import BenchSpec
+    from trainingkit.bench.suite.precision.run import run
+    from trainingkit.bench.suite.precision.spec import BenchSpec
     from trainingkit.cli.progress import progress
     from trainingkit.core.section import check
 

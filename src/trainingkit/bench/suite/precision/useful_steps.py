@@ -28,8 +28,8 @@ from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import open_session
 
 FEATURES, WIDTH, CLASSES, BATCH = 16, 64, 4, 32
-CLEAN, GRADIENT, VALUES, NOTHING = "clean", "gradient", "values", "nan"
-FACTORS = {GRADIENT: 2.0**12, NOTHING: float("nan")}
+CLEAN, GRADIENT, VALUES, NAN = "clean", "gradient", "values", "nan"
+FACTORS = {GRADIENT: 2.0**12, NAN: float("nan")}
 OUTLIER = 3e5
 RATE, CLIP = 3e-3, 1.0
 
@@ -86,7 +86,7 @@ def draw_faults(steps: int, seed: int) -> list[str]:
     chances = torch.rand(steps, 3, generator=torch.Generator().manual_seed(seed)).tolist()
     faults = []
     for step, (nothing, values, gradient) in enumerate(chances):
-        fault = NOTHING if nothing < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
+        fault = NAN if nothing < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
         faults.append(fault or (GRADIENT if gradient < 1 / 20 else ""))
     return faults
 

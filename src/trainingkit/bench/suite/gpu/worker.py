@@ -1,4 +1,4 @@
-"""Run one rank of one GPU check: `python -m trainingkit.bench.gpu.worker FOLDER`."""
+"""Run one rank of one GPU check: `python -m trainingkit.bench.suite.gpu.worker FOLDER`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ import sys
 import time
 from pathlib import Path
 
-from trainingkit.bench.gpu import kernels, steps, training
-from trainingkit.bench.gpu.spec import FULL, QUICK
+from trainingkit.bench.suite.gpu import checks as kernels
+from trainingkit.bench.suite.gpu import checks as steps
+from trainingkit.bench.suite.gpu import checks as training
+from trainingkit.bench.suite.gpu.report import FULL, QUICK
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.core.logging import capture_output

@@ -6,17 +6,17 @@ from dataclasses import asdict
 from typing import Any
 
 from trainingkit.bench.jobs import run_here
-from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
-from trainingkit.bench.precision.turns import INSIDE, PLAIN, SAMPLED, WATCHED
-from trainingkit.bench.precision.useful_steps import UsefulSteps, useful_steps
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, figure_interval, median_interval
+from trainingkit.bench.suite.precision.spec import BenchSpec, Pair, PrecisionMeasurements
+from trainingkit.bench.suite.precision.training import INSIDE, PLAIN, SAMPLED, WATCHED
+from trainingkit.bench.suite.precision.useful_steps import UsefulSteps, useful_steps
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.status import Pace, Show, Status, ignore
 from trainingkit.launch.jobfolder import job_folder
 from trainingkit.precision.policies import MEASURE_EVERY
 
-WORKER = "trainingkit.bench.precision.worker"
+WORKER = "trainingkit.bench.suite.precision.worker"
 EXACT = "the same each time"
 NOTES = [
     "quality_gap is the relative increase in final validation loss of precision.compute = 'auto' over fp32, with the "

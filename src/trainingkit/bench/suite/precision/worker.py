@@ -1,4 +1,4 @@
-"""The worker of the precision benchmark: `python -m trainingkit.bench.precision.worker FOLDER`.
+"""The worker of the precision benchmark: `python -m trainingkit.bench.suite.precision.worker FOLDER`.
 
 The training runs are divided among the ranks. After the others have exited, rank 0 measures time and memory.
 """
@@ -10,11 +10,14 @@ import sys
 import time
 from pathlib import Path
 
-from trainingkit.bench.precision.memory import memory_of
-from trainingkit.bench.precision.models import MODELS
-from trainingkit.bench.precision.spec import BenchSpec, Pair, PrecisionMeasurements
-from trainingkit.bench.precision.trainings import train_pair
-from trainingkit.bench.precision.turns import cost_of_choosing, speed_of_bf16
+from trainingkit.bench.suite.precision.spec import BenchSpec, Pair, PrecisionMeasurements
+from trainingkit.bench.suite.precision.training import (
+    MODELS,
+    cost_of_choosing,
+    measure_memory,
+    speed_of_bf16,
+    train_pair,
+)
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
@@ -50,7 +53,9 @@ def main(path: Path) -> None:
     measured = PrecisionMeasurements([Pair(**json.loads(file.read_text(encoding="utf-8"))) for file in files])
     folder.report(part="memory", done=0.0)
     decoder = jobs["decoder"]
-    measured.memory = {name: memory_of(decoder, section, small=name != "fp32") for name, section in RECIPES.items()}
+    measured.memory = {
+        name: measure_memory(decoder, section, small=name != "fp32") for name, section in RECIPES.items()
+    }
     folder.report(part="overhead of precision selection", done=0.0)
     measured.seconds = cost_of_choosing(decoder, spec.rounds)
     if has_fast_bf16():

@@ -6,15 +6,14 @@ import json
 import time
 from pathlib import Path
 
-from trainingkit.bench.gpu.report import CheckResult, Report
-from trainingkit.bench.gpu.spec import CHECKS
+from trainingkit.bench.suite.gpu.report import CHECKS, CheckResult, Report
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Show, Status
 from trainingkit.device import find_cuda
 from trainingkit.launch.jobfolder import JobFolder, job_folder
 from trainingkit.launch.pool import LaunchResult, launch
 
-WORKER = "trainingkit.bench.gpu.worker"
+WORKER = "trainingkit.bench.suite.gpu.worker"
 GRACE_S = 5.0
 OUTPUT_LINES = 120
 

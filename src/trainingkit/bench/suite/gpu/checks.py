@@ -1,0 +1,275 @@
+"""The GPU checks, each of which runs on the ranks of its own job.
+
+Three check single kernels: a matmul on each GPU, and the bits and the bandwidth of TrainingKit's kernels on the first.
+One compares the gradients and step times of plain DDP, int4 and "auto" on two ranks. The others check the trainer with
+pairs of short runs whose losses must agree.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.version
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
+
+from trainingkit.api import compress
+from trainingkit.bench import paired
+from trainingkit.bench.result import describe_aa
+from trainingkit.bench.suite import codec
+from trainingkit.bench.suite.finetune import run as finetune
+from trainingkit.bench.suite.gpu.report import INT4, CheckResult, Workload, make_check_result
+from trainingkit.cluster.devices import try_device
+from trainingkit.cluster.rank import find_place
+from trainingkit.codec.kernel_checks import check_kernels
+from trainingkit.core import hub
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ignore
+from trainingkit.device import compute_capability, find_cuda, gpu_name, set_current_device, synchronize, total_bytes
+from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
+from trainingkit.trainer.trainer import Trainer
+from trainingkit.tuning.cache import gpu_driver_version
+
+
+def check_devices() -> CheckResult:
+    """Describe each GPU and run a matmul on it."""
+    gpus = [
+        {
+            "name": gpu_name(device),
+            "capability": compute_capability(device),
+            "memory_bytes": total_bytes(device),
+            "problem": try_device(device),
+        }
+        for device in (torch.device("cuda", index) for index in range(find_cuda().count))
+    ]
+    problems = [f"GPU {index}: {gpu['problem']}" for index, gpu in enumerate(gpus) if gpu["problem"]]
+    summary = ", ".join(problems or [gpu["name"] for gpu in gpus])
+    return make_check_result(
+        not problems, summary, gpus=gpus, driver=gpu_driver_version(), cuda=torch.version.cuda, hip=torch.version.hip
+    )
+
+
+def check_bits(workload: Workload) -> CheckResult:
+    """Compare each kernel with the CPU reference. Triton may be unavailable, because training then falls back."""
+    results = check_kernels("cuda", workload.codecs)
+    failed = [f"{result.kernel} {result.name}: {result.detail}" for result in results if result.status == "failed"]
+    unavailable = sorted({result.detail for result in results if result.status == "unavailable"})
+    matching = f"{sum(result.status == 'ok' for result in results)} of {len(results)} match the reference bit for bit"
+    return make_check_result(
+        not failed, "; ".join([matching, *failed[:1], *unavailable]), kernels=list(map(asdict, results))
+    )
+
+
+def measure_bandwidth(workload: Workload) -> CheckResult:
+    """Time encoding and decoding against a copy. A low speed is reported, but is not a failure."""
+    settings = codec.CodecSettings(size=str(workload.tensor_bytes), rounds=workload.rounds, device="cuda")
+    result = codec.summarize(settings, codec.time_on_gpu(settings, workload.codecs or codec.GPU_CODECS))
+    ratios = [check.value for check in result.checks]
+    summary = f"codecs reach {min(ratios):.2g} to {max(ratios):.2g} of copy bandwidth (goal {codec.GPU_GOAL})"
+    return make_check_result(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))
+
+
+CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
+VOCABULARY = 256
+COMPARED_STEP = 4
+"""The step whose gradients are compared. The first two steps are never compressed."""
+TRIAL_STEPS = 2
+TIMING_S = 30.0
+MAX_GRADIENT_ERROR = 0.4
+"""Rounding to int4 changes a gradient by 0.1 to 0.2 of its norm, and a stale or missing bucket by about 1."""
+
+
+class CodecReplica:
+    """This rank's copy of a small decoder, trained on random tokens with one codec."""
+
+    def __init__(self, codec: str | None, workload: Workload, device: torch.device) -> None:
+        from transformers import LlamaConfig, LlamaForCausalLM
+
+        torch.manual_seed(0)
+        config = LlamaConfig(
+            vocab_size=VOCABULARY,
+            hidden_size=workload.hidden,
+            intermediate_size=3 * workload.hidden,
+            num_hidden_layers=workload.layers,
+            num_attention_heads=8,
+            use_cache=False,
+        )
+        model: torch.nn.Module = LlamaForCausalLM(config)
+        self._model = DistributedDataParallel(model.to(device))
+        self._optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)  # Equal weights make gradients comparable.
+        self._sync = compress(self._model, codec) if codec else None
+        torch.manual_seed(dist.get_rank())
+        self._tokens = torch.randint(VOCABULARY, (workload.batch, workload.seq_len)).to(device)
+        self.time_steps(COMPARED_STEP)
+        self.gradients = [p.grad.cpu() for p in model.parameters() if p.grad is not None]
+        self._optimizer.param_groups[0]["lr"] = 1e-4
+        self.time_steps(workload.warmup_steps)
+
+    def time_steps(self, count: int) -> float:
+        """Train, and return the slower rank's seconds per step."""
+        began_s = time.perf_counter()
+        for _ in range(count):
+            self._tokens = (self._tokens + 1) % VOCABULARY
+            self._optimizer.zero_grad()
+            self._model(input_ids=self._tokens, labels=self._tokens).loss.backward()
+            self._optimizer.step()
+        synchronize(self._tokens.device)
+        seconds = torch.tensor((time.perf_counter() - began_s) / count)
+        dist.all_reduce(seconds, dist.ReduceOp.MAX)
+        return seconds.item()
+
+    def describe(self, plain: CodecReplica) -> dict[str, Any]:
+        """Compare the gradients with plain DDP's and the weights with the other rank's, on both ranks."""
+        weights = parameters_to_vector(self._model.parameters()).detach().cpu()
+        gathered = [torch.empty_like(weights) for _ in range(dist.get_world_size())]
+        dist.all_gather(gathered, weights)
+        pairs = zip(self.gradients, plain.gradients, strict=True)
+        errors = torch.stack([(gradient - exact).norm() / exact.norm() for gradient, exact in pairs])
+        return {
+            "codec": self._sync.stats()["name"] if self._sync else "none",
+            "gradient_error": errors.max().item(),
+            "replicas_equal": all(torch.equal(weights, other) for other in gathered),
+        }
+
+
+def compare_steps(workload: Workload) -> CheckResult:
+    """Time the contenders in alternating trials. Only wrong gradients or unequal replicas fail the check."""
+    gpus = find_cuda().count
+    device = torch.device("cuda", find_place().rank % gpus)
+    set_current_device(device)
+    backend = "cpu:gloo,cuda:nccl" if gpus > 1 else "gloo"
+    dist.init_process_group(backend)
+    replicas = {name: CodecReplica(codec, workload, device) for name, codec in CODECS.items()}
+    rounds = workload.rounds
+    plan = paired.Plan(
+        "plain", "plain again", ("int4", "auto"), rounds=rounds, most_rounds=rounds, budget_s=TIMING_S / TRIAL_STEPS
+    )
+    trials = paired.measure(plan, lambda name: replicas[name].time_steps(TRIAL_STEPS))
+    rows = {
+        name: {"step_s": trials.median_s(name), **replicas[name].describe(replicas["plain"])}
+        for name in (plan.reference, *plan.judged)
+    }
+    problems = find_problems(rows)
+    times = [f"{name} {1000 * row['step_s']:.1f} ms" for name, row in rows.items()]
+    summary = ", ".join(problems or times) + ("" if gpus > 1 else " (two ranks share one GPU)")
+    noise = describe_aa(paired.aa(plan, trials), trials.rounds, plan.reference)
+    dist.all_reduce(torch.zeros(1))  # Neither rank may exit while the other still receives the weights.
+    return make_check_result(not problems, summary, backend=backend, contenders=rows, aa=noise)
+
+
+def find_problems(rows: dict[str, dict[str, Any]]) -> list[str]:
+    """List the contenders whose replicas differ, or whose gradient error is large or NaN."""
+    problems = [f"{name}: the replicas differ" for name, row in rows.items() if not row["replicas_equal"]]
+    return problems + [
+        f"{name}: a gradient is off by {row['gradient_error']:.2f} of its norm"
+        for name, row in rows.items()
+        if not row["gradient_error"] <= MAX_GRADIENT_ERROR
+    ]
+
+
+STEPS = 8
+STOP_STEP = 3
+COUNTING_VOCABULARY = 64
+FP32_TOLERANCE = 1e-3
+MIXED_TOLERANCE = 2e-2
+FP32 = "precision.compute=fp32"
+SETTINGS = (
+    *("model.layers=2", "model.hidden=64", "model.feed_forward=128", "batch.size=4", "schedule.warmup_steps=1"),
+    *("data.kind=python", f"data.ref={__name__}:counting_rows", f"data.vocab_size={COUNTING_VOCABULARY}"),
+    *(f"run.steps={STEPS}", "run.device=cuda", "run.tune=false", "run.threads=1", "sync.codec=none", "balance=off"),
+)
+Rows = list[dict[str, torch.Tensor]]
+
+
+def check_against_cpu(folder: Path) -> CheckResult:
+    """Compare a run on one GPU with the same run on the CPU, in fp32 and in the GPU's default precision."""
+    cpu = _train(folder / "cpu", FP32, "run.device=cpu")
+    fp32 = compare_losses("fp32 against the CPU", _train(folder / "fp32", FP32), cpu, FP32_TOLERANCE)
+    mixed = compare_losses("default precision", _train(folder / "mixed"), cpu, MIXED_TOLERANCE)
+    passed = fp32.status == mixed.status == "passed"
+    return make_check_result(
+        passed, f"{fp32.summary}; {mixed.summary}", fp32=fp32.details, default_precision=mixed.details
+    )
+
+
+def check_resume(folder: Path) -> CheckResult:
+    """Stop a run with SIGTERM, resume it from its snapshot, and compare it with an uninterrupted run."""
+    settings = ["run.deterministic=true", "optimizer.states=8bit"]
+    if find_place().world_size > 1:
+        settings.append(f"sync.codec={INT4!r}")
+    expected = _train(folder / "uninterrupted", *settings)
+    before = _train(folder / "resumed", *settings, stop_step=STOP_STEP)
+    if len(before) == STEPS:
+        return make_check_result(False, "the run did not stop on SIGTERM")
+    after = _train(folder / "resumed", *settings)
+    return compare_losses(f"resumed after step {len(before)}", before + after, expected, 0.0)
+
+
+def compare_with_trl(*, quick: bool) -> CheckResult:
+    """Run a short `bench finetune` with LoRA. Only unequal losses fail it; without TRL or the model it is skipped."""
+    if quick:
+        return CheckResult(status="skipped", summary="not part of --quick")
+    spec = finetune.FinetuneSettings(
+        cases=["lora"], contenders=["trainingkit", "trl-padding-free", "trl-padded"], steps=12
+    )
+    try:
+        finetune.require_trl()
+        hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))
+    except ConfigError as error:
+        advice = "" if error.field == "model" else f" Run: {finetune.INSTALL}"
+        return CheckResult(status="skipped", summary=f"{error.problem}{advice}")
+    result = finetune.run(spec, command="trainingkit bench gpu", show=ignore)
+    checks = {check.name.partition("[")[0]: check for check in result.checks}
+    summary = ", ".join(f"{name} {check.value:.2f}" for name, check in checks.items())
+    return make_check_result(checks["loss_gap"].holds, summary, result=result.model_dump())
+
+
+def check_sharding(folder: Path) -> CheckResult:
+    """Compare a model that is sharded over two GPUs with two replicas."""
+    expected = _train(folder / "replicas", FP32)
+    sharded = _train(folder / "sharded", FP32, "parallel.shard=2")
+    return compare_losses("FSDP against DDP", sharded, expected, FP32_TOLERANCE)
+
+
+def compare_losses(label: str, losses: list[float], expected: list[float], tolerance: float) -> CheckResult:
+    """Check that both runs have a finite loss for every step, and that these agree within a relative tolerance."""
+    details = {"losses": losses, "expected": expected, "tolerance": tolerance}
+    if not len(losses) == len(expected) == STEPS or not all(map(math.isfinite, losses + expected)):
+        return make_check_result(False, f"{label}: expected {STEPS} finite losses from each run", **details)
+    error = max(abs(loss / other - 1) for loss, other in zip(losses, expected, strict=True))
+    outcome = f"differ by {error:.1e} (limit {tolerance:g})" if error else "are identical"
+    return make_check_result(error <= tolerance, f"{label}: losses {outcome}", **details)
+
+
+def counting_rows() -> tuple[Rows, Rows]:
+    """Return training and validation rows of consecutive tokens, on which the loss falls within a few steps."""
+    sequences = [torch.arange(start, start + 32) % COUNTING_VOCABULARY for start in range(68)]
+    rows = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
+    return rows[4:], rows[:4]
+
+
+class _LossRecorder(Callback):
+    def __init__(self, stop_step: int | None) -> None:
+        self.losses: list[float] = []
+        self._stop_step = stop_step
+
+    def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
+        self.losses.append(metrics.loss)
+        if metrics.step == self._stop_step:
+            signal.raise_signal(signal.SIGTERM)
+
+
+def _train(folder: Path, *settings: str, stop_step: int | None = None) -> list[float]:
+    """Start or resume the run in a folder, and return the losses of the steps that this call took."""
+    recorder = _LossRecorder(stop_step)
+    overrides = (*SETTINGS, f"workers={find_place().world_size}", *settings)
+    Trainer("default", overrides, run=RunFolder(folder), callbacks=[recorder]).fit()
+    return recorder.losses

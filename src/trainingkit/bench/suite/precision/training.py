@@ -1,0 +1,313 @@
+"""Train two models in several precisions, and measure their loss, memory and step time.
+
+The models are a byte-level decoder and a vision transformer, which train on the frontier benchmark's data.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.functional import cross_entropy
+from torch.utils.flop_counter import FlopCounterMode
+
+from trainingkit.bench.paired import order
+from trainingkit.bench.suite.frontier.tasks import Job
+from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
+from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
+from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
+from trainingkit.bench.suite.precision.spec import Pair
+from trainingkit.data.batch import Batch
+from trainingkit.optim.small_states import SmallStates
+from trainingkit.precision.build import build_compute
+from trainingkit.precision.compute import ComputePrecision, choose_compute
+from trainingkit.precision.matmuls import FORMATS, FakeQuantized, FormatOption
+from trainingkit.precision.operands import LayerCall, OperandSamples
+from trainingkit.precision.override import FormatOverride
+from trainingkit.precision.policies import FormatChange, MeasuredPolicy, hidden_linear_layers
+from trainingkit.precision.section import PrecisionSection
+from trainingkit.precision.updates import cast_weights, make_updates
+
+HELD_OUT = 10_000
+"""The number of validation images."""
+
+
+def decoder(scale: str, cache: Path) -> Job:
+    """Create the job that trains a 0.84M-parameter byte decoder on Python's standard library."""
+    small = {"layers": 1, "hidden": 32, "feed_forward": 64, "seq_len": 16, "eval_windows": 8}
+    return DecoderTask(**(small if scale == "tiny" else {})).open(cache)
+
+
+def vit(scale: str, cache: Path) -> Job:
+    """Create the job that trains a vision transformer on Fashion-MNIST."""
+    return VitJob(scale, debian_folder(PACKAGE, FOLDER, cache))
+
+
+class VitJob(ResnetJob):
+    """Trains a transformers ViT with 0.2M parameters and 17 positions instead of the ResNet.
+
+    Weight initialization is scaled to the model's width. The default of 0.02 suits a width of 2500. With it, a 240-step
+    run would end while the loss is still falling fast, where noise dominates the comparison.
+    """
+
+    def __init__(self, scale: str, folder: Path) -> None:
+        super().__init__(ResnetTask(batch_size=4 if scale == "tiny" else 32), folder)
+        self._sizes = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 4, "num_attention_heads": 4}
+        if scale == "tiny":
+            self._sizes = {name: 1 if "layers" in name else size // 4 for name, size in self._sizes.items()}
+        self._spread = self._sizes["hidden_size"] ** -0.5
+
+    def build(self, seed: int) -> nn.Module:
+        """Create the model from a seed."""
+        from transformers import ViTConfig, ViTForImageClassification
+
+        torch.manual_seed(seed)
+        config = ViTConfig(
+            image_size=28,
+            patch_size=7,
+            num_channels=1,
+            num_labels=CLASSES,
+            initializer_range=self._spread,
+            **self._sizes,
+        )
+        return ViTForImageClassification(config)
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Return the cross-entropy of a batch."""
+        return cross_entropy(model(pixel_values=batch["pixels"]).logits, batch["labels"])
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> float:
+        """Return the cross-entropy on the validation images."""
+        parts = np.array_split(np.arange(HELD_OUT), 20)
+        return sum(float(self.loss(model, self.held_out(rows))) * len(rows) for rows in parts) / HELD_OUT
+
+
+MODELS = {"decoder": decoder, "vit": vit}
+
+CPU = torch.device("cpu")
+RATE, WARMUP, DECAY = 1e-3, 20, 0.1
+AUTO = PrecisionSection(compute="auto", emulate=True)
+
+
+class Training:
+    """One model, its optimizer and its precision."""
+
+    def __init__(self, job: Job, seed: int, section: PrecisionSection, steps: int) -> None:
+        self.model = job.build(seed)
+        self.model.train()
+        self.compute = build_cpu_compute(section, self.model)
+        self._job, self._seed = job, seed
+        self._optimizer = torch.optim.AdamW(self.model.parameters(), lr=RATE, weight_decay=DECAY, betas=(0.9, 0.99))
+        self._rate = torch.optim.lr_scheduler.LambdaLR(
+            self._optimizer,
+            lambda step: min((step + 1) / WARMUP, 0.5 + 0.5 * math.cos(math.pi * min(1.0, step / steps))),
+        )
+
+    def take(self, number: int) -> int:
+        """Run one step and return the number of layers that changed format."""
+        batch = self._job.batch(number, self._seed)
+        self._optimizer.zero_grad()
+        with self.compute.forward():
+            loss = self._job.loss(self.model, batch)
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+        self._optimizer.step()
+        self._rate.step()
+        return len(self.compute.after_step(loss.item(), committed=True))
+
+
+def build_cpu_compute(section: PrecisionSection, model: nn.Module) -> ComputePrecision:
+    """Build the precision policy of a single process on a CPU without native bf16."""
+    usual, _ = choose_compute(section, CPU, cpu_has_bf16=False)
+    return build_compute(section, usual, CPU, model, worst=list, gather=lambda offer: [offer])
+
+
+def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int], None]) -> Pair:
+    """Train in both precisions and return the results."""
+    plain, auto = (Training(job, seed, section, steps) for section in (PrecisionSection(compute="fp32"), AUTO))
+    shares = flop_shares(job, job.build(seed))
+    low, moves = 0.0, 0
+    for step in range(steps):
+        formats = auto.compute.formats()
+        low += sum(shares[layer] for layer, chosen in formats.items() if chosen == "fp8") / steps
+        plain.take(step)
+        moves += auto.take(step)
+        report(step)
+    losses = {"fp32": job.evaluate(plain.model.eval()), "auto": job.evaluate(auto.model.eval())}
+    return Pair(name, seed, **losses, low=low, formats=dict(Counter(auto.compute.formats().values())), moves=moves)
+
+
+def flop_shares(job: Job, model: nn.Module) -> dict[str, float]:
+    """Return each inner layer's fraction of a step's total matmul FLOPs, including attention."""
+    work: dict[str, float] = {}
+
+    def count(name: str, layer: nn.Module, args: tuple[Any, ...]) -> None:
+        assert isinstance(layer, nn.Linear)
+        work[name] = work.get(name, 0.0) + 6.0 * args[0].numel() * layer.out_features  # forward, and two in backward
+
+    layers = hidden_linear_layers(model)
+    handles = [layer.register_forward_pre_hook(partial(count, name)) for name, layer in layers.items()]
+    with FlopCounterMode(display=False) as counter, sdpa_kernel(SDPBackend.MATH):
+        job.loss(model, job.batch(0, 0)).backward()
+    for handle in handles:
+        handle.remove()
+    return {name: flops / counter.get_total_flops() for name, flops in work.items()}
+
+
+def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, int]:
+    """Return the bytes used by each category in the second step. `small` selects 8-bit optimizer states."""
+    model = job.build(0)
+    model.train()
+    cast_weights(model, section.weights)
+    optimizer: torch.optim.Optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    optimizer = SmallStates(optimizer) if small else optimizer
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    updates = make_updates(optimizer, names, weights=section.weights, seed=0, notify=lambda _: None) or optimizer
+    compute, counter, activations = build_cpu_compute(section, model), _SavedTensorCounter(model), 0
+    for step in range(2):
+        optimizer.zero_grad()
+        with torch.autograd.graph.saved_tensors_hooks(counter.add, lambda saved: saved):
+            with compute.forward():
+                loss = job.loss(model, job.batch(step, 0))
+            activations = counter.take()
+        loss.backward()
+        updates.step()
+    state = (value for held in optimizer.state.values() for value in held.values() if isinstance(value, torch.Tensor))
+    return {
+        "activations": activations,
+        "weights": _bytes(model.parameters()),
+        "gradients": _bytes(each.grad for each in model.parameters() if each.grad is not None),
+        "optimizer": _bytes(state),
+    }
+
+
+class _SavedTensorCounter:
+    """Counts the memory saved for backward, without duplicates or parameters."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._parameter_storages = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
+        self._storages: dict[int, int] = {}
+
+    def add(self, saved: torch.Tensor) -> torch.Tensor:
+        """Count a tensor that autograd saves for backward."""
+        storage = saved.untyped_storage()
+        if storage.data_ptr() not in self._parameter_storages:
+            self._storages[storage.data_ptr()] = storage.nbytes()
+        return saved
+
+    def take(self) -> int:
+        """Return the bytes counted since the previous call."""
+        storages, self._storages = self._storages, {}
+        return sum(storages.values())
+
+
+def _bytes(tensors: Iterable[torch.Tensor]) -> int:
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+
+
+PLAIN, WATCHED, SAMPLED = "plain", "watched", "sampled"
+"""Steps without automatic precision, with it between samples, and with it while sampling operands."""
+INSIDE = "{}, choosing alone"
+"""The label for the time spent in the format selection code alone."""
+FP32 = PrecisionSection(compute="fp32")
+
+
+class Stopwatch:
+    """Accumulates the CPU time spent in its context. `laps` holds the total of each trial."""
+
+    def __init__(self) -> None:
+        self.laps: list[float] = []
+        self._sum = self._began = 0.0
+
+    def __enter__(self) -> None:
+        self._began = time.process_time()
+
+    def __exit__(self, *_: object) -> None:
+        self._sum += time.process_time() - self._began
+
+    def lap(self) -> None:
+        """Record the current total and reset it."""
+        self.laps.append(self._sum)
+        self._sum = 0.0
+
+
+class TimedSamples(OperandSamples):
+    """Times the sampling of operands in the forward and backward passes."""
+
+    def __init__(self, watch: Stopwatch) -> None:
+        super().__init__()
+        self._watch = watch
+
+    def add(self, call: LayerCall, name: str, values: torch.Tensor) -> None:
+        """Sample an operand and time the call."""
+        with self._watch:
+            super().add(call, name, values)
+
+
+class TimedCompute(ComputePrecision):
+    """Times the format selection that runs between steps."""
+
+    watch: Stopwatch
+
+    def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
+        """Update the formats and time the call."""
+        with self.watch:
+            return super().after_step(loss, committed=committed)
+
+
+def take_turns(
+    contenders: Mapping[str, Callable[[int], object]], rounds: int, clock: Callable[[], float] = time.perf_counter
+) -> dict[str, list[float]]:
+    """Return each contender's trial times, after one warm-up trial."""
+    seconds: dict[str, list[float]] = {name: [] for name in contenders}
+    for number in range(rounds + 1):
+        for name in order(list(contenders), number, seed=0):
+            began = clock()
+            contenders[name](number)
+            if number:
+                seconds[name].append(clock() - began)
+    return seconds
+
+
+def cost_of_choosing(job: Job, rounds: int) -> dict[str, list[float]]:
+    """Time steps with and without format selection. All compute in fp32 to isolate its overhead."""
+    plain, watched, sampled = (Training(job, 0, FP32, rounds) for _ in range(3))
+    watches = {WATCHED: _enable_selection(watched, always=False), SAMPLED: _enable_selection(sampled, always=True)}
+    steps = {PLAIN: plain.take, WATCHED: watched.take, SAMPLED: sampled.take}
+
+    def take(name: str, number: int) -> None:
+        steps[name](number)
+        if name in watches:
+            watches[name].lap()
+
+    seconds = take_turns({name: partial(take, name) for name in steps}, rounds, clock=time.process_time)
+    return seconds | {INSIDE.format(name): watch.laps[1:] for name, watch in watches.items()}
+
+
+def speed_of_bf16(job: Job, rounds: int) -> dict[str, list[float]]:
+    """Time alternating steps in fp32 and bf16."""
+    trainings = {name: Training(job, 0, PrecisionSection(compute=name), rounds) for name in ("fp32", "bf16")}
+    return take_turns({name: training.take for name, training in trainings.items()}, rounds)
+
+
+def _enable_selection(training: Training, *, always: bool) -> Stopwatch:
+    """Enable a format selection that always keeps fp32, and return its stopwatch."""
+    watch = Stopwatch()
+    overrides = {name: FormatOverride(layer, CPU) for name, layer in hidden_linear_layers(training.model).items()}
+    options = [FormatOption("fp8", FakeQuantized(FORMATS["fp8"])), FormatOption("fp32")]
+    policy = MeasuredPolicy(
+        overrides, options, "fp32", worst=list, least_db=1e9, due=lambda _: always, sampling=lambda: TimedSamples(watch)
+    )
+    training.compute = compute = TimedCompute("fp32", CPU, training.model, own=overrides, policy=policy)
+    compute.watch = watch
+    return watch
