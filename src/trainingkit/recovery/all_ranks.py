@@ -99,33 +99,40 @@ def _unpack(message: str) -> Any:
 
 
 def _to_plain(value: Any) -> Any:
-    kind: Any = type(value)
-    if isinstance(value, Mapping):
-        plain = {key: _to_plain(item) for key, item in value.items()}
-        return {_TYPE: "dict", "value": plain} if _TYPE in plain else plain
-    if kind in (list, tuple):
-        return kind(map(_to_plain, value))
-    if isinstance(value, Path):
-        return {_TYPE: "path", "value": str(value)}
-    if isinstance(value, TrainingKitError):
-        fields = {name: str(getattr(value, name)) for name in _ERROR_FIELDS if getattr(value, name) is not None}
-    elif names := _field_names(kind):
-        fields = {name: _to_plain(getattr(value, name)) for name in names}
-    else:
-        return value
-    return {_TYPE: f"{kind.__module__}:{kind.__name__}", "value": fields}
+    """Replace paths, records and errors with dicts that name their type. A dict that looks like one is tagged too."""
+    return jsonstate.map_leaves(_tag, value, is_leaf=_is_tagged)
 
 
 def _from_plain(value: Any) -> Any:
-    if isinstance(value, (list, tuple)):
-        return type(value)(map(_from_plain, value))
-    if not isinstance(value, dict):
-        return value
-    name = value.get(_TYPE, "dict")
-    if name == "path":
-        return Path(value["value"])
-    fields = {key: _from_plain(item) for key, item in (value["value"] if _TYPE in value else value).items()}
-    return fields if name == "dict" else _record_type(name)(**fields)
+    return jsonstate.map_leaves(_untag, value, is_leaf=_is_tagged)
+
+
+def _is_tagged(mapping: Mapping[Any, Any]) -> bool:
+    return _TYPE in mapping
+
+
+def _tag(leaf: Any, _path: str) -> Any:
+    kind = type(leaf)
+    if isinstance(leaf, Mapping):
+        return {_TYPE: "dict", "value": {key: _to_plain(item) for key, item in leaf.items()}}
+    if isinstance(leaf, Path):
+        return {_TYPE: "path", "value": str(leaf)}
+    if isinstance(leaf, TrainingKitError):
+        fields = {name: str(getattr(leaf, name)) for name in _ERROR_FIELDS if getattr(leaf, name) is not None}
+    elif names := _field_names(kind):
+        fields = {name: _to_plain(getattr(leaf, name)) for name in names}
+    else:
+        return leaf
+    return {_TYPE: f"{kind.__module__}:{kind.__name__}", "value": fields}
+
+
+def _untag(leaf: Any, _path: str) -> Any:
+    if not isinstance(leaf, dict):
+        return leaf
+    if leaf[_TYPE] == "path":
+        return Path(leaf["value"])
+    fields = {key: _from_plain(item) for key, item in leaf["value"].items()}
+    return fields if leaf[_TYPE] == "dict" else _record_type(leaf[_TYPE])(**fields)
 
 
 def _field_names(kind: type) -> list[str]:

@@ -3,22 +3,32 @@
 JSON has no tuples, bytes, non-finite floats or non-string keys. Each is written as an object with one tagged key:
 `$tuple` holds a list, `$bytes` and `$float` (8 bytes, big-endian) hold hex digits, and `$dict` holds key-value pairs.
 Nothing is pickled: any other type (tensors, arrays, sets, objects) raises an error that names the value's path.
-`detach_tensors` takes the tensors out of a state first, and `attach_tensors` puts them back.
+
+Callers therefore replace other values first, with `map_leaves`. `detach_tensors` takes tensors out of a state, to be
+stored or sent as raw bytes, and `encode_arrays` writes small tensors and arrays into the state itself.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import math
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from trainingkit.core.errors import CheckpointError
 
 TAG = "$"
+TENSOR_PLACEHOLDER = "$tensor"
+"""Key of the placeholder that replaces a detached tensor."""
+INLINE_ARRAY, INLINE_TENSOR = "array-base64", "tensor-base64"
+"""Keys of the single-entry dictionaries that hold the values of an array and of a tensor."""
 
 
 def dumps(value: Any, *, where: str) -> str:
@@ -105,8 +115,28 @@ _DECODERS = {
     "$dict": lambda pairs: {_decode(key): _decode(item) for key, item in pairs},
 }
 
-TENSOR_PLACEHOLDER = "$tensor"
-"""Key of the placeholder that replaces a tensor."""
+
+def map_leaves(
+    convert: Callable[[Any, str], Any],
+    state: Any,
+    path: str = "",
+    *,
+    is_leaf: Callable[[Mapping[Any, Any]], bool] = lambda _: False,
+) -> Any:
+    """Return a copy of a nested state in which `convert(leaf, path)` replaces each leaf.
+
+    Mappings become dicts, and lists and tuples keep their type. Anything else is a leaf, including named tuples.
+
+    Args:
+        path: The path of `state`. Each level below it appends a slash and its key or index.
+        is_leaf: Selects the mappings that count as leaves, such as tagged ones.
+    """
+    if isinstance(state, Mapping) and not is_leaf(state):
+        return {key: map_leaves(convert, item, f"{path}/{key}", is_leaf=is_leaf) for key, item in state.items()}
+    if type(state) in (list, tuple):
+        items = [map_leaves(convert, item, f"{path}/{index}", is_leaf=is_leaf) for index, item in enumerate(state)]
+        return type(state)(items)
+    return convert(state, path)
 
 
 def detach_tensors(state: Any, prefix: str) -> tuple[dict[str, Tensor], Any]:
@@ -120,35 +150,65 @@ def detach_tensors(state: Any, prefix: str) -> tuple[dict[str, Tensor], Any]:
         CheckpointError: If two tensors would get the same name, because a key contains a slash or is not a string.
     """
     tensors: dict[str, Tensor] = {}
-    return tensors, _detach(state, prefix, tensors)
+    return tensors, map_leaves(partial(_detach, tensors), state, prefix)
 
 
-def _detach(value: Any, name: str, tensors: dict[str, Tensor]) -> Any:
-    """Move tensors into `tensors`. A recursive closure would keep them alive until the next garbage collection."""
-    if isinstance(value, Tensor):
-        if name in tensors:
-            raise CheckpointError(
-                "Two tensors of a state have the same name.",
-                field=name,
-                found="keys that are identical when joined by '/'",
-                expected="another path for each tensor",
-                next_step="Rename a key.",
-            )
-        tensors[name] = value
-        return {TENSOR_PLACEHOLDER: name}
-    if isinstance(value, Mapping):
-        return {key: _detach(item, f"{name}/{key}", tensors) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return type(value)([_detach(item, f"{name}/{index}", tensors) for index, item in enumerate(value)])
-    return value
+def _detach(tensors: dict[str, Tensor], leaf: Any, name: str) -> Any:
+    """Move a tensor into `tensors`. A recursive closure would keep them alive until the next garbage collection."""
+    if isinstance(leaf, (list, tuple)):  # a subclass, which may hold tensors too
+        return type(leaf)(map_leaves(partial(_detach, tensors), list(leaf), name))
+    if not isinstance(leaf, Tensor):
+        return leaf
+    if name in tensors:
+        raise CheckpointError(
+            "Two tensors of a state have the same name.",
+            field=name,
+            found="keys that are identical when joined by '/'",
+            expected="another path for each tensor",
+            next_step="Rename a key.",
+        )
+    tensors[name] = leaf
+    return {TENSOR_PLACEHOLDER: name}
 
 
 def attach_tensors(plain: Any, tensors: Mapping[str, Tensor]) -> Any:
     """Replace the placeholders from `detach_tensors` with their tensors."""
-    if isinstance(plain, Mapping):
-        if set(plain) == {TENSOR_PLACEHOLDER}:
-            return tensors[plain[TENSOR_PLACEHOLDER]]
-        return {key: attach_tensors(item, tensors) for key, item in plain.items()}
-    if isinstance(plain, (list, tuple)):
-        return type(plain)([attach_tensors(item, tensors) for item in plain])
-    return plain
+
+    def attach(leaf: Any, _path: str) -> Any:
+        if isinstance(leaf, (list, tuple)):
+            return type(leaf)(attach_tensors(list(leaf), tensors))
+        return tensors[leaf[TENSOR_PLACEHOLDER]] if isinstance(leaf, Mapping) else leaf
+
+    return map_leaves(attach, plain, is_leaf=lambda mapping: set(mapping) == {TENSOR_PLACEHOLDER})
+
+
+def encode_arrays(state: Any) -> Any:
+    """Return the state with each array and tensor encoded as its dtype, shape and base64 bytes."""
+    return map_leaves(_encode_array, state)
+
+
+def decode_arrays(state: Any) -> Any:
+    """Decode the arrays and tensors that `encode_arrays` has encoded."""
+    return map_leaves(_decode_array, state, is_leaf=lambda mapping: set(mapping) in ({INLINE_TENSOR}, {INLINE_ARRAY}))
+
+
+def _encode_array(leaf: Any, _path: str) -> Any:
+    if isinstance(leaf, Tensor):
+        raw = leaf.detach().cpu().contiguous()
+        data = base64.b64encode(raw.reshape(-1).view(torch.uint8).numpy().tobytes()).decode()
+        return {INLINE_TENSOR: [str(raw.dtype).removeprefix("torch."), list(raw.shape), data]}
+    if isinstance(leaf, np.ndarray):
+        return {INLINE_ARRAY: [leaf.dtype.str, list(leaf.shape), base64.b64encode(leaf.tobytes()).decode()]}
+    return leaf.item() if isinstance(leaf, np.generic) else leaf
+
+
+def _decode_array(leaf: Any, _path: str) -> Any:
+    if not isinstance(leaf, Mapping):
+        return leaf
+    ((tag, (dtype, shape, text)),) = leaf.items()
+    data = base64.b64decode(text)
+    if tag == INLINE_ARRAY:
+        return np.frombuffer(data, dtype=dtype).reshape(shape).copy()
+    if not data:  # `torch.frombuffer` rejects an empty buffer
+        return torch.empty(0, dtype=getattr(torch, dtype), device="cpu").reshape(shape)
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8).view(getattr(torch, dtype)).reshape(shape)

@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.core.stateful import Stateful
+from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.batch import batch_checksum
 from trainingkit.trainer.state.phases import PhaseClock
-from trainingkit.trainer.state.plainstate import decode_arrays, encode_arrays
 from trainingkit.trainer.state.rng import LoaderGenerators, iter_samplers, random_state, set_random_state
 
 _END = object()

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, Multiplicative
 
 from trainingkit.compat.modules import nested_schedulers
 from trainingkit.optim import ScheduleSection
-from trainingkit.trainer.state.plainstate import decode_arrays, encode_arrays
+from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 
 SET_BY_SCHEDULERS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "base_momentum", "max_momentum")
 """The keys that PyTorch schedulers write into an optimizer's parameter groups."""

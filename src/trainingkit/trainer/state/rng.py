@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from trainingkit.device import gpu_rng_state, set_gpu_rng_state
-from trainingkit.trainer.state.plainstate import decode_arrays, encode_arrays
+from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 
 
 def generator_states() -> dict[str, Any]:
