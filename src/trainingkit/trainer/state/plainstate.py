@@ -1,1 +1,0 @@
-"""Merged into the JSON encoding of state."""
