@@ -25,7 +25,7 @@ from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.resume_advice import describe_how_to_resume, restart_advice
 
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "trainer" / "tiny.toml"
 
 
 def settings_of(section: type[BaseModel], prefix: str = "") -> list[str]:

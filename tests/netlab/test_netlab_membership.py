@@ -3,15 +3,11 @@
 import re
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "membership"))
-
-from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, prepare, records_of, settings
-
 from ranks import until
+from support.elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, prepare, records_of, settings
 from trainingkit.core.records import StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.netlab import Lab, LabSpec

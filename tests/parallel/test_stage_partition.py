@@ -21,7 +21,7 @@ from parallel.one_process import worst_difference
 from parallel.tiny_models import llama, plain
 from ranks import Context, Pool
 from support.clocks import ManualTime, shifted_step_clock
-from trainer.small_runs import open_alone
+from support.small_runs import open_alone
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder

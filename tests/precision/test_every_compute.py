@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from trainer.small_runs import Net, batches, loss_fn, losses
+from support.small_runs import Net, batches, loss_fn, losses
 from trainingkit import attach
 
 

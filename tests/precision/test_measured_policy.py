@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from ranks import Context, Pool
-from trainer.small_runs import batches, config, digest, loss_fn, open_alone, open_rank
+from support.small_runs import batches, config, digest, loss_fn, open_alone, open_rank
 from trainingkit import attach
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError

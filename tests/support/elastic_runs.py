@@ -12,10 +12,10 @@ from typing import Any
 
 import psutil
 import torch
-from elastic_models import SLOTS, Counting, slot_of
 
 from ranks import until
 from ranks.cli import CliRun, orphans, start_cli
+from support.elastic_models import SLOTS, Counting, slot_of
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EventRecord, StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder

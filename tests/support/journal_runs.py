@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from small_runs import FEATURES, config, digest, loss_fn, open_rank
 from torch import nn
 
 from ranks import Context, until
+from support.small_runs import FEATURES, config, digest, loss_fn, open_rank
 from trainingkit.config.recipe import KitConfig
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import snapshots

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, open_rank
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from ranks import Context, Pool
+from support.small_runs import config, open_rank
 from trainingkit.core.errors import StepError
 from trainingkit.trainer.kit import Kit
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, digest, events, loss_fn, samples
 
 import trainingkit as tk
+from support.small_runs import Net, batches, digest, events, loss_fn, samples
 from trainingkit.core.errors import ConfigError
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, loss_fn, open_alone, open_rank
 from torch.nn.parallel import DistributedDataParallel
 
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, digest, loss_fn, open_alone, open_rank
 from trainingkit import compress
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import Session

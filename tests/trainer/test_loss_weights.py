@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, open_alone, open_rank
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 from ranks import Context, Pool
+from support.small_runs import config, open_alone, open_rank
 from trainingkit.trainer.kit import Kit
 
 COUNTS = [[[30, 2], [0, 5]], [[7, 9], [20, 1]]]

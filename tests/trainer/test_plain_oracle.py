@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, digest, loss_fn, losses, train_rank
 
 from ranks import Pool
+from support.small_runs import Net, batches, digest, loss_fn, losses, train_rank
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from small_runs import Net, config, loss_fn, open_rank, samples
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ranks import Context, Pool, RankFailed
+from support.small_runs import Net, config, loss_fn, open_rank, samples
 from trainingkit.core.records import latest_steps, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.loader import Loader

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, config, events, open_alone, open_rank
 from test_balance import Words, loss_of
 from test_local_step_shares import small_model
 from torch import nn
 
 from ranks import Context, Pool
 from support.clocks import shifted_step_clock
+from support.small_runs import Net, config, events, open_alone, open_rank
 from trainingkit.cluster.rank import Place
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, open_alone, open_rank
 from test_balance import Words, loss_of
 from torch import nn
 
 from ranks import Context, Pool, RankFailed
+from support.small_runs import config, open_alone, open_rank
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.loader import Loader

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, events, open_rank
 from test_balance import SAMPLE_BYTES, Words, little_memory, loss_of
 from torch import nn
 
 from ranks import Context, Pool
+from support.small_runs import config, events, open_rank
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit
 

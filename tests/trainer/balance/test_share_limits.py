@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import samples
 from test_balance import Words
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ranks import Context, Pool
+from support.small_runs import samples
 from support.tensor_meter import TensorMeter
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.balance.balancer import BUDGET_WARMUP_STEPS, LOADERS_DIFFER, LoadBalancer, MemoryHeadroom

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, open_rank
 from test_balance import SIZE, Words, hungry, little_memory, loss_of, mean_losses
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from ranks import Context, Pool
 from support.clocks import ManualTime, shifted_step_clock
+from support.small_runs import config, open_rank
 from trainingkit.cluster.machine import CGROUP_ROOT, OWN_CGROUPS
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.kit import Kit

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, events, loss_fn, open_alone, open_rank
 
 import trainingkit as tk
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, events, loss_fn, open_alone, open_rank
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.outcome import read as read_outcomes
 from trainingkit.core.records import EvalRecord, LogRecord, read_records
@@ -211,7 +211,7 @@ def test_attach_trains_and_resumes_a_compiled_model(tmp_path: Path) -> None:
 def pipelined(context: Context, folder: Path) -> list[StepMetrics]:
     trace = Trace()
     overrides = ["workers=4", "parallel.pipeline=2", "parallel.micro_batches=2", "model.layers=2", "run.steps=2"]
-    tk.Trainer(Path(__file__).with_name("tiny.toml"), overrides, run=RunFolder(folder), callbacks=[trace]).fit()
+    tk.Trainer(Path(__file__).parents[1] / "tiny.toml", overrides, run=RunFolder(folder), callbacks=[trace]).fit()
     return trace.metrics
 
 

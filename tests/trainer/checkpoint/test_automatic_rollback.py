@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from small_runs import Counting, Net, config, digest, events, loss_fn, open_rank
 
 from ranks import Context, Pool
+from support.small_runs import Counting, Net, config, digest, events, loss_fn, open_rank
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, loss_fn
 
 import trainingkit as tk
+from support.small_runs import Net, batches, loss_fn
 from support.system import small_file_system
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.logging import to_file

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import config, digest, events, loss_fn, losses, open_rank, samples
 from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
+from support.small_runs import config, digest, events, loss_fn, losses, open_rank, samples
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.in_memory import folder_of_run

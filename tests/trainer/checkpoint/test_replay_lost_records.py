@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from small_runs import open_alone
-
+from support.small_runs import open_alone
 from trainingkit.recovery.journal import Coverage, Step
 from trainingkit.trainer.checkpoint.replay import find_common_state, reconstruct_state
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from small_runs import FEATURES, batches, config, digest, loss_fn, open_rank
 from torch import nn
 
 from ranks import Context, Pool
+from support.small_runs import FEATURES, batches, config, digest, loss_fn, open_rank
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.kit import Kit
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from journal_runs import INT4, STEPS, State, train
-from small_runs import events
 
 from ranks import Pool, RankFailed
+from support.journal_runs import INT4, STEPS, State, train
+from support.small_runs import events
 from trainingkit.cli.recover import snapshot_for_step
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder

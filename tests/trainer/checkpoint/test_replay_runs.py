@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from journal_runs import INT4, SNAPSHOT_EVERY, STEPS, State, noted_last, refused, saved_twice, train
-from small_runs import digest, events
 
 from ranks import Pool, RankFailed
+from support.journal_runs import INT4, SNAPSHOT_EVERY, STEPS, State, noted_last, refused, saved_twice, train
+from support.small_runs import digest, events
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import find
 from trainingkit.recovery.journal import slots

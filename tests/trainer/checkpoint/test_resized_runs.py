@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, events, losses, open_rank
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ranks import Context, Pool
+from support.small_runs import FEATURES, config, digest, events, losses, open_rank
 from trainingkit.data import SampleOrder
 from trainingkit.data.loader import Loader
 from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_error

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, events, losses, open_rank
 from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
+from support.small_runs import FEATURES, config, digest, events, losses, open_rank
 from trainingkit.core import decisions
 from trainingkit.recovery import load_new, newest_good
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, losses, open_rank
 from torch import nn
 
 from crosses import crossed
 from ranks import Context, Pool
+from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.trainer.kit import Kit
 
 BEGUN = {"codec": "all|int4(block=64)", "bucket_mb": 0.02}

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, digest, events, loss_fn
 
 import trainingkit as tk
+from support.small_runs import Net, batches, digest, events, loss_fn
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import CheckpointError, ConfigError
@@ -18,7 +18,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.trainer import Trainer
 
 INT4, INT8 = "all|int4(block=64)", "all|int8(block=64)"
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 @pytest.fixture(autouse=True)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, losses, open_rank
 from torch import nn
 
 from crosses import crossed
 from ranks import Context, Pool
+from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 8

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from small_runs import config, losses, open_alone, train, train_rank
 
 from crosses import crossed
 from ranks import Pool
+from support.small_runs import config, losses, open_alone, train, train_rank
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import find
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, events, losses, open_rank, train_rank
 from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
+from support.small_runs import FEATURES, config, digest, events, losses, open_rank, train_rank
 from trainingkit.recovery import load_new, newest_good
 from trainingkit.trainer.kit import Kit
 

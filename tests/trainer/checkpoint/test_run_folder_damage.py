@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 import torch
-from journal_runs import state_of
-from small_runs import FEATURES, batches, config, digest, events, loss_fn, open_rank
 from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
+from support.journal_runs import state_of
+from support.small_runs import FEATURES, batches, config, digest, events, loss_fn, open_rank
 from trainingkit.config.recipe import Recipe, load_recipe, load_run_recipe, save_recipe
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.runfolder import RunFolder
@@ -28,7 +28,7 @@ from trainingkit.trainer.state.rng import seed_all
 
 CORRUPTIONS = 200
 RANKS = 2
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 def train(context: Context, folder: str) -> None:

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import journal_runs
 import pytest
 import torch
-from journal_runs import INT4, Wide, uneven
-from small_runs import config, digest, events, loss_fn, losses, open_rank, starts
 
 from ranks import Context, Pool
+from support import journal_runs
+from support.journal_runs import INT4, Wide, uneven
+from support.small_runs import config, digest, events, loss_fn, losses, open_rank, starts
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import diskspace, find, layout, load_new, newest_good

@@ -11,11 +11,11 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_runs import FEATURES, batches, config, events, loss_fn, open_alone, open_rank
 from torch import nn
 
 from ranks import Context, Pool
 from support.clocks import ManualTime
+from support.small_runs import FEATURES, batches, config, events, loss_fn, open_alone, open_rank
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import EventRecord, Record, StartRecord, StepRecord

@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 import torch
-from small_runs import config, digest, events, open_rank
 from torch import nn
 
 from ranks import Context, Pool
+from support.small_runs import config, digest, events, open_rank
 from support.tensor_meter import allocator_peak
 from trainingkit.core.errors import ConfigError
 from trainingkit.recovery import store

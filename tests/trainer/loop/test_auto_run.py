@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, config, digest, losses, open_rank
 from torch import nn
 
 from ranks import Context, Pool
+from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.core import decisions
 from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from small_runs import config, digest, events, open_rank
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
+from support.small_runs import config, digest, events, open_rank
 from trainingkit.sync.build import unused_codec_notice
 from trainingkit.trainer.kit import Kit
 

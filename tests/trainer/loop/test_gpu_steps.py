@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import FEATURES, batches, digest, loss_fn
 from torch import nn
 
 import simulated_cuda
@@ -17,6 +16,7 @@ import trainingkit
 from ranks import Context, Fault, Pool, RankFailed
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
+from support.small_runs import FEATURES, batches, digest, loss_fn
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.trained.load import evaluate_run

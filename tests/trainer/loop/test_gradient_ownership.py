@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, config, loss_fn, open_rank
 
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, loss_fn, open_rank
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.trainer.kit import Kit
 

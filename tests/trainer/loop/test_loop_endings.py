@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 
 import trainingkit as tk
 from ranks import Context, Pool
 from ranks.collector import usual_collector
+from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 from trainingkit.core.errors import CheckpointError, StepError
 from trainingkit.core.outcome import read as read_outcomes
 from trainingkit.core.records import EvalRecord, EventRecord, read_records

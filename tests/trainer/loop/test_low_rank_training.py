@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from small_runs import config, digest, open_rank
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
+from support.small_runs import config, digest, open_rank
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.sync.build import build_sync

@@ -6,12 +6,12 @@ import logging
 from pathlib import Path
 
 import torch
-from small_runs import Net, batches, config, events, loss_fn, open_rank
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, events, loss_fn, open_rank
 from trainingkit.sync.build import NOTHING_COMPRESSED
 from trainingkit.trainer.kit import Kit
 

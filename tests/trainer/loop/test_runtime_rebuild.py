@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from small_runs import FEATURES, Net, batches, config, digest, loss_fn, open_alone, open_rank
 from torch import nn
 
 from ranks import Context, Pool
+from support.small_runs import FEATURES, Net, batches, config, digest, loss_fn, open_alone, open_rank
 from trainingkit import Callback
 from trainingkit.core.errors import StepError
 from trainingkit.trainer.callbacks import RunContext

@@ -9,9 +9,9 @@ from types import FrameType
 from typing import Any
 
 import torch
-from small_runs import config, open_alone
 from torch import nn
 
+from support.small_runs import config, open_alone
 from trainingkit.sync.gradients import step_ddp
 from trainingkit.trainer.kit import Kit
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 
 from crosses import crossed
 from ranks import Context, Pool, RankFailed
+from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, config, loss_fn, losses, open_alone, starts
 
 from ranks.cli import Finished, orphans, start_cli
+from support.small_runs import Net, batches, config, loss_fn, losses, open_alone, starts
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.loop import script_exit_code
 from trainingkit.trainer.state.control import StopRequest

@@ -1,7 +1,8 @@
 import contextlib
 
 import pytest
-from elastic_runs import Hosts
+
+from support.elastic_runs import Hosts
 
 
 @pytest.fixture

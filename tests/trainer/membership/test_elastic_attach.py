@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from elastic_models import SLOTS, slot_of
-from elastic_runs import check_replicas
 
+from support.elastic_models import SLOTS, slot_of
+from support.elastic_runs import check_replicas
 from support.ports import reserve_port
 
-SCRIPT = (sys.executable, str(Path(__file__).with_name("elastic_script.py")))
+SCRIPT = (sys.executable, str(Path(__file__).parents[2] / "support" / "elastic_script.py"))
 
 
 def start(hosts, ranks, *words, strikes):

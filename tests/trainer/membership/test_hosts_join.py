@@ -6,8 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from elastic_runs import ENDLESS, INT4, changes, check_each_sample_once, check_replicas, final_weights, records_of
 
+from support.elastic_runs import (
+    ENDLESS,
+    INT4,
+    changes,
+    check_each_sample_once,
+    check_replicas,
+    final_weights,
+    records_of,
+)
 from trainingkit.core.records import StepRecord
 from trainingkit.trainer.checkpoint import backlog
 from trainingkit.trainer.membership.regroup import resized_hosts

@@ -2,7 +2,8 @@
 
 import pytest
 import torch
-from elastic_runs import (
+
+from support.elastic_runs import (
     BATCH,
     INT4,
     LR,
@@ -17,7 +18,6 @@ from elastic_runs import (
     settings,
     world_sizes,
 )
-
 from trainingkit.core.records import StartRecord
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending

@@ -9,12 +9,12 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from small_runs import config, digest, open_rank
 from torch import nn
 
 import trainingkit as tk
 from ranks import Context, Pool
 from ranks.cli import run_cli
+from support.small_runs import config, digest, open_rank
 from support.tensor_meter import TensorMeter
 from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
@@ -191,7 +191,7 @@ def test_one_large_step_is_corrected_and_reported(tmp_path: Path, monkeypatch: p
 @pytest.mark.long
 def test_a_run_that_loads_above_its_budget_fails_and_can_be_resumed(tmp_path: Path) -> None:
     settings = ["--set", "memory.budget=1MB", "--set", "run.folder=run", "--set", "run.steps=3"]
-    failed = run_cli(["train", str(Path(__file__).with_name("tiny.toml")), *settings], cwd=tmp_path, deadline_s=110)
+    failed = run_cli(["train", str(Path(__file__).parents[1] / "tiny.toml"), *settings], cwd=tmp_path, deadline_s=110)
     assert failed.code == 1 and "in the loading phase" in failed.stderr and "Step 1 is saved" in failed.stderr
     resumed = run_cli(["resume", "run", "--set", "memory.budget=900GB"], cwd=tmp_path, deadline_s=110)
     assert resumed.code == 0, resumed.stderr
@@ -214,7 +214,7 @@ def _train_with_local_steps(context: Context, budget: str | None) -> tuple[list[
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Fragment, "launch", counting)
         run = RunFolder(context.tmp / "run")
-        tk.Trainer(Path(__file__).with_name("tiny.toml"), settings, run=run, callbacks=[Weights()]).fit()
+        tk.Trainer(Path(__file__).parents[1] / "tiny.toml", settings, run=run, callbacks=[Weights()]).fit()
     return live, digests[0]
 
 

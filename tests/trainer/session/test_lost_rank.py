@@ -12,11 +12,11 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from small_runs import Net, batches, config, loss_fn, open_alone, open_rank
 from torch._C._distributed_c10d import HashStore
 
 import simulated_cuda
 from ranks import Context, Fault, Pool, RankFailed
+from support.small_runs import Net, batches, config, loss_fn, open_alone, open_rank
 from trainingkit.cluster.groups import abort_collectives
 from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.core import outcome

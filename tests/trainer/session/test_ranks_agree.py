@@ -13,7 +13,7 @@ from trainingkit.cluster.rendezvous import leave
 from trainingkit.core.errors import ConfigError
 from trainingkit.trainer.session import session
 
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 def attach(context, settings, lr):

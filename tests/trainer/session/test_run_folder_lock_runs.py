@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from small_runs import Net, batches, config, loss_fn
 
 import trainingkit as tk
 from ranks.cli import start_cli
 from support.ports import reserve_port
+from support.small_runs import Net, batches, config, loss_fn
 from trainingkit.cli.recover import recover
 from trainingkit.core import outcome
 from trainingkit.core.errors import RunFolderError

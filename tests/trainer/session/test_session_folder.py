@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from small_runs import config
 
+from support.small_runs import config
 from trainingkit.cli.train import output as running
 from trainingkit.cluster.rank import Place
 from trainingkit.config.recipe import load_recipe
@@ -17,7 +17,7 @@ from trainingkit.trainer import trainer
 from trainingkit.trainer.session.session import open_session
 from trainingkit.trainer.trainer import FitResult
 
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 def test_an_attempt_whose_records_are_lost_is_not_taken_again(tmp_path: Path) -> None:

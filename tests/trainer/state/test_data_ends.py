@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 
 from crosses import crossed
 from ranks import Context, Pool, RankFailed
+from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 from trainingkit.core.errors import DataError, StepError
 from trainingkit.core.outcome import read as read_outcomes
 from trainingkit.core.runfolder import RunFolder

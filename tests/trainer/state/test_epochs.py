@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 
 import trainingkit as tk
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 from trainingkit.trainer.kit import Kit
 
 EPOCHS, LENGTH = 3, 4

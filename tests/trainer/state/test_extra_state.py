@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, digest, events, loss_fn, open_alone, open_rank
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from ranks import Context, Pool
+from support.small_runs import Net, batches, config, digest, events, loss_fn, open_alone, open_rank
 from trainingkit.core.errors import ConfigError
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import Session

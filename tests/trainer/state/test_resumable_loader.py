@@ -12,9 +12,9 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_runs import LOADERS, digest
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from support.small_runs import LOADERS, digest
 from trainingkit.trainer.state.data_position import ResumableLoader
 from trainingkit.trainer.state.rng import random_state, seed_all, set_random_state
 

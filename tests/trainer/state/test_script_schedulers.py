@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Net, batches, config, loss_fn, open_alone
 from torch.optim import lr_scheduler as schedules
 
+from support.small_runs import Net, batches, config, loss_fn, open_alone
 from trainingkit.trainer.kit import Kit
 
 MAKERS: dict[str, Callable[[Any, int], Any]] = {

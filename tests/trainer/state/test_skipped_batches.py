@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import Counting, Net, config, events, loss_fn, open_alone
 
+from support.small_runs import Counting, Net, config, events, loss_fn, open_alone
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit

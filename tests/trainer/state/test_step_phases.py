@@ -15,12 +15,12 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_runs import Net, batches, config, loss_fn, open_alone, open_rank
 
 from crosses import crossed
 from ranks import Context, Pool
 from support.clocks import shifted_step_clock
 from support.process_state import wait_until_blocked
+from support.small_runs import Net, batches, config, loss_fn, open_alone, open_rank
 from trainingkit.core.records import PHASES, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from small_runs import losses, open_alone, open_rank
 from torch import nn
 
 from ranks.cli import run_cli
+from support.small_runs import losses, open_alone, open_rank
 from support.system import require_compiler
 from trainingkit.cluster import machine as cluster_threads
 from trainingkit.config.recipe import load_recipe
@@ -31,7 +31,7 @@ from trainingkit.trainer.tuning.kinds import threads as thread_choice
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
 from trainingkit.tuning import choice as measuring
 
-TINY = Path(__file__).with_name("tiny.toml")
+TINY = Path(__file__).parents[1] / "tiny.toml"
 MEASURING = "Autotuning for this machine"
 
 
