@@ -14,6 +14,13 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 
+Sample = dict[str, np.ndarray]
+
+IGNORED = -100
+"""The label that cross-entropy skips, by PyTorch's and transformers' convention."""
+LOSS_MASKS = ("completion_mask", "assistant_masks", "loss_mask")
+"""Columns of pre-tokenized data in which 0 excludes a token from the loss."""
+
 
 @runtime_checkable
 class Source(Protocol):
@@ -59,14 +66,6 @@ class Corpus:
     def with_warnings(self, *warnings: str) -> Corpus:
         """Return a copy with more warnings, which are also recorded as notes."""
         return self.with_info(warnings=(*self.info.warnings, *warnings), notes=(*self.info.notes, *warnings))
-
-
-Sample = dict[str, np.ndarray]
-
-IGNORED = -100
-"""The label that cross-entropy skips, by PyTorch's and transformers' convention."""
-LOSS_MASKS = ("completion_mask", "assistant_masks", "loss_mask")
-"""Columns of pre-tokenized data in which 0 excludes a token from the loss."""
 
 
 @dataclass(frozen=True)

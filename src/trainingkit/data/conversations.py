@@ -36,6 +36,20 @@ MAX_REPR_CHARS = 1 << 22
 # NumPy separates the elements of an array by line breaks, which never occur inside the repr of a string.
 _ARRAY_GAP = re.compile(r"""(?<=[}\])'"])\r?\n +(?=[{\['"]|array\(|list\()""")
 
+EXTRA_COLUMNS = ("history", "tools", "functions", "chat_template_kwargs")
+"""The columns that are read besides those of the layout."""
+MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")
+MEDIA_ADVICE = "Only text is supported. Remove the images, audio and video, or fine-tune on them with TRL."
+PREFERENCE_ADVICE = "Preference tuning is not supported; use TRL with trainingkit.compress for it."
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+ROLES = chats.ROLES | dict.fromkeys(("ipython", "tool_response", "function_response", "tool_result"), "tool")
+_CALL_ROLES = ("function_call", "tool_call")
+_CONTENT_KEYS = ("content", "value", "text")
+_WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "learn", "label")
+_OFF, _ON = ("0", "0.0", "false", "no"), ("1", "1.0", "true", "yes")
+_NOT_PROSE = re.compile(r"""^(?:[\[{"]|(?:https?|s3|gs|data|file):|\S{256}|(?:null|None|nan)$)|\.\w{3,4}$""")
+_TAGGED_CALL = re.compile(r"</?tool_call>")
+
 
 def as_json_value(value: Any) -> Any:
     """Return a value as JSON would hold it. Declared JSON is decoded, NaN is None, and dates are text."""
@@ -87,21 +101,6 @@ def _literal(node: ast.expr | None) -> Any:
         case ast.Constant(str() | int() | float() | None) | ast.UnaryOp():
             return ast.literal_eval(node)
     raise ValueError("not a literal")
-
-
-EXTRA_COLUMNS = ("history", "tools", "functions", "chat_template_kwargs")
-"""The columns that are read besides those of the layout."""
-MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")
-MEDIA_ADVICE = "Only text is supported. Remove the images, audio and video, or fine-tune on them with TRL."
-PREFERENCE_ADVICE = "Preference tuning is not supported; use TRL with trainingkit.compress for it."
-REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
-ROLES = chats.ROLES | dict.fromkeys(("ipython", "tool_response", "function_response", "tool_result"), "tool")
-_CALL_ROLES = ("function_call", "tool_call")
-_CONTENT_KEYS = ("content", "value", "text")
-_WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "learn", "label")
-_OFF, _ON = ("0", "0.0", "false", "no"), ("1", "1.0", "true", "yes")
-_NOT_PROSE = re.compile(r"""^(?:[\[{"]|(?:https?|s3|gs|data|file):|\S{256}|(?:null|None|nan)$)|\.\w{3,4}$""")
-_TAGGED_CALL = re.compile(r"</?tool_call>")
 
 
 @dataclass

@@ -19,6 +19,15 @@ from typing import IO, Any
 
 from trainingkit.core.errors import DataError
 
+FULL_UP_TO_BYTES = 256 * 10**6
+BLOCK_BYTES = 1 << 16
+SAMPLED_BLOCKS = 4096
+
+COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
+"""Magic bytes of the supported compression formats."""
+READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
+"""The exceptions that reading a damaged file can raise."""
+
 
 @dataclass(frozen=True)
 class DataFile:
@@ -158,11 +167,6 @@ def files_cache_key(files: Iterable[DataFile]) -> str:
     return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)
 
 
-FULL_UP_TO_BYTES = 256 * 10**6
-BLOCK_BYTES = 1 << 16
-SAMPLED_BLOCKS = 4096
-
-
 def digest_files(files: Sequence[DataFile]) -> str:
     """Return the hex SHA-256 of the files in the given order.
 
@@ -223,12 +227,6 @@ def _hash_range(digest: hashlib._Hash, file: DataFile, start: int, count: int) -
             expected="a readable file",
             next_step="Check its permissions, or remove it from the folder.",
         ) from error
-
-
-COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
-"""Magic bytes of the supported compression formats."""
-READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
-"""The exceptions that reading a damaged file can raise."""
 
 
 def compression_format(head: bytes) -> str | None:

@@ -20,6 +20,16 @@ T = TypeVar("T")
 FILES_FOR_SPLIT = 20
 """A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
 
+TRAIN = ("train", "training")
+HELD_OUT = (
+    ("validation", "valid", "val"),
+    ("dev", "devel", "development"),
+    ("eval", "evaluation"),
+    ("test", "testing"),
+)
+"""Names of validation splits in order of preference. `test` is the last resort."""
+_ENDINGS = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
+
 
 def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
     """Return whether each name is held out, which it is if its hash falls in the lowest `share` of the range.
@@ -55,17 +65,6 @@ def _hash_to_unit_interval(name: str) -> float:
     """Hash a name to a number in [0, 1)."""
     digest = hashlib.sha256(name.encode("utf-8", "surrogateescape")).digest()
     return (int.from_bytes(digest[:8], "big") >> 11) / (1 << 53)
-
-
-TRAIN = ("train", "training")
-HELD_OUT = (
-    ("validation", "valid", "val"),
-    ("dev", "devel", "development"),
-    ("eval", "evaluation"),
-    ("test", "testing"),
-)
-"""Names of validation splits in order of preference. `test` is the last resort."""
-_ENDINGS = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
 
 
 def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:

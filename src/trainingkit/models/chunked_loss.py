@@ -40,6 +40,11 @@ MIN_COLUMNS = 256
 CPU_ROWS, GPU_ROWS = 256, 1024
 """The most tokens whose logits exist at once. Matmuls with fewer rows are limited by reading the weight."""
 
+LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
+"""With "auto", a loss is chunked if the vocabulary and the batch's logits have at least this many elements."""
+
+_ATTRIBUTE = "_trainingkit_chunked_head"
+
 
 @dataclass(frozen=True)
 class Projection:
@@ -387,12 +392,6 @@ class LazyLogits:
             project, hidden, call.weight, call.bias, target, ignore_index=ignore_index, reduction=reduction
         )
         return loss
-
-
-LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
-"""With "auto", a loss is chunked if the vocabulary and the batch's logits have at least this many elements."""
-
-_ATTRIBUTE = "_trainingkit_chunked_head"
 
 
 class ChunkedHead:

@@ -28,6 +28,8 @@ from trainingkit.models.quantization import import_bitsandbytes
 
 _PACKED_STATE = "quant_state.bitsandbytes__"
 
+_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "U8": torch.uint8, "I8": torch.int8}
+
 
 def dequantize_deferred(tensors: Mapping[str, Tensor], *, transposed: bool) -> dict[str, Tensor]:
     """Replace each quantized weight and its scales with one deferred matrix.
@@ -65,9 +67,6 @@ def _dequantize_4bit(packed: Tensor, state: Mapping[str, Tensor]) -> Tensor:
 def _dequantize_8bit(codes: Tensor, row_maxima: Tensor) -> Tensor:
     """Round to bf16, whose error is below that of 8 bits, so that the base takes 2 bytes per weight."""
     return (values_of(codes).float() * (row_maxima.float()[:, None] / 127)).bfloat16()
-
-
-_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "U8": torch.uint8, "I8": torch.int8}
 
 
 def can_defer(folder: Path, config: Any) -> bool:

@@ -11,6 +11,16 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
 
+WEIGHTS_FILE = "model.safetensors"
+WEIGHTS_INDEX = "model.safetensors.index.json"
+PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+OTHER_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
+PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
+MAX_HEADER_BYTES = 100 * 10**6
+"""The largest header, in bytes, that the safetensors format allows."""
+FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weights"
+
 
 def model_files(path: Path, revision: str | None, files: tuple[str, ...]) -> Path:
     """Resolve `model.path` with `hub.resolve`, and report failures as ModelError like other missing models."""
@@ -104,17 +114,6 @@ def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_t
         expected="the model's tokenizer beside config.json, or a vocab_size above that of the data",
         next_step="Copy the tokenizer's files into the folder, or raise vocab_size in config.json.",
     )
-
-
-WEIGHTS_FILE = "model.safetensors"
-WEIGHTS_INDEX = "model.safetensors.index.json"
-PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
-ADAPTER_WEIGHTS = "adapter_model.safetensors"
-OTHER_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
-PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
-MAX_HEADER_BYTES = 100 * 10**6
-"""The largest header, in bytes, that the safetensors format allows."""
-FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weights"
 
 
 def has_weights(folder: Path) -> bool:

@@ -16,6 +16,13 @@ from torch import Tensor, nn
 
 from trainingkit.compat.modules import buffer_table, child_table, parameter_table
 
+EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
+
+TensorT = TypeVar("TensorT", bound=Tensor)
+TIED = "tied_across_stages"
+PROXY_OF = "stands_for"
+"""The attribute of a proxy tensor that refers to the model parameter."""
+
 
 def modules_of(model: nn.Module) -> list[nn.Module]:
     """Return the unique modules, in the order of `model.modules()`."""
@@ -70,9 +77,6 @@ class ModuleCache:
         return True
 
 
-EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
-
-
 class EmbeddingOrHeadShards(nn.Module):
     """Marks a container that holds only the local parameter shards of an embedding or output head."""
 
@@ -94,12 +98,6 @@ def head(model: nn.Module) -> Sequence[nn.Module]:
 def parameter_ids(modules: Sequence[nn.Module]) -> set[int]:
     """Return the `id` of every parameter in `modules`."""
     return {id(parameter) for module in modules for parameter in module.parameters()}
-
-
-TensorT = TypeVar("TensorT", bound=Tensor)
-TIED = "tied_across_stages"
-PROXY_OF = "stands_for"
-"""The attribute of a proxy tensor that refers to the model parameter."""
 
 
 def mark_proxy(tensor: TensorT, parameter: Tensor) -> TensorT:

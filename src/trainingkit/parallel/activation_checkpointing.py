@@ -28,6 +28,14 @@ from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, w
 _Contents = list[tuple[Any, Any]]
 """Pairs of a list or dictionary and a shallow copy of it."""
 
+SAVED_OPERATIONS = (
+    torch.ops.aten.mm.default,
+    torch.ops.aten.addmm.default,
+    torch.ops.aten.bmm.default,
+    torch.ops.aten.convolution.default,
+    *ATTENTION_OPERATORS,
+)
+
 
 class ModuleState:
     """Records the buffers and Python attributes of a module and its submodules.
@@ -73,15 +81,6 @@ def _restore(contents: _Contents) -> None:
         container.update(items)  # never emptied: other threads may be reading a module's attributes
         for key in container.keys() - items.keys():
             del container[key]
-
-
-SAVED_OPERATIONS = (
-    torch.ops.aten.mm.default,
-    torch.ops.aten.addmm.default,
-    torch.ops.aten.bmm.default,
-    torch.ops.aten.convolution.default,
-    *ATTENTION_OPERATORS,
-)
 
 
 class CheckpointedBlock:

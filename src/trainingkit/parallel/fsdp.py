@@ -26,6 +26,8 @@ from trainingkit.parallel.tensor import shard_experts
 from trainingkit.precision.frozen_base import has_bf16_base
 from trainingkit.recovery import attach_tensors, detach_tensors
 
+_END = object()
+
 
 @dataclass(frozen=True)
 class ShardPrecision:
@@ -114,9 +116,6 @@ def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
             leaves[index] = leaf.clone()
             return tree_unflatten(leaves, structure)
     return output
-
-
-_END = object()
 
 
 def repeat_last_batch(batches: Iterable[Any], group: dist.ProcessGroup) -> Iterator[tuple[Any, bool]]:

@@ -31,6 +31,9 @@ from trainingkit.parallel.stage_planning import ScheduleSpec
 Weigh = Callable[[Mapping[str, Any]], float]
 Denominator = Callable[[torch.Tensor, Mapping[str, Any]], float]
 
+SEEDS = 1 << 40
+Timer = Callable[[str, str], contextlib.AbstractContextManager[None]]
+
 
 @dataclass(frozen=True)
 class Weighting:
@@ -93,10 +96,6 @@ class MicroBatchLosses:
             return [0.0, 0.0]
         losses, weights = zip(*self._results.values(), strict=True)
         return [float(torch.stack(losses).sum()), sum(weights) / self._count]
-
-
-SEEDS = 1 << 40
-Timer = Callable[[str, str], contextlib.AbstractContextManager[None]]
 
 
 class Pipeline(nn.Module):

@@ -43,6 +43,8 @@ from trainingkit.recovery import training_state
 from trainingkit.recovery.reading import materialize
 from trainingkit.recovery.store import TensorSpec, spec_of
 
+SEPARATOR = "@"
+
 
 def stored_layout(parameter: DTensor) -> DTensor:
     """Return a DTensor with the placements that `parameter` has in a snapshot. Its values are meaningless."""
@@ -105,9 +107,6 @@ def _evenly_packed_dim(parameter: DTensor) -> int | None:
 def _swap_slices(tensor: Tensor, dim: int, outer: int, inner: int) -> Tensor:
     """Reorder `outer` groups of `inner` slices along `dim` into `inner` groups of `outer` slices."""
     return tensor.unflatten(dim, (outer, inner, -1)).transpose(dim, dim + 1).flatten(dim, dim + 2)
-
-
-SEPARATOR = "@"
 
 
 @dataclass(frozen=True)

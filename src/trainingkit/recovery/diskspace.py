@@ -10,17 +10,16 @@ from pathlib import Path
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_bytes
 
-
-class NotWritten(CheckpointError):
-    """A snapshot could not be written. A later attempt may succeed, and earlier snapshots are intact."""
-
-
 FULL = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
 IN_MEMORY = Path("/dev/shm")
 """The RAM-backed file system that Linux provides."""
 MEMORY_PREFIX = "trainingkit-"
 """Name prefix of the folders with in-memory snapshots. It is followed by 32 hex digits."""
 _MEMORY = re.compile(rf"{IN_MEMORY}/{MEMORY_PREFIX}[0-9a-f]{{32}}(/|$)")
+
+
+class NotWritten(CheckpointError):
+    """A snapshot could not be written. A later attempt may succeed, and earlier snapshots are intact."""
 
 
 def free_bytes(folder: Path) -> int:

@@ -54,6 +54,8 @@ MESSAGE_BYTES = 4 << 20
 
 Files = dict[str, FileRecord]
 
+DOING = "looking for a snapshot in memory"
+
 
 def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
     """Return the folder of the run's in-memory snapshots. A recreated or copied run folder gets a new one.
@@ -216,9 +218,6 @@ def _publish_in_memory(own: Path, whole: Manifest) -> None:
         if final.exists():
             shutil.rmtree(final)
         partial.rename(final)
-
-
-DOING = "looking for a snapshot in memory"
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ _NAME = re.compile(r"(?:step-(\d{8,})|\.step-(\d{8,})\.(partial|replaced|removed
 PUBLISHED = "published"
 _KIND_ORDER = {PUBLISHED: 0, "replaced": 1, "partial": 2, "removed": 3}
 
+_RANK_FILE = re.compile(r"rank-(\d+)\.json")
+
 
 @dataclass(frozen=True)
 class SnapshotFolder:
@@ -115,9 +117,6 @@ def remove(folder: Path, step: int, path: Path) -> None:
     if path != trash:
         path.rename(trash)
         shutil.rmtree(trash)
-
-
-_RANK_FILE = re.compile(r"rank-(\d+)\.json")
 
 
 @dataclass(frozen=True)

@@ -36,6 +36,8 @@ MAX_OPEN_FILES = 512
 """Files per transfer. Each memory map holds a file descriptor."""
 _COPYING = "copying files between hosts"
 
+_LOCATING = "choosing a snapshot"
+
 
 def copy_from_peers(
     group: ProcessGroup, wanted: Mapping[str, int], offered: Mapping[str, Path], folder: Path, *, label: str
@@ -95,9 +97,6 @@ def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, rec
     except PeerLost as error:
         raise peer_lost(_COPYING, error) from error
     on_all_ranks(group, flush, doing=_COPYING)
-
-
-_LOCATING = "choosing a snapshot"
 
 
 @dataclasses.dataclass(frozen=True)

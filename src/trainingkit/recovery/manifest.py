@@ -24,6 +24,17 @@ from trainingkit.core.files import crc32_of
 MANIFEST = "manifest.json"
 FORMAT = 1
 
+INDEX = "index.json"
+
+MODEL = "model"
+"""File name prefix for parameters and buffers."""
+FROZEN = "frozen"
+"""File name prefix for parameters that do not change. The rest of the name is a digest of the contents."""
+STATE = "state"
+"""File name prefix for other tensors that replicas have in common, such as the optimizer state."""
+PER_RANK = "rank"
+"""File name prefix for tensors that belong to one rank, such as its residuals."""
+
 
 @dataclass(frozen=True)
 class FileRecord:
@@ -167,18 +178,6 @@ def plain_name(name: str) -> str:
 
 def _parse_record(entry: Any) -> FileRecord:
     return FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
-
-
-INDEX = "index.json"
-
-MODEL = "model"
-"""File name prefix for parameters and buffers."""
-FROZEN = "frozen"
-"""File name prefix for parameters that do not change. The rest of the name is a digest of the contents."""
-STATE = "state"
-"""File name prefix for other tensors that replicas have in common, such as the optimizer state."""
-PER_RANK = "rank"
-"""File name prefix for tensors that belong to one rank, such as its residuals."""
 
 
 @dataclass(frozen=True)

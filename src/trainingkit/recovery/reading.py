@@ -32,6 +32,16 @@ from trainingkit.recovery.writing import SHARED, rank_file
 DOING = "reading a snapshot"
 NAMES_SHOWN = 3
 
+MAX_LAZY_PER_FILE = 256
+"""A file with more tensors is loaded at once. They are small, and each lazy read would parse the long header again."""
+
+Placer = Callable[[str, TensorSpec], Tensor | None]
+
+IMPROVEMENTS = "improvements"
+"""Key in a snapshot's shared state: [step, loss] of each evaluation so far that beat all earlier ones, best first."""
+VALIDATION = "validation"
+"""Key in a snapshot's shared state that identifies the samples on which those losses were measured."""
+
 
 def load(
     path: Path,
@@ -212,12 +222,6 @@ def read_state(path: Path, rank: int) -> dict[str, Any]:
     return jsonstate.loads((path / rank_file(rank)).read_bytes(), where=rank_file(rank))
 
 
-MAX_LAZY_PER_FILE = 256
-"""A file with more tensors is loaded at once. They are small, and each lazy read would parse the long header again."""
-
-Placer = Callable[[str, TensorSpec], Tensor | None]
-
-
 class StoredTensor(Tensor):
     """A read-only CPU tensor that every operation reads from disk again. Clone it to keep it.
 
@@ -297,12 +301,6 @@ def materialize(state: Any) -> Any:
     if type(state) in (list, tuple):
         return type(state)(map(materialize, state))
     return state._load() if isinstance(state, StoredTensor) else state
-
-
-IMPROVEMENTS = "improvements"
-"""Key in a snapshot's shared state: [step, loss] of each evaluation so far that beat all earlier ones, best first."""
-VALIDATION = "validation"
-"""Key in a snapshot's shared state that identifies the samples on which those losses were measured."""
 
 
 def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:

@@ -47,6 +47,9 @@ from trainingkit.recovery.writing import (
     write_snapshot,
 )
 
+LEAST_S = 1e-3
+"""Lower bound for measured durations, which can be negative after a clock change."""
+
 
 class Snapshots:
     """Writes the snapshots of one run. Every rank has one, and calls `save` for the same steps in the same order.
@@ -295,10 +298,6 @@ class Snapshots:
                     expected="torch.strided",
                     next_step="Make it dense, or leave it out.",
                 )
-
-
-LEAST_S = 1e-3
-"""Lower bound for measured durations, which can be negative after a clock change."""
 
 
 def best_interval_s(cost_s: float, between_failures_s: float) -> float:

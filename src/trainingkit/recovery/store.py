@@ -37,6 +37,9 @@ from trainingkit.recovery.manifest import FileRecord, read_index
 
 CHUNK_BYTES = 4 << 20
 
+FILE_BYTES = 16 << 20
+"""Target size of one file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
+
 
 @dataclass(frozen=True)
 class TensorStream:
@@ -85,10 +88,6 @@ def _chunks(tensor: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
             dense.copy_(tensor)
         # A contiguous tensor with one element may have any stride, which `view(dtype)` rejects.
         yield dense.as_strided((count,), (1,)).view(torch.uint8)
-
-
-FILE_BYTES = 16 << 20
-"""Target size of one file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
 
 
 @dataclass(frozen=True)

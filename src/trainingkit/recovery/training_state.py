@@ -28,6 +28,9 @@ from trainingkit.recovery.store import spec_of
 EXTRA_KEY = "_extra_state"
 """The suffix of the key under which `Module.state_dict` stores the result of `get_extra_state`."""
 
+GroupNames = Sequence[Sequence[str]]
+"""Parameter names of each group, in the order of `param_groups`."""
+
 
 def unwrap_model(model: nn.Module) -> nn.Module:
     """Unwrap DistributedDataParallel and torch.compile."""
@@ -78,10 +81,6 @@ def _name_of(parameter: Tensor, names: Mapping[Tensor, str]) -> str:
             next_step="Build the optimizer from model.parameters().",
         )
     return names[parameter]
-
-
-GroupNames = Sequence[Sequence[str]]
-"""Parameter names of each group, in the order of `param_groups`."""
 
 
 def flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[dict[str, Tensor], dict[str, Any]]:

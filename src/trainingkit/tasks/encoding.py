@@ -47,6 +47,15 @@ MAX_WORKERS = 16
 _inherited: list[Callable[[Any], Any]] = []
 """In a worker, the function that it applies."""
 
+Encode = Callable[[Sequence[Row]], Sequence[EncodedRow | DroppedRow]]
+"""Tokenizes a batch of rows and returns one result per row. Raises ValueError if a row is malformed."""
+
+BATCH_ROWS = 64
+CHARS_PER_TOKEN = 6
+"""More than in most text. It only decides when the tokens of a text are counted."""
+BATCH_CHARS = 1 << 20
+PROGRESS_EVERY_S = 3.0
+
 
 def map_in_order(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
     """Yield `function(item)` for each item. Items and results must be picklable; the function need not be."""
@@ -100,16 +109,6 @@ def _exit_with_parent() -> None:
 
 def _apply(item: Any) -> Any:
     return _inherited[-1](item)
-
-
-Encode = Callable[[Sequence[Row]], Sequence[EncodedRow | DroppedRow]]
-"""Tokenizes a batch of rows and returns one result per row. Raises ValueError if a row is malformed."""
-
-BATCH_ROWS = 64
-CHARS_PER_TOKEN = 6
-"""More than in most text. It only decides when the tokens of a text are counted."""
-BATCH_CHARS = 1 << 20
-PROGRESS_EVERY_S = 3.0
 
 
 @dataclass(frozen=True, eq=False)

@@ -32,6 +32,20 @@ from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, row_corpus, t
 
 LABELS_BY_FAMILY: dict[str, Labels] = {"encoder": "same", "encoder-decoder": "separate"}
 
+TASK_SETTINGS = (
+    "text_column",
+    "text_pair_column",
+    "target_column",
+    "label_column",
+    "chat_template",
+    "chat_template_kwargs",
+)
+MAX_ROW_CHARS = 1 << 24
+"""The most text in one row, about four million tokens. Tokenizers need about 100 bytes of memory per character."""
+PLAIN_TASKS = {"language": "causal_lm", "images": "image_classification"}
+BYTE_MODEL_VOCAB = 512
+"""A model with a larger vocabulary than this was not pretrained on bytes."""
+
 
 @dataclass(frozen=True, eq=False)
 class PaddedSource:
@@ -93,21 +107,6 @@ def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_leng
         each.cache.max_value(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
     )
     return corpus.with_info(vocab_size=section.vocab_size or highest + 1)
-
-
-TASK_SETTINGS = (
-    "text_column",
-    "text_pair_column",
-    "target_column",
-    "label_column",
-    "chat_template",
-    "chat_template_kwargs",
-)
-MAX_ROW_CHARS = 1 << 24
-"""The most text in one row, about four million tokens. Tokenizers need about 100 bytes of memory per character."""
-PLAIN_TASKS = {"language": "causal_lm", "images": "image_classification"}
-BYTE_MODEL_VOCAB = 512
-"""A model with a larger vocabulary than this was not pretrained on bytes."""
 
 
 def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_length: bool = False) -> Corpus:

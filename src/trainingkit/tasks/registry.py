@@ -25,6 +25,8 @@ from trainingkit.tasks.pretrained import Family, Pretrained
 DEFAULT_SEQ_LEN = 1024
 LABEL_COLUMNS = ("label", "labels", "class", "category", "sentiment", "intent", "target")
 
+EXAMPLE_ROWS = 24
+
 
 @dataclass(frozen=True)
 class TaskInput:
@@ -172,9 +174,6 @@ def choose_task(data: TaskInput) -> str:
         expected="one of " + ", ".join(candidates),
         next_step="Remove data.task to infer the task, or choose another model.",
     )
-
-
-EXAMPLE_ROWS = 24
 
 
 def write_example(folder: Path, row: Callable[[int, str], dict[str, Any]]) -> Path:

@@ -22,6 +22,9 @@ from trainingkit.tasks.overview import Labels, format_line, overview_line
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.sample_cache import CLASS_KEY, DroppedRow, EncodedRow
 
+TOKEN_LAYOUT = "token ids"
+MODEL_INPUTS = ("attention_mask", "token_type_ids", "position_ids")
+
 
 @dataclass(frozen=True, eq=False)
 class RowSamples:
@@ -104,10 +107,6 @@ def table_info(
         warnings=warnings,
         overview=(format_line(files, layout, columns), overview_line("rows", splits.counts())),
     )
-
-
-TOKEN_LAYOUT = "token ids"
-MODEL_INPUTS = ("attention_mask", "token_type_ids", "position_ids")
 
 
 @dataclass(frozen=True)

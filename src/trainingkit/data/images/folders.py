@@ -39,6 +39,9 @@ from trainingkit.data.images.pixels import (
 )
 from trainingkit.data.splits import find_splits, split_by_name
 
+IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
+PHONE_SUFFIXES = {".heic", ".heif"}
+
 
 @dataclass(frozen=True)
 class LabeledImage:
@@ -146,10 +149,6 @@ def _refuse_unclear_classes(images: Sequence[LabeledImage]) -> None:
 def _shorten(names: Sequence[str], shown: int = 4) -> str:
     more = f" and {len(names) - shown} more" if len(names) > shown else ""
     return ", ".join(names[:shown]) + more
-
-
-IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
-PHONE_SUFFIXES = {".heic", ".heif"}
 
 
 @dataclass(frozen=True)

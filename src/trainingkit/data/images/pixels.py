@@ -26,6 +26,16 @@ ORIENTATION_TAG = 0x0112
 SIDEWAYS = (5, 6, 7, 8)
 """EXIF orientations that exchange height and width."""
 
+Opener = Callable[[], IO[bytes]]
+FULL_DECODE_MAX_BYTES = 32 * 10**6
+"""Datasets up to this size are fully decoded."""
+TAIL_BYTES = 4096
+END_MARKERS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
+CACHE_VERSION = 1
+
+LARGE_PIXELS = 1 << 20
+MAX_NAMES_SHOWN = 5
+
 
 @dataclass(frozen=True)
 class Normalizer:
@@ -124,14 +134,6 @@ def image_module() -> Any:
     return Image
 
 
-Opener = Callable[[], IO[bytes]]
-FULL_DECODE_MAX_BYTES = 32 * 10**6
-"""Datasets up to this size are fully decoded."""
-TAIL_BYTES = 4096
-END_MARKERS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
-CACHE_VERSION = 1
-
-
 @dataclass(frozen=True)
 class ImageHeader:
     """An image's channel count (1 or 3) and upright size, or the reason why it is unusable."""
@@ -191,10 +193,6 @@ def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
     tail = handle.read()
     handle.seek(place)
     return picture.format not in END_MARKERS or END_MARKERS[picture.format] not in tail
-
-
-LARGE_PIXELS = 1 << 20
-MAX_NAMES_SHOWN = 5
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,17 @@ __all__ = ["Row", "TableError", "is_table", "read_rows", "table_format"]
 BATCH_ROWS = 1024
 _JSON_TYPE = "extension<arrow.json>"
 
+FORMATS = {
+    ".jsonl": "JSONL",
+    ".ndjson": "JSONL",
+    ".json": "JSON",
+    ".csv": "CSV",
+    ".tsv": "TSV",
+    ".parquet": "Parquet",
+    ".arrow": "Arrow",
+    ".feather": "Arrow",
+}
+
 
 def read_parquet(path: Path, columns: Collection[str] | None) -> Iterator[Row]:
     """Yield the rows of a Parquet file."""
@@ -79,18 +90,6 @@ def _select_columns(schema: Any, columns: Collection[str] | None) -> list[str]:
         return [name for name in schema.names if name in columns]
     types = {field.name: str(field.type) for field in schema}
     return [name for name, kind in types.items() if "binary" not in kind and not kind.startswith("timestamp")]
-
-
-FORMATS = {
-    ".jsonl": "JSONL",
-    ".ndjson": "JSONL",
-    ".json": "JSON",
-    ".csv": "CSV",
-    ".tsv": "TSV",
-    ".parquet": "Parquet",
-    ".arrow": "Arrow",
-    ".feather": "Arrow",
-}
 
 
 def table_format(path: Path) -> str | None:

@@ -28,6 +28,10 @@ _DECLARATION = re.compile(r'"?sep=([^"\r\n])[\s",;]*', re.IGNORECASE)
 _NAME = re.compile(r"[^\W\d][^\s.!?]{0,40}( [^\s.!?]{1,20}){0,2}")
 _MAX_TITLES = 5
 
+HEADER_LINES = 100
+"""The header must be within this many lines of the start."""
+_HOW_TO_QUOTE = 'Put the whole cell in double quotes, and write a quote inside it as "".'
+
 
 @dataclass(frozen=True)
 class Header:
@@ -86,11 +90,6 @@ def _candidates(lines: Sequence[str]) -> Iterator[Header]:
             yield header
             if line.count('"') % 2:  # the following lines are inside a quoted cell
                 return
-
-
-HEADER_LINES = 100
-"""The header must be within this many lines of the start."""
-_HOW_TO_QUOTE = 'Put the whole cell in double quotes, and write a quote inside it as "".'
 
 
 def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:

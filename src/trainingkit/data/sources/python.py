@@ -20,6 +20,9 @@ from trainingkit.core.pyref import load_ref
 from trainingkit.data.contract import Corpus, Source
 from trainingkit.data.registry import SOURCES, DataSection
 
+EXPECTED = "a Corpus, or a pair (train, validation) of Sources, lists of dicts or map-style Datasets of dicts"
+NOTE = "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
+
 
 @dataclass(frozen=True, eq=False)
 class CollectionSource:
@@ -109,10 +112,6 @@ def _invalid_data_error(field: str, found: str, expected: str) -> DataError:
         expected=expected,
         next_step="Change what the function named by data.ref returns.",
     )
-
-
-EXPECTED = "a Corpus, or a pair (train, validation) of Sources, lists of dicts or map-style Datasets of dicts"
-NOTE = "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
 
 
 @SOURCES.register("python")

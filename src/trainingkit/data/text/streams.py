@@ -20,6 +20,10 @@ from trainingkit.data.files import DataFile
 
 OPEN_MAPS = 64
 
+BYTE_VOCAB = 256
+FILE_SEPARATOR = 0
+"""The byte that follows each file when bytes are the tokens. NUL does not occur in text."""
+
 
 class TokenStream(Protocol):
     """A thread-safe, random-access sequence of tokens."""
@@ -147,11 +151,6 @@ class MappedFiles:
             expected=f"{file.n_bytes} bytes, as when the data was opened",
             next_step="Restore the file, then resume the run.",
         )
-
-
-BYTE_VOCAB = 256
-FILE_SEPARATOR = 0
-"""The byte that follows each file when bytes are the tokens. NUL does not occur in text."""
 
 
 @dataclass(frozen=True, eq=False)

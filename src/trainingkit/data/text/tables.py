@@ -30,6 +30,8 @@ _METADATA_VALUE = re.compile(
     r"[\w.-]*[_-]\d+|[A-Za-z]+\d+|(?=.*\d)[\da-f-]{8,}|https?://\S+|\d[\d/.:TZ +-]+|(?i:true|false)", re.ASCII
 )
 
+_FIRST_TEXT = " First text: "
+
 
 class UnclearColumn(TableError):
     """The text column is missing, or several columns could hold the text."""
@@ -139,9 +141,6 @@ def _nested_text_size(values: Iterable[Any]) -> int:
 
 def _quote_names(names: Sequence[str], shown: int = 12) -> str:
     return ", ".join(excerpt(name, 40) for name in names[:shown]) + ", ..." * (len(names) > shown)
-
-
-_FIRST_TEXT = " First text: "
 
 
 @dataclass

@@ -30,6 +30,11 @@ SENTENCEPIECE = "tokenizer.model"
 KNOWN_SEPARATORS = (SEPARATOR, "</s>", "<|end_of_text|>", "<eos>", "[SEP]")
 KEPT_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 
+SPACELESS_BYTES = 2 * 10**6
+"""The maximum number of bytes without spaces that the tokenizer is trained on."""
+LONGEST_WORD = 32
+_SPACELESS = re.compile(rf"\S{{{LONGEST_WORD + 1},}}")
+
 
 def load_tokenizer(path: Path) -> Any:
     """Load a `tokenizers.Tokenizer`, with truncation and padding disabled.
@@ -231,12 +236,6 @@ def _eos_of(folder: Path | None) -> list[str]:
         if isinstance(text, str):
             return [text]
     return []
-
-
-SPACELESS_BYTES = 2 * 10**6
-"""The maximum number of bytes without spaces that the tokenizer is trained on."""
-LONGEST_WORD = 32
-_SPACELESS = re.compile(rf"\S{{{LONGEST_WORD + 1},}}")
 
 
 class BpeSampler:

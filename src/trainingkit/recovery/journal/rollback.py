@@ -30,6 +30,9 @@ from trainingkit.recovery.journal.segments import Scan
 from trainingkit.recovery.journal.steps import Step
 from trainingkit.recovery.journal.survey import RecoveryPoint, Survey, survey
 
+ASIDE = "aside"
+MEMORY = "memory"
+
 
 @dataclasses.dataclass(frozen=True)
 class RollbackPoint:
@@ -66,10 +69,6 @@ def read_history(run: RunFolder) -> History:
 def write_history(run: RunFolder, history: History) -> None:
     """Replace the run's history atomically."""
     write_atomic(run.history, json.dumps(dataclasses.asdict(history)) + "\n")
-
-
-ASIDE = "aside"
-MEMORY = "memory"
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,11 @@ FRAME_BYTES = _FRONT.size + _REST.size
 
 Bytes = bytes | bytearray | memoryview
 
+OPENING = b"TKJOURN1"
+VERSION = 1
+_NAME = re.compile(r"seg-(\d{8,})\.a(\d+)\.tkj")
+_RANK = re.compile(r"rank-(\d+)")
+
 
 class BadFrame(Exception):
     """The bytes at this position are not an intact record.
@@ -130,12 +135,6 @@ def _parse_record(step: int, body: memoryview, head_bytes: int, length: int) -> 
     if start != len(body):
         raise BadFrame(f"found {len(body) - head_bytes} bytes of blobs, expected {start - head_bytes}", cut=False)
     return Record(step, head, blobs, length)
-
-
-OPENING = b"TKJOURN1"
-VERSION = 1
-_NAME = re.compile(r"seg-(\d{8,})\.a(\d+)\.tkj")
-_RANK = re.compile(r"rank-(\d+)")
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,8 @@ from trainingkit.recovery.journal.segments import Entry, Scan
 
 State = Mapping[str, Any]
 
+_ABSENT = object()
+
 
 def differing(before: State, now: State) -> dict[str, Any]:
     """Return the difference for which `patched(before, difference)` equals `now`.
@@ -41,9 +43,6 @@ def patched(before: State, difference: State) -> dict[str, Any]:
     for name, inner in difference.get("in", {}).items():
         state[name] = patched(state[name], inner)
     return state
-
-
-_ABSENT = object()
 
 
 def _can_diff(old: Any, value: Any) -> bool:

@@ -28,6 +28,8 @@ from trainingkit.recovery.writing import rank_file
 MARK = "journal"
 """The key in a snapshot's state that identifies the run and attempt that wrote it."""
 
+DOING = "scanning the journal"
+
 
 @dataclass(frozen=True)
 class RecoveryPoint:
@@ -118,9 +120,6 @@ def base_in(snapshot: Path, step: int, world_size: int | None) -> Base | None:
         return None
     mark = state.get(MARK)
     return Base(mark["run"], mark["attempt"], step, world_size or 1) if mark else None
-
-
-DOING = "scanning the journal"
 
 
 class JournalScan:

@@ -29,6 +29,15 @@ from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal import segments
 from trainingkit.recovery.journal.segments import Bytes, Origin, Slot, slots
 
+QUEUE_STEPS = 64
+"""Maximum number of queued records. It bounds how far a writer can lag (see `coverage.LAG_STEPS`)."""
+
+RESERVE_BYTES = 64 << 20
+RESERVE_SHARE = 0.05
+"""The journal leaves the smaller of these two amounts free on its file system, for the run's other files."""
+
+_TIMED_OUT = object()
+
 
 def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
     """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
@@ -60,15 +69,6 @@ def _remove_segments(unneeded: list[Slot]) -> None:
             slot.path.unlink(missing_ok=True)
         except OSError as error:
             LOG.warning("an old segment of the journal could not be removed: %s", error)
-
-
-QUEUE_STEPS = 64
-"""Maximum number of queued records. It bounds how far a writer can lag (see `coverage.LAG_STEPS`)."""
-
-
-RESERVE_BYTES = 64 << 20
-RESERVE_SHARE = 0.05
-"""The journal leaves the smaller of these two amounts free on its file system, for the run's other files."""
 
 
 @dataclass(frozen=True)
@@ -271,9 +271,6 @@ class JournalWriter:
             self._sync()
             self._handle.close()
         self._handle = None
-
-
-_TIMED_OUT = object()
 
 
 def _reason(error: Exception) -> str:
