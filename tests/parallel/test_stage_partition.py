@@ -63,7 +63,7 @@ def test_blocks_follow_speed(layers: int, speeds: list[float] | None, blocks: tu
 def test_a_fast_stage_gets_no_more_than_fits() -> None:
     model = plain()
     for most, blocks in (([2, 4], (2, 2)), ([1, 1], (3, 1))):
-        assert plan_stages(model, outline_model(model), "1f1b", 2, speeds=[9.0, 1.0], most=most).blocks == blocks
+        assert plan_stages(model, outline_model(model), "1f1b", 2, speeds=[9.0, 1.0], max_blocks=most).blocks == blocks
 
 
 def test_the_head_is_work_of_the_last_stage() -> None:

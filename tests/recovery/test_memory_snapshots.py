@@ -39,7 +39,7 @@ def keep(context: Context, folder: str, on_disk: list[int], in_memory: list[int]
 
 def restart(context: Context, folder: str) -> Any:
     snapshots, memory = opened(context, folder)
-    found = rescue(snapshots.target, memory, sweeps=True)
+    found = rescue(snapshots.target, memory, frees_memory=True)
     assert not memory.exists() or not any(memory.iterdir())
     return found
 
@@ -97,7 +97,7 @@ def test_alone(tmp_path: Path) -> None:
         memory = tmp_path / "memory"
         snapshots.save(3, tensors_of(0, 3), {"rank": 0, "step": 3}, memory=memory, wait=True)
         assert not (tmp_path / "disk").exists()
-        assert rescue(snapshots.target, memory, sweeps=True) == (3, 0)
+        assert rescue(snapshots.target, memory, frees_memory=True) == (3, 0)
     check(tmp_path, 3, 1)
 
 
@@ -109,7 +109,7 @@ def test_no_room_in_memory_is_said_and_keeps_what_was_there(tmp_path: Path, monk
         with pytest.raises(NotWritten, match="the disk is full"):
             snapshots.save(4, tensors_of(0, 4), {}, memory=memory, wait=True)
         monkeypatch.undo()
-        assert rescue(snapshots.target, memory, sweeps=True) == (3, 0)
+        assert rescue(snapshots.target, memory, frees_memory=True) == (3, 0)
 
 
 def test_a_full_memory_is_not_called_a_full_disk() -> None:

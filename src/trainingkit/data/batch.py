@@ -40,11 +40,30 @@ def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = 
 def gather(source: Source, indices: np.ndarray, position: int = 0) -> Batch:
     """Read and collate samples. `position` counts the samples consumed before them, which gives their epoch."""
     size, padding = len(source), getattr(source, "padding", None)
-    samples = [read_sample(source, int(index), (position + offset) // size) for offset, index in enumerate(indices)]
+    samples = [_read_sample(source, int(index), (position + offset) // size) for offset, index in enumerate(indices)]
     return collate(samples, padding if isinstance(padding, Padding) else None)
 
 
-def read_sample(source: Source, index: int, epoch: int = 0) -> dict[str, np.ndarray]:
+def eval_batches(
+    source: Source, batch_size: int, rank: int = 0, world_size: int = 1, limit: int | None = None
+) -> Iterator[Batch]:
+    """Yield this rank's batches without shuffling. The last one may be smaller, and a rank may get none.
+
+    Args:
+        limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
+    """
+    own = select_indices(len(source), limit)[rank::world_size]
+    for start in range(0, len(own), batch_size):
+        yield gather(source, own[start : start + batch_size])
+
+
+def select_indices(n: int, limit: int | None) -> np.ndarray:
+    """Return min(n, limit) evenly spaced, increasing int64 indices."""
+    count = n if limit is None else min(n, limit)
+    return np.arange(count, dtype=np.int64) * n // max(count, 1)
+
+
+def _read_sample(source: Source, index: int, epoch: int = 0) -> dict[str, np.ndarray]:
     """Return one sample as arrays. An exception from the source becomes a DataError that names the index."""
     in_epoch = getattr(source, "sample_in_epoch", None)
     try:
@@ -82,22 +101,3 @@ def _tensor(name: str, values: list[np.ndarray]) -> torch.Tensor:
             expected="integers, floats or booleans",
             next_step="Turn text and objects into numbers in the data source.",
         ) from error
-
-
-def eval_batches(
-    source: Source, batch_size: int, rank: int = 0, world_size: int = 1, limit: int | None = None
-) -> Iterator[Batch]:
-    """Yield this rank's batches without shuffling. The last one may be smaller, and a rank may get none.
-
-    Args:
-        limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
-    """
-    own = select_indices(len(source), limit)[rank::world_size]
-    for start in range(0, len(own), batch_size):
-        yield gather(source, own[start : start + batch_size])
-
-
-def select_indices(n: int, limit: int | None) -> np.ndarray:
-    """Return min(n, limit) evenly spaced, increasing int64 indices."""
-    count = n if limit is None else min(n, limit)
-    return np.arange(count, dtype=np.int64) * n // max(count, 1)

@@ -51,58 +51,6 @@ _NOT_PROSE = re.compile(r"""^(?:[\[{"]|(?:https?|s3|gs|data|file):|\S{256}|(?:nu
 _TAGGED_CALL = re.compile(r"</?tool_call>")
 
 
-def as_json_value(value: Any) -> Any:
-    """Return a value as JSON would hold it. Declared JSON is decoded, NaN is None, and dates are text."""
-    if isinstance(value, str):
-        return decode_cell(str(value), anything=True) if isinstance(value, JsonText) else value
-    if isinstance(value, dict):
-        return {key: as_json_value(each) for key, each in value.items()}
-    if isinstance(value, list):
-        return [as_json_value(each) for each in value]
-    if isinstance(value, datetime.date):  # `datasets` reads a string such as "2024-05-01" as a timestamp.
-        return value.isoformat().removesuffix("T00:00:00")
-    return None if isinstance(value, float) and math.isnan(value) else value
-
-
-def decode_cell(value: Any, *, anything: bool = False) -> Any:
-    """Return the list or object that a string spells, or else `value`. With `anything`, decode any JSON value."""
-    if not isinstance(value, str) or not (anything or value.lstrip().startswith(("[", "{"))):
-        return value
-    try:
-        return json.loads(value)
-    except (ValueError, RecursionError):
-        if len(value) > MAX_REPR_CHARS:
-            return value
-    try:
-        with warnings.catch_warnings(action="ignore"):  # Ordinary text may contain invalid escape sequences.
-            return _literal(ast.parse(_ARRAY_GAP.sub(",", value.strip()), mode="eval").body)
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-        return value
-
-
-def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
-    """Remove, at any depth, the keys whose value is None. Arrow adds them to give all objects the same keys."""
-    if isinstance(value, dict):
-        return {key: without_nulls(each, keep) for key, each in value.items() if each is not None or key in keep}
-    return [without_nulls(each, keep) for each in value] if isinstance(value, list) else value
-
-
-def _literal(node: ast.expr | None) -> Any:
-    """Evaluate a literal that may contain NumPy's `array(...)`. No code is run."""
-    match node:
-        case ast.Call(func=ast.Name("array" | "list") | ast.Attribute(value=ast.Name("np")), args=[inner]):
-            return _literal(inner)
-        case ast.List(items) | ast.Tuple(items):
-            return [_literal(item) for item in items]
-        case ast.Dict(keys, values):
-            return {_literal(key): _literal(value) for key, value in zip(keys, values, strict=True)}
-        case ast.Name("nan"):
-            return None
-        case ast.Constant(str() | int() | float() | None) | ast.UnaryOp():
-            return ast.literal_eval(node)
-    raise ValueError("not a literal")
-
-
 @dataclass
 class Conversation:
     """One normalized row.
@@ -138,12 +86,12 @@ def split_reasoning(text: str, *, opened: bool = False) -> tuple[str | None, str
 def plain_row(row: Row) -> Row:
     """Return the row with JSON's types, and with a conversation that is stored as text or by column decoded."""
     try:
-        values = as_json_value(row.values)
+        values = _as_json_value(row.values)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
     for name, value in values.items():
         if name.strip().lower() in chats.CONVERSATION_COLUMNS:
-            values[name] = _transposed(decode_cell(value))
+            values[name] = _transposed(_decode_cell(value))
     return Row(values, row.path, row.line, row.unit)
 
 
@@ -154,9 +102,9 @@ def detect_layout(row: Row) -> ChatFormat | None:
 
 def as_turns(value: Any) -> list[Any] | None:
     """Return the messages in a cell, or None if it holds something else, such as text."""
-    turns = _transposed(decode_cell(value))
+    turns = _transposed(_decode_cell(value))
     turns = [turns] if isinstance(turns, dict) else turns
-    first = decode_cell(turns[0]) if isinstance(turns, list) and turns else None
+    first = _decode_cell(turns[0]) if isinstance(turns, list) and turns else None
     if not isinstance(first, dict) or not {"role", "from"} & first.keys():
         return None
     # An answer that is written in JSON may have a key called "role" too.
@@ -180,7 +128,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     columns = {name: value for name, value in columns.items() if name not in prose}
     notes = [f"The column {name!r} holds plain text, and is not shown to the model." for name in prose]
     notes += _check_columns(columns, named=named)
-    turns = [decode_cell(turn) for turn in _turns(row, layout, decode_cell(columns.get("history")))]
+    turns = [_decode_cell(turn) for turn in _turns(row, layout, _decode_cell(columns.get("history")))]
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
     filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
     messages = [each for number, turn in enumerate(turns, 1) for each in _messages(turn, number, filled, notes)]
@@ -189,10 +137,10 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
         messages.insert(0, {"role": "system", "content": system})
     elif system and messages and messages[0]["content"] != system:
         notes.append("The system column is ignored in a chat that has its own system message.")
-    variables = decode_cell(columns.get("chat_template_kwargs")) or {}
+    variables = _decode_cell(columns.get("chat_template_kwargs")) or {}
     if not isinstance(variables, dict):
         raise ValueError("chat_template_kwargs is not an object")
-    variables = without_nulls(variables)
+    variables = _without_nulls(variables)
     tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), filled)
     return Conversation(messages, tools, variables, notes)
 
@@ -206,7 +154,7 @@ def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
     """Refuse rows that would teach the wrong thing, and return warnings about doubtful ones."""
     notes = []
     for name in columns.keys() & MEDIA_COLUMNS:
-        if decode_cell(columns[name]):
+        if _decode_cell(columns[name]):
             raise RowError(f"the column {name!r} holds images, audio or video", MEDIA_ADVICE)
     if not named and columns.get("chosen") and columns.get("rejected"):
         raise RowError("it is a preference pair", f"{PREFERENCE_ADVICE} Or set data.target_column = 'chosen'.")
@@ -230,7 +178,7 @@ def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     """Return the raw messages of a row in order."""
     *prompts, last = (cell(row, column) for column in layout.body)
     if not prompts:
-        turns = _transposed(decode_cell(last)) or []
+        turns = _transposed(_decode_cell(last)) or []
         if not isinstance(turns, list):
             raise ValueError(f"the conversation is of type {type(turns).__name__}, not a list of messages")
         return turns if not history else [*_history(history), *turns]
@@ -242,17 +190,17 @@ def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
         answer = None
     answer = answer or [{"role": "assistant", "content": last}]
     if context:
-        context = [{**turn, "weight": 0} if isinstance(turn, dict) else turn for turn in map(decode_cell, context)]
+        context = [{**turn, "weight": 0} if isinstance(turn, dict) else turn for turn in map(_decode_cell, context)]
     else:
         parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
         context = [{"role": "user", "content": "\n\n".join(parts)}]
-    if _speaker(decode_cell(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
+    if _speaker(_decode_cell(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
         return answer if len(context) == 1 else [*context, *answer[len(context) :]]
     return [*_history(history or []), *context, *answer]
 
 
 def _is_list_text(text: str) -> bool:
-    return isinstance(_transposed(decode_cell(text)), list)
+    return isinstance(_transposed(_decode_cell(text)), list)
 
 
 def _is_csv(row: Row) -> bool:
@@ -301,7 +249,7 @@ def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Me
         calls += [call for each in written for call in _as_list(each)]
         content, reasoning = "", thought or reasoning
     elif role == "tool" and isinstance(content, dict | list) and not _has_parts(content):
-        content = json.dumps(without_nulls(content) if filled else content, ensure_ascii=False)
+        content = json.dumps(_without_nulls(content) if filled else content, ensure_ascii=False)
     text, thought, more_calls, untaught = _join_parts(content, notes)
     reasoning, calls = reasoning + thought, calls + more_calls
     for detail in _as_list(given.get("train_detail") or given.get("training_detail")):  # axolotl's end is inclusive
@@ -312,7 +260,7 @@ def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Me
     used |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
     message = {"role": role, "content": text} | {key: value for key, value in given.items() if key not in used}
     optional = {"reasoning_content": reasoning.strip() and reasoning, "untaught": sorted(untaught)}
-    optional["tool_calls"] = [_call(call, number, filled) for call in calls]
+    optional["tool_calls"] = [_tool_call(call, number, filled) for call in calls]
     message |= {key: value for key, value in optional.items() if value}
     all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
     if role == "assistant" and (all_untaught or not _is_taught(given, notes)):
@@ -393,26 +341,26 @@ def _text(content: Any) -> str:
 
 def _as_list(value: Any) -> list[Any]:
     """Return the objects in a value that holds none, one or a list, each of which may be written as text."""
-    value = decode_cell(value.strip() if isinstance(value, str) else value)
-    return [decode_cell(each) for each in value] if isinstance(value, list) else [value] if value else []
+    value = _decode_cell(value.strip() if isinstance(value, str) else value)
+    return [_decode_cell(each) for each in value] if isinstance(value, list) else [value] if value else []
 
 
-def _call(call: Any, number: int, filled: bool) -> dict[str, Any]:
-    function = (decode_cell(call.get("function")) or call) if isinstance(call, dict) else None
+def _tool_call(call: Any, number: int, filled: bool) -> dict[str, Any]:
+    function = (_decode_cell(call.get("function")) or call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise ValueError(f"a tool call in message {number} is not an object with a name and arguments")
     arguments = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
     if isinstance(arguments, str):  # Some files encode them twice. Text that is not JSON, such as code, stays text.
-        arguments = decode_cell(decode_cell(arguments, anything=True))
+        arguments = _decode_cell(_decode_cell(arguments, anything=True))
     elif filled:
-        arguments = without_nulls(arguments)
+        arguments = _without_nulls(arguments)
     identifier = {"id": call["id"]} if call.get("id") else {}
     return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments or {}}}
 
 
 def _decoded_schema(value: Any) -> Any:
     """Decode the parts of tool definitions that are JSON text. `datasets` writes such parts at any depth into CSV."""
-    value = decode_cell(value)
+    value = _decode_cell(value)
     if isinstance(value, dict):
         is_text = {key for key in ("description", "default", "const", "example") if isinstance(value.get(key), str)}
         is_text |= {"enum", "examples"}
@@ -422,10 +370,62 @@ def _decoded_schema(value: Any) -> Any:
 
 def _tools(value: Any, filled: bool) -> list[Any] | None:
     tools = []
-    for given in without_nulls(_decoded_schema(_as_list(value)), keep=() if filled else ("default", "const")):
+    for given in _without_nulls(_decoded_schema(_as_list(value)), keep=() if filled else ("default", "const")):
         if not isinstance(tool := given, dict):
             raise ValueError("the tools are not a list of objects")
         if "function" not in tool and tool.get("type", "function") == "function":
             tool = {"type": "function", "function": {key: each for key, each in given.items() if key != "type"}}
         tools.append(tool)
     return tools or None
+
+
+def _as_json_value(value: Any) -> Any:
+    """Return a value as JSON would hold it. Declared JSON is decoded, NaN is None, and dates are text."""
+    if isinstance(value, str):
+        return _decode_cell(str(value), anything=True) if isinstance(value, JsonText) else value
+    if isinstance(value, dict):
+        return {key: _as_json_value(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_as_json_value(each) for each in value]
+    if isinstance(value, datetime.date):  # `datasets` reads a string such as "2024-05-01" as a timestamp.
+        return value.isoformat().removesuffix("T00:00:00")
+    return None if isinstance(value, float) and math.isnan(value) else value
+
+
+def _decode_cell(value: Any, *, anything: bool = False) -> Any:
+    """Return the list or object that a string spells, or else `value`. With `anything`, decode any JSON value."""
+    if not isinstance(value, str) or not (anything or value.lstrip().startswith(("[", "{"))):
+        return value
+    try:
+        return json.loads(value)
+    except (ValueError, RecursionError):
+        if len(value) > MAX_REPR_CHARS:
+            return value
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Ordinary text may contain invalid escape sequences.
+            return _literal(ast.parse(_ARRAY_GAP.sub(",", value.strip()), mode="eval").body)
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        return value
+
+
+def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
+    """Remove, at any depth, the keys whose value is None. Arrow adds them to give all objects the same keys."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(each, keep) for key, each in value.items() if each is not None or key in keep}
+    return [_without_nulls(each, keep) for each in value] if isinstance(value, list) else value
+
+
+def _literal(node: ast.expr | None) -> Any:
+    """Evaluate a literal that may contain NumPy's `array(...)`. No code is run."""
+    match node:
+        case ast.Call(func=ast.Name("array" | "list") | ast.Attribute(value=ast.Name("np")), args=[inner]):
+            return _literal(inner)
+        case ast.List(items) | ast.Tuple(items):
+            return [_literal(item) for item in items]
+        case ast.Dict(keys, values):
+            return {_literal(key): _literal(value) for key, value in zip(keys, values, strict=True)}
+        case ast.Name("nan"):
+            return None
+        case ast.Constant(str() | int() | float() | None) | ast.UnaryOp():
+            return ast.literal_eval(node)
+    raise ValueError("not a literal")

@@ -61,7 +61,7 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
         raise _unreadable_error(
             candidates[0], field, "not a regular file" if candidates[0].exists() else "a broken symbolic link"
         )
-    files = [_describe(each, root, field) for each in readable]
+    files = [_data_file(each, root, field) for each in readable]
     nonempty = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
     if not nonempty:
         raise DataError(
@@ -88,27 +88,43 @@ def missing_path_error(path: str, field: str, expected: str) -> DataError:
     )
 
 
+def without_files(files: list[DataFile], held_out: Iterable[DataFile]) -> list[DataFile]:
+    """Remove the validation files from the training files, unless the user named the same files for both."""
+    paths = {file.path.resolve() for file in held_out}
+    return [file for file in files if file.path.resolve() not in paths] or files
+
+
+def total_bytes(files: Iterable[DataFile]) -> int:
+    """Return the combined size of the files."""
+    return sum(file.n_bytes for file in files)
+
+
+def files_cache_key(files: Iterable[DataFile]) -> str:
+    """Return a cache key made of each file's path, size and modification time."""
+    return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)
+
+
 def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     """Return the root folder, the matching files and the number of hidden files skipped."""
     root = Path(path).expanduser()
     if root.is_dir():
-        all_files = _walk(root, field)
+        all_files = _walk_folder(root, field)
         shown = [each for each in all_files if not _is_hidden(each.relative_to(root))]
         return root, shown, len(all_files) - len(shown)
     if root.exists() or root.is_symlink():
         return root.parent, [root], 0
-    matches = [Path(each) for each in _expand(root)] if glob.has_magic(path) else []
+    matches = [Path(each) for each in _expand_glob(root)] if glob.has_magic(path) else []
     matches = [each for each in matches if not each.is_dir()]
     if not matches:
         raise missing_path_error(path, field, "a file, a folder or a glob of text files")
     return Path(os.path.commonpath([each.parent for each in matches])), matches, 0
 
 
-def _expand(pattern: Path) -> list[str]:
+def _expand_glob(pattern: Path) -> list[str]:
     return glob.glob(str(pattern), recursive=True)  # noqa: PTH207 - Path.glob takes no absolute pattern
 
 
-def _walk(root: Path, field: str) -> list[Path]:
+def _walk_folder(root: Path, field: str) -> list[Path]:
     """List all files below `root`, following symbolic links but visiting each folder once."""
 
     def refuse(error: OSError) -> None:
@@ -131,7 +147,7 @@ def _is_hidden(relative: Path) -> bool:
     return any(part.startswith(".") for part in relative.parts)
 
 
-def _describe(path: Path, root: Path, field: str) -> DataFile:
+def _data_file(path: Path, root: Path, field: str) -> DataFile:
     try:
         status = path.stat()
     except OSError as error:
@@ -149,22 +165,6 @@ def _unreadable_error(path: Path, field: str, why: str) -> DataError:
         expected="a readable file",
         next_step="Check its permissions, or remove it from the folder.",
     )
-
-
-def without_files(files: list[DataFile], held_out: Iterable[DataFile]) -> list[DataFile]:
-    """Remove the validation files from the training files, unless the user named the same files for both."""
-    paths = {file.path.resolve() for file in held_out}
-    return [file for file in files if file.path.resolve() not in paths] or files
-
-
-def total_bytes(files: Iterable[DataFile]) -> int:
-    """Return the combined size of the files."""
-    return sum(file.n_bytes for file in files)
-
-
-def files_cache_key(files: Iterable[DataFile]) -> str:
-    """Return a cache key made of each file's path, size and modification time."""
-    return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)
 
 
 def digest_files(files: Sequence[DataFile]) -> str:

@@ -59,7 +59,7 @@ def open_saved(
             raise missing_path_error(validation_path, "data.validation_path", SAVED)
         train, validation = open_saved(path, share)[0].table, open_saved(validation_path, share)[1].table
         return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), ()
-    loaded = _load(path)
+    loaded = _load_dataset(path)
     if not isinstance(loaded, dict):
         train, validation = split_rows(len(loaded), share)
         return (
@@ -125,7 +125,7 @@ def require_column(part: DatasetSplit, name: str, field: str) -> None:
         )
 
 
-def _load(path: str) -> Any:
+def _load_dataset(path: str) -> Any:
     folder = Path(path).expanduser()
     if not folder.exists():
         raise missing_path_error(path, "data.path", SAVED)

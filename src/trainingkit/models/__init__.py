@@ -1,4 +1,8 @@
-"""Model kinds that build a module from a recipe, and helpers for LoRA, freezing and export."""
+"""Build a model from a recipe, adapt it for training, and export it.
+
+Each model kind is one file in `kinds/`. Weights load lazily (`deferred.py`). `lora.py`, `quantization.py` and
+`freezing.py` decide what is trained, and `packing/`, `fused/` and `chunked_loss.py` make a step cheaper.
+"""
 
 from trainingkit.models.registry import MODELS as MODELS
 from trainingkit.models.registry import ModelSection as ModelSection

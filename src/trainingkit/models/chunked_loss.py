@@ -46,6 +46,253 @@ LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
 _ATTRIBUTE = "_trainingkit_chunked_head"
 
 
+def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False) -> str | None:
+    """Apply `memory.chunked_loss` to a model in place, and return a notice if that is not possible.
+
+    Args:
+        mode: "auto", "on" or "off".
+        fused: Compute logits only for labeled tokens, together with their gradient.
+    """
+    head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
+    if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
+        return None
+    if head is None:
+        return _notice("the model does not return an output head from `get_output_embeddings`")
+    if type(_linear(head)) is not nn.Linear or "weight" not in parameter_table(_linear(head)):
+        return _notice("the output head has an adapter or is not a plain linear layer")
+    if tensor_parallel:
+        return _notice("it does not support parallel.tensor")
+    if not hasattr(head, _ATTRIBUTE):
+        min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
+        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
+    return None
+
+
+def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
+    """Return the wrappers that `chunk_loss` has installed in a model."""
+    return [vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)]
+
+
+class ChunkedHead:
+    """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
+
+    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
+        self._head = head
+        self._fused = fused
+        self._min_logits = min_logits
+        self._calls: list[HeadCall] | None = None
+        self._needed_by: str | None = None
+        self._reported = False
+        self._generation = 0
+        wrap_forward(head, Slot.CHUNKED_LOSS, self)
+        model.register_forward_pre_hook(self._begin, with_kwargs=True)
+        model.register_forward_hook(self._end, always_call=True)
+
+    def __call__(self, forward: Forward, hidden: torch.Tensor) -> Any:
+        """Return the head's logits, lazily if possible."""
+        head, device = self._head, hidden.device.type
+        shape = torch.Size((*hidden.shape[:-1], _linear(head).out_features))
+        if self._calls is None or self._needed_by or shape.numel() < self._min_logits:
+            return forward(hidden)
+        if has_output_hooks(head) or hidden.dtype == torch.float64:  # hooks expect a tensor
+            return forward(hidden)
+        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
+        stored = parameter_table(head)  # bf16 weights are upcast slice by slice
+        if _linear(head) is not head:
+            stored = {"weight": head.weight, "bias": _linear(head).bias}
+        generation = self._generation
+        self._calls.append(
+            HeadCall(
+                hidden, stored["weight"], stored["bias"], dtype, lambda: generation == self._generation, self._fused
+            )
+        )
+        return LazyLogits(self._calls[-1], shape, dtype)
+
+    def expire(self) -> None:
+        """Invalidate the lazy logits of earlier calls, because the weight may now change or be resharded."""
+        self._generation += 1
+
+    def take_notice(self) -> str | None:
+        """Return a notice, once, if the model has turned out to need its full logits."""
+        if self._needed_by is None or self._reported:
+            return None
+        self._reported = True
+        return _notice(f"the model needs them for `{self._needed_by.strip('_')}`")
+
+    def _begin(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+        self._calls = None if kwargs.get("labels") is None else []
+
+    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
+        for call in self._calls or ():
+            self._needed_by = self._needed_by or call.needed_by
+        self._calls = None
+
+
+def _linear(head: Any) -> Any:
+    """Return the layer inside peft's wrapper for trained rows, whose own `weight` is the merged matrix, or `head`."""
+    return head.original_module if type(head).__name__ == "TrainableTokensWrapper" else head
+
+
+def _notice(reason: str) -> str:
+    return f"Note: memory.chunked_loss is not used, and the full logits are computed: {reason}."
+
+
+@dataclass
+class HeadCall:
+    """The operands of one call of a linear head, and what became of its logits.
+
+    Attributes:
+        dtype: The dtype of the matmul.
+        is_current: Returns whether the weight still has the values of this call.
+        fused: Whether logits are computed only for labeled tokens, together with their gradient.
+        full: The head's full output, once an operation has needed it.
+        needed_by: The name of that operation.
+        counted: Which targets the chunked cross-entropy counted, once it has run.
+        correct: How many of them had the top logit.
+    """
+
+    hidden: Tensor
+    weight: Tensor
+    bias: Tensor | None
+    dtype: torch.dtype
+    is_current: Callable[[], bool]
+    fused: bool = False
+    grad_enabled: bool = field(default_factory=torch.is_grad_enabled)
+    full: Tensor | None = None
+    needed_by: str | None = None
+    counted: Tensor | None = None
+    correct: Tensor | None = None
+
+
+def _on_full_tensor(name: str) -> Callable[..., Any]:
+    return lambda self, *args: getattr(self.materialize(name), name)(*args)
+
+
+def _recorded_with_scalar(name: str) -> Callable[..., Any]:
+    def method(self: LazyLogits, other: Any) -> Any:
+        operation = operator.methodcaller(name, other)
+        return self.then(operation) if isinstance(other, (int, float)) else operation(self.materialize(name))
+
+    return method
+
+
+class LazyLogits:
+    """Logits that are computed only if something other than a cross-entropy needs them.
+
+    They stand for the output of `call` after `operations`, viewed as `shape`. Scaling, soft-capping, upcasting and
+    flattening are recorded, and later applied to each chunk. Any other operation gets the full tensor, so no model
+    computes a different loss. This class is neither a `Tensor` nor a dataclass, because DDP and FSDP touch every tensor
+    that they find in a model's output.
+    """
+
+    def __init__(
+        self,
+        call: HeadCall,
+        shape: torch.Size,
+        dtype: torch.dtype,
+        operations: tuple[Callable[[Tensor], Tensor], ...] = (),
+    ) -> None:
+        self.call = call
+        self.shape = shape
+        self.dtype = dtype
+        self.operations = operations
+        self._value: Tensor | None = None
+
+    __mul__ = __rmul__ = _recorded_with_scalar("__mul__")
+    __truediv__ = _recorded_with_scalar("__truediv__")
+    __add__, __radd__, __sub__, __rsub__ = map(_on_full_tensor, ("__add__", "__radd__", "__sub__", "__rsub__"))
+    __neg__, __abs__, __pow__, __matmul__ = map(_on_full_tensor, ("__neg__", "__abs__", "__pow__", "__matmul__"))
+    __lt__, __le__, __gt__, __ge__ = map(_on_full_tensor, ("__lt__", "__le__", "__gt__", "__ge__"))
+    __eq__, __ne__, __rtruediv__ = map(_on_full_tensor, ("__eq__", "__ne__", "__rtruediv__"))
+    __getitem__, __setitem__, __len__ = map(_on_full_tensor, ("__getitem__", "__setitem__", "__len__"))
+    __hash__ = object.__hash__
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the logits."""
+        return self.call.hidden.device
+
+    def size(self, dim: int | None = None) -> Any:
+        """Return the shape, or one of its dimensions."""
+        return self.shape if dim is None else self.shape[dim]
+
+    def float(self) -> Any:
+        """Upcast to fp32."""
+        return self.then(Tensor.float, torch.float32)
+
+    def view(self, *shape: Any) -> Any:
+        """Change the shape. Only flattening to [tokens, vocabulary] is lazy."""
+        flat = torch.Size((self.shape[:-1].numel(), self.shape[-1]))
+        if self.call.full is None and shape in (flat, (-1, flat[1]), (flat[0], -1)):
+            return LazyLogits(self.call, flat, self.dtype, self.operations)
+        return self.materialize("view").view(*shape)
+
+    reshape = view
+
+    def then(self, operation: Callable[[Tensor], Tensor], dtype: torch.dtype | None = None) -> Any:
+        """Record an elementwise operation."""
+        if self.call.full is not None:
+            return operation(self.materialize())
+        return LazyLogits(self.call, self.shape, dtype or self.dtype, (*self.operations, operation))
+
+    def materialize(self, needed_by: str | None = None) -> Tensor:
+        """Return the full tensor."""
+        call = self.call
+        if call.full is None and not call.is_current():
+            raise StepError(
+                "The logits cannot be read after their training step, because the chunked loss does not store them.",
+                field="memory.chunked_loss",
+                next_step="Keep `output.logits.detach()` in the loss function, or set memory.chunked_loss = 'off'.",
+            )
+        with torch.set_grad_enabled(call.grad_enabled):
+            if call.full is None:
+                call.full, call.needed_by = Projection(call.dtype)(call.hidden, call.weight, call.bias), needed_by
+            if self._value is None:
+                value = call.full.view(self.shape)
+                for operation in self.operations:
+                    value = operation(value)
+                self._value = value
+        return self._value
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(Tensor, name):
+            raise AttributeError(name)
+        return getattr(self.materialize(name), name)
+
+    @classmethod
+    def __torch_function__(cls, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Record `tanh`, chunk a plain cross-entropy, and run any other function on the full tensor."""
+        kwargs = kwargs or {}
+        if func is torch.tanh and not kwargs:
+            return args[0].then(torch.tanh)
+        if func is cross_entropy and isinstance(args[0], cls) and args[0]._can_chunk(args[1], kwargs):
+            return args[0]._cross_entropy(args[1], kwargs["ignore_index"], kwargs["reduction"])
+        leaves, structure = tree_flatten((args, kwargs))
+        leaves = [leaf.materialize(func.__name__) if isinstance(leaf, cls) else leaf for leaf in leaves]
+        args, kwargs = tree_unflatten(leaves, structure)
+        return func(*args, **kwargs)
+
+    def _can_chunk(self, target: Tensor, options: dict[str, Any]) -> bool:
+        return (
+            self.call.full is None
+            and len(self.shape) == 2
+            and (target.dtype, target.shape) == (torch.int64, self.shape[:1])
+            and options["ignore_index"] < 0
+            and not options["label_smoothing"]
+            and all(options[name] is None for name in ("weight", "size_average", "reduce"))
+        )
+
+    def _cross_entropy(self, target: Tensor, ignore_index: int, reduction: str) -> Tensor:
+        call = self.call
+        call.counted = target != ignore_index
+        project = Projection(call.dtype, self.operations)
+        hidden = call.hidden.flatten(0, -2).to(call.dtype)
+        loss, call.correct = (fused_cross_entropy if call.fused else chunked_cross_entropy)(
+            project, hidden, call.weight, call.bias, target, ignore_index=ignore_index, reduction=reduction
+        )
+        return loss
+
+
 @dataclass(frozen=True)
 class Projection:
     """A matmul and the elementwise operations after it. It holds no tensors, since the autograd graph keeps it."""
@@ -196,12 +443,12 @@ class _TargetLogProbabilities(torch.autograd.Function):
         ctx: Any, project: Projection, target: Tensor, hidden: Tensor, weight: Tensor, bias: Tensor | None
     ) -> tuple[Tensor, Tensor]:
         """Return a tensor [N], in which ignored targets have no meaning, and the number of top-1 hits."""
-        slices = _slices(hidden, weight)
+        slices = _vocabulary_slices(hidden, weight)
         target_logits = hidden.new_zeros((len(hidden), 1), dtype=torch.float32)
         sums, tops = target_logits.new_empty((2, len(hidden), len(slices)))
         for index, rows in enumerate(slices):
             logits = project(hidden, weight[rows], None if bias is None else bias[rows]).float()
-            column, inside = _locate(target, rows)
+            column, inside = _locate_targets(target, rows)
             target_logits = torch.where(inside, logits.gather(1, column), target_logits)
             sums[:, index], tops[:, index] = logits.logsumexp(1), logits.amax(1)
         normalizer = sums.logsumexp(1, keepdim=True)
@@ -218,12 +465,12 @@ class _TargetLogProbabilities(torch.autograd.Function):
         target, normalizer, hidden, weight, bias = ctx.saved_tensors
         needed = [index for index, wanted in enumerate(ctx.needs_input_grad[2:]) if wanted]
         totals = {index: torch.zeros_like((hidden.float(), weight, bias)[index]) for index in needed}
-        for rows in _slices(hidden, weight):
+        for rows in _vocabulary_slices(hidden, weight):
             inputs: list[Any] = [hidden.detach(), weight[rows].detach(), None if bias is None else bias[rows].detach()]
             leaves = [inputs[index].requires_grad_() for index in needed]
             with torch.enable_grad():
                 logits = ctx.project(*inputs).float()
-            column, inside = _locate(target, rows)
+            column, inside = _locate_targets(target, rows)
             grad_logits = (logits - normalizer).exp_().neg_()
             grad_logits.scatter_(1, column, grad_logits.gather(1, column) + inside).mul_(gradients[0][:, None])
             for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, grad_logits), strict=True):
@@ -231,255 +478,14 @@ class _TargetLogProbabilities(torch.autograd.Function):
         return None, None, totals.get(0), totals.get(1), totals.get(2)
 
 
-def _slices(hidden: Tensor, weight: Tensor) -> list[slice]:
+def _vocabulary_slices(hidden: Tensor, weight: Tensor) -> list[slice]:
     elements = CPU_CHUNK if hidden.is_cpu else GPU_CHUNK
     width = MIN_COLUMNS * max(1, elements // max(hidden.shape) // MIN_COLUMNS)
     return [slice(start, min(start + width, len(weight))) for start in range(0, len(weight), width)]
 
 
-def _locate(target: Tensor, rows: slice) -> tuple[Tensor, Tensor]:
+def _locate_targets(target: Tensor, rows: slice) -> tuple[Tensor, Tensor]:
     """Return each target's nearest column in a slice, and whether it lies in the slice. Both are [N, 1]."""
     offset = target[:, None] - rows.start
     column = offset.clamp(0, rows.stop - rows.start - 1)
     return column, column == offset
-
-
-@dataclass
-class HeadCall:
-    """The operands of one call of a linear head, and what became of its logits.
-
-    Attributes:
-        dtype: The dtype of the matmul.
-        is_current: Returns whether the weight still has the values of this call.
-        fused: Whether logits are computed only for labeled tokens, together with their gradient.
-        full: The head's full output, once an operation has needed it.
-        needed_by: The name of that operation.
-        counted: Which targets the chunked cross-entropy counted, once it has run.
-        correct: How many of them had the top logit.
-    """
-
-    hidden: Tensor
-    weight: Tensor
-    bias: Tensor | None
-    dtype: torch.dtype
-    is_current: Callable[[], bool]
-    fused: bool = False
-    grad_enabled: bool = field(default_factory=torch.is_grad_enabled)
-    full: Tensor | None = None
-    needed_by: str | None = None
-    counted: Tensor | None = None
-    correct: Tensor | None = None
-
-
-def _on_full_tensor(name: str) -> Callable[..., Any]:
-    return lambda self, *args: getattr(self.materialize(name), name)(*args)
-
-
-def _recorded_with_scalar(name: str) -> Callable[..., Any]:
-    def method(self: LazyLogits, other: Any) -> Any:
-        operation = operator.methodcaller(name, other)
-        return self.then(operation) if isinstance(other, (int, float)) else operation(self.materialize(name))
-
-    return method
-
-
-class LazyLogits:
-    """Stands for the output of `call` after `operations`, viewed as `shape`."""
-
-    def __init__(
-        self,
-        call: HeadCall,
-        shape: torch.Size,
-        dtype: torch.dtype,
-        operations: tuple[Callable[[Tensor], Tensor], ...] = (),
-    ) -> None:
-        self.call = call
-        self.shape = shape
-        self.dtype = dtype
-        self.operations = operations
-        self._value: Tensor | None = None
-
-    __mul__ = __rmul__ = _recorded_with_scalar("__mul__")
-    __truediv__ = _recorded_with_scalar("__truediv__")
-    __add__, __radd__, __sub__, __rsub__ = map(_on_full_tensor, ("__add__", "__radd__", "__sub__", "__rsub__"))
-    __neg__, __abs__, __pow__, __matmul__ = map(_on_full_tensor, ("__neg__", "__abs__", "__pow__", "__matmul__"))
-    __lt__, __le__, __gt__, __ge__ = map(_on_full_tensor, ("__lt__", "__le__", "__gt__", "__ge__"))
-    __eq__, __ne__, __rtruediv__ = map(_on_full_tensor, ("__eq__", "__ne__", "__rtruediv__"))
-    __getitem__, __setitem__, __len__ = map(_on_full_tensor, ("__getitem__", "__setitem__", "__len__"))
-    __hash__ = object.__hash__
-
-    @property
-    def device(self) -> torch.device:
-        """The device of the logits."""
-        return self.call.hidden.device
-
-    def size(self, dim: int | None = None) -> Any:
-        """Return the shape, or one of its dimensions."""
-        return self.shape if dim is None else self.shape[dim]
-
-    def float(self) -> Any:
-        """Upcast to fp32."""
-        return self.then(Tensor.float, torch.float32)
-
-    def view(self, *shape: Any) -> Any:
-        """Change the shape. Only flattening to [tokens, vocabulary] is lazy."""
-        flat = torch.Size((self.shape[:-1].numel(), self.shape[-1]))
-        if self.call.full is None and shape in (flat, (-1, flat[1]), (flat[0], -1)):
-            return LazyLogits(self.call, flat, self.dtype, self.operations)
-        return self.materialize("view").view(*shape)
-
-    reshape = view
-
-    def then(self, operation: Callable[[Tensor], Tensor], dtype: torch.dtype | None = None) -> Any:
-        """Record an elementwise operation."""
-        if self.call.full is not None:
-            return operation(self.materialize())
-        return LazyLogits(self.call, self.shape, dtype or self.dtype, (*self.operations, operation))
-
-    def materialize(self, needed_by: str | None = None) -> Tensor:
-        """Return the full tensor."""
-        call = self.call
-        if call.full is None and not call.is_current():
-            raise StepError(
-                "The logits cannot be read after their training step, because the chunked loss does not store them.",
-                field="memory.chunked_loss",
-                next_step="Keep `output.logits.detach()` in the loss function, or set memory.chunked_loss = 'off'.",
-            )
-        with torch.set_grad_enabled(call.grad_enabled):
-            if call.full is None:
-                call.full, call.needed_by = Projection(call.dtype)(call.hidden, call.weight, call.bias), needed_by
-            if self._value is None:
-                value = call.full.view(self.shape)
-                for operation in self.operations:
-                    value = operation(value)
-                self._value = value
-        return self._value
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or not hasattr(Tensor, name):
-            raise AttributeError(name)
-        return getattr(self.materialize(name), name)
-
-    @classmethod
-    def __torch_function__(cls, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Record `tanh`, chunk a plain cross-entropy, and run any other function on the full tensor."""
-        kwargs = kwargs or {}
-        if func is torch.tanh and not kwargs:
-            return args[0].then(torch.tanh)
-        if func is cross_entropy and isinstance(args[0], cls) and args[0]._can_chunk(args[1], kwargs):
-            return args[0]._cross_entropy(args[1], kwargs["ignore_index"], kwargs["reduction"])
-        leaves, structure = tree_flatten((args, kwargs))
-        leaves = [leaf.materialize(func.__name__) if isinstance(leaf, cls) else leaf for leaf in leaves]
-        args, kwargs = tree_unflatten(leaves, structure)
-        return func(*args, **kwargs)
-
-    def _can_chunk(self, target: Tensor, options: dict[str, Any]) -> bool:
-        return (
-            self.call.full is None
-            and len(self.shape) == 2
-            and (target.dtype, target.shape) == (torch.int64, self.shape[:1])
-            and options["ignore_index"] < 0
-            and not options["label_smoothing"]
-            and all(options[name] is None for name in ("weight", "size_average", "reduce"))
-        )
-
-    def _cross_entropy(self, target: Tensor, ignore_index: int, reduction: str) -> Tensor:
-        call = self.call
-        call.counted = target != ignore_index
-        project = Projection(call.dtype, self.operations)
-        hidden = call.hidden.flatten(0, -2).to(call.dtype)
-        loss, call.correct = (fused_cross_entropy if call.fused else chunked_cross_entropy)(
-            project, hidden, call.weight, call.bias, target, ignore_index=ignore_index, reduction=reduction
-        )
-        return loss
-
-
-class ChunkedHead:
-    """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
-
-    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
-        self._head = head
-        self._fused = fused
-        self._min_logits = min_logits
-        self._calls: list[HeadCall] | None = None
-        self._needed_by: str | None = None
-        self._reported = False
-        self._generation = 0
-        wrap_forward(head, Slot.CHUNKED_LOSS, self)
-        model.register_forward_pre_hook(self._begin, with_kwargs=True)
-        model.register_forward_hook(self._end, always_call=True)
-
-    def __call__(self, forward: Forward, hidden: torch.Tensor) -> Any:
-        """Return the head's logits, lazily if possible."""
-        head, device = self._head, hidden.device.type
-        shape = torch.Size((*hidden.shape[:-1], _linear(head).out_features))
-        if self._calls is None or self._needed_by or shape.numel() < self._min_logits:
-            return forward(hidden)
-        if has_output_hooks(head) or hidden.dtype == torch.float64:  # hooks expect a tensor
-            return forward(hidden)
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
-        stored = parameter_table(head)  # bf16 weights are upcast slice by slice
-        if _linear(head) is not head:
-            stored = {"weight": head.weight, "bias": _linear(head).bias}
-        generation = self._generation
-        self._calls.append(
-            HeadCall(
-                hidden, stored["weight"], stored["bias"], dtype, lambda: generation == self._generation, self._fused
-            )
-        )
-        return LazyLogits(self._calls[-1], shape, dtype)
-
-    def expire(self) -> None:
-        """Invalidate the lazy logits of earlier calls, because the weight may now change or be resharded."""
-        self._generation += 1
-
-    def take_notice(self) -> str | None:
-        """Return a notice, once, if the model has turned out to need its full logits."""
-        if self._needed_by is None or self._reported:
-            return None
-        self._reported = True
-        return _notice(f"the model needs them for `{self._needed_by.strip('_')}`")
-
-    def _begin(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
-        self._calls = None if kwargs.get("labels") is None else []
-
-    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
-        for call in self._calls or ():
-            self._needed_by = self._needed_by or call.needed_by
-        self._calls = None
-
-
-def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False) -> str | None:
-    """Apply `memory.chunked_loss` to a model in place, and return a notice if that is not possible.
-
-    Args:
-        mode: "auto", "on" or "off".
-        fused: Compute logits only for labeled tokens, together with their gradient.
-    """
-    head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
-    if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
-        return None
-    if head is None:
-        return _notice("the model does not return an output head from `get_output_embeddings`")
-    if type(_linear(head)) is not nn.Linear or "weight" not in parameter_table(_linear(head)):
-        return _notice("the output head has an adapter or is not a plain linear layer")
-    if tensor_parallel:
-        return _notice("it does not support parallel.tensor")
-    if not hasattr(head, _ATTRIBUTE):
-        min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
-        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
-    return None
-
-
-def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
-    """Return the wrappers that `chunk_loss` has installed in a model."""
-    return [vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)]
-
-
-def _linear(head: Any) -> Any:
-    """Return the layer inside peft's wrapper for trained rows, whose own `weight` is the merged matrix, or `head`."""
-    return head.original_module if type(head).__name__ == "TrainableTokensWrapper" else head
-
-
-def _notice(reason: str) -> str:
-    return f"Note: memory.chunked_loss is not used, and the full logits are computed: {reason}."

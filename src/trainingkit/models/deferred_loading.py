@@ -31,44 +31,6 @@ _PACKED_STATE = "quant_state.bitsandbytes__"
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "U8": torch.uint8, "I8": torch.int8}
 
 
-def dequantize_deferred(tensors: Mapping[str, Tensor], *, transposed: bool) -> dict[str, Tensor]:
-    """Replace each quantized weight and its scales with one deferred matrix.
-
-    Args:
-        transposed: Whether the model's layers are `Conv1D`, whose weights bitsandbytes stores as those of `nn.Linear`.
-    """
-    plain, states = dict(tensors), defaultdict[str, dict[str, Tensor]](dict)
-    for key in tensors:
-        layer, is_state, part = key.partition(".weight.")
-        if not is_state:
-            layer, _, part = key.rpartition(".")
-        if is_state or part in ("SCB", "weight_format"):
-            states[f"{layer}.weight"][part] = plain.pop(key)
-    for name, state in states.items():
-        packed = plain[name]
-        if "SCB" in state:
-            load, shape, stored = partial(_dequantize_8bit, packed, state["SCB"]), packed.shape, torch.bfloat16
-        else:
-            header = next(each for part, each in state.items() if part.startswith(_PACKED_STATE))
-            shape = json.loads(bytes(header.tolist()))["shape"]
-            load, stored = partial(_dequantize_4bit, packed, state), torch.uint8
-        weight = DeferredTensor(load, torch.empty(shape, device="meta"), device="cpu", stored_dtype=stored)
-        plain[name] = weight.T.contiguous() if transposed else weight
-    return plain
-
-
-def _dequantize_4bit(packed: Tensor, state: Mapping[str, Tensor]) -> Tensor:
-    functional = import_bitsandbytes().functional
-    quant_state: Any = functional.QuantState.from_dict(dict(state), torch.device("cpu"))
-    quant_state.dtype = torch.float32
-    return functional.dequantize_4bit(values_of(packed).view(torch.uint8).view(-1, 1), quant_state)
-
-
-def _dequantize_8bit(codes: Tensor, row_maxima: Tensor) -> Tensor:
-    """Round to bf16, whose error is below that of 8 bits, so that the base takes 2 bytes per weight."""
-    return (values_of(codes).float() * (row_maxima.float()[:, None] / 127)).bfloat16()
-
-
 def can_defer(folder: Path, config: Any) -> bool:
     """Return whether the weights are in the usual files, without an adapter, and need no quantizer of transformers."""
     special = (getattr(config, name, None) for name in ("quantization_config", "transformers_weights"))
@@ -89,7 +51,7 @@ def from_pretrained_deferred(
 
     tensors = {name: tensor for path in weight_files(folder) for name, tensor in _open_deferred(path).items()}
     if bitsandbytes_format(folder) is not None:
-        tensors = dequantize_deferred(tensors, transposed=transposed)
+        tensors = _dequantize_deferred(tensors, transposed=transposed)
     model, report = model_class.from_pretrained(None, state_dict=tensors, output_loading_info=True, **options)
     for parameter in model.parameters():
         if parameter.dim() < 2:
@@ -133,3 +95,41 @@ def _read_tensor(path: Path, name: str) -> torch.Tensor:
             found=str(path),
             next_step="Restore the file, and do not change it while a run starts or an export is written.",
         ) from error
+
+
+def _dequantize_deferred(tensors: Mapping[str, Tensor], *, transposed: bool) -> dict[str, Tensor]:
+    """Replace each quantized weight and its scales with one deferred matrix.
+
+    Args:
+        transposed: Whether the model's layers are `Conv1D`, whose weights bitsandbytes stores as those of `nn.Linear`.
+    """
+    plain, states = dict(tensors), defaultdict[str, dict[str, Tensor]](dict)
+    for key in tensors:
+        layer, is_state, part = key.partition(".weight.")
+        if not is_state:
+            layer, _, part = key.rpartition(".")
+        if is_state or part in ("SCB", "weight_format"):
+            states[f"{layer}.weight"][part] = plain.pop(key)
+    for name, state in states.items():
+        packed = plain[name]
+        if "SCB" in state:
+            load, shape, stored = partial(_dequantize_8bit, packed, state["SCB"]), packed.shape, torch.bfloat16
+        else:
+            header = next(each for part, each in state.items() if part.startswith(_PACKED_STATE))
+            shape = json.loads(bytes(header.tolist()))["shape"]
+            load, stored = partial(_dequantize_4bit, packed, state), torch.uint8
+        weight = DeferredTensor(load, torch.empty(shape, device="meta"), device="cpu", stored_dtype=stored)
+        plain[name] = weight.T.contiguous() if transposed else weight
+    return plain
+
+
+def _dequantize_4bit(packed: Tensor, state: Mapping[str, Tensor]) -> Tensor:
+    functional = import_bitsandbytes().functional
+    quant_state: Any = functional.QuantState.from_dict(dict(state), torch.device("cpu"))
+    quant_state.dtype = torch.float32
+    return functional.dequantize_4bit(values_of(packed).view(torch.uint8).view(-1, 1), quant_state)
+
+
+def _dequantize_8bit(codes: Tensor, row_maxima: Tensor) -> Tensor:
+    """Round to bf16, whose error is below that of 8 bits, so that the base takes 2 bytes per weight."""
+    return (values_of(codes).float() * (row_maxima.float()[:, None] / 127)).bfloat16()

@@ -37,6 +37,81 @@ SAVED_OPERATIONS = (
 )
 
 
+def checkpoint_blocks(model: nn.Module, blocks: Iterable[nn.Module], mode: str) -> None:
+    """Apply activation checkpointing to these blocks of `model`, in place.
+
+    Args:
+        mode: "none", "selective" or "full".
+    """
+    if mode == "none":
+        return
+    disable_kv_cache(model)
+    for block in blocks:
+        CheckpointedBlock(block, selective=mode == "selective")
+
+
+class CheckpointedBlock:
+    """Recomputes a module's activations during backward, until `remove` is called.
+
+    The second forward pass sees the module as the first one did and leaves no trace on it, so BatchNorm statistics,
+    counters and collected auxiliary losses are updated once.
+    """
+
+    def __init__(self, module: nn.Module, *, selective: bool = False) -> None:
+        self._module = module
+        self._selective = selective
+        wrap_forward(module, Slot.CHECKPOINTING, self)
+
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        """Run `forward` without saving its activations."""
+        if not torch.is_grad_enabled():
+            return forward(*args, **kwargs)
+        return self._checkpoint(forward, args, kwargs)
+
+    @never_compiled  # Dynamo cannot trace the contexts
+    def _checkpoint(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return checkpoint(forward, *args, use_reentrant=False, context_fn=self._contexts, **kwargs)
+
+    def remove(self) -> None:
+        """Stop checkpointing the module."""
+        unwrap_forward(self._module, Slot.CHECKPOINTING)
+
+    def _contexts(self) -> tuple[Any, Any]:
+        """Return the contexts of the first forward pass and of the recomputation."""
+        state = ModuleState(self._module)
+        if not self._selective:
+            return contextlib.nullcontext(), state
+        saving, reusing = create_selective_checkpoint_contexts(_policy)
+        return saving, _enter_both(state, reusing)
+
+
+def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
+    """Turn off the key-value cache of transformers models, to which a recomputed layer would append twice.
+
+    Returns:
+        A function that turns the cache back on.
+    """
+    configs: list[Any] = [getattr(module, "config", None) for module in model.modules()]
+    caching = [config for config in configs if getattr(config, "use_cache", False)]
+
+    def set_cache(*, enabled: bool = True) -> None:
+        for config in caching:
+            config.use_cache = enabled
+
+    set_cache(enabled=False)
+    return set_cache
+
+
+@contextlib.contextmanager
+def _enter_both(outer: Any, inner: Any) -> Any:
+    with outer, inner:
+        yield
+
+
+def _policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
+    return CheckpointPolicy.MUST_SAVE if operation in SAVED_OPERATIONS else CheckpointPolicy.PREFER_RECOMPUTE
+
+
 class ModuleState:
     """Records the buffers and Python attributes of a module and its submodules.
 
@@ -81,78 +156,3 @@ def _restore(contents: _Contents) -> None:
         container.update(items)  # never emptied: other threads may be reading a module's attributes
         for key in container.keys() - items.keys():
             del container[key]
-
-
-class CheckpointedBlock:
-    """Recomputes a module's activations during backward, until `remove` is called.
-
-    The second forward pass sees the module as the first one did and leaves no trace on it, so BatchNorm statistics,
-    counters and collected auxiliary losses are updated once.
-    """
-
-    def __init__(self, module: nn.Module, *, selective: bool = False) -> None:
-        self._module = module
-        self._selective = selective
-        wrap_forward(module, Slot.CHECKPOINTING, self)
-
-    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run `forward` without saving its activations."""
-        if not torch.is_grad_enabled():
-            return forward(*args, **kwargs)
-        return self._checkpoint(forward, args, kwargs)
-
-    @never_compiled  # Dynamo cannot trace the contexts
-    def _checkpoint(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        return checkpoint(forward, *args, use_reentrant=False, context_fn=self._contexts, **kwargs)
-
-    def remove(self) -> None:
-        """Stop checkpointing the module."""
-        unwrap_forward(self._module, Slot.CHECKPOINTING)
-
-    def _contexts(self) -> tuple[Any, Any]:
-        """Return the contexts of the first forward pass and of the recomputation."""
-        state = ModuleState(self._module)
-        if not self._selective:
-            return contextlib.nullcontext(), state
-        saving, reusing = create_selective_checkpoint_contexts(_policy)
-        return saving, _enter_both(state, reusing)
-
-
-def checkpoint_blocks(model: nn.Module, blocks: Iterable[nn.Module], mode: str) -> None:
-    """Apply activation checkpointing to these blocks of `model`, in place.
-
-    Args:
-        mode: "none", "selective" or "full".
-    """
-    if mode == "none":
-        return
-    disable_kv_cache(model)
-    for block in blocks:
-        CheckpointedBlock(block, selective=mode == "selective")
-
-
-def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
-    """Turn off the key-value cache of transformers models, to which a recomputed layer would append twice.
-
-    Returns:
-        A function that turns the cache back on.
-    """
-    configs: list[Any] = [getattr(module, "config", None) for module in model.modules()]
-    caching = [config for config in configs if getattr(config, "use_cache", False)]
-
-    def set_cache(*, enabled: bool = True) -> None:
-        for config in caching:
-            config.use_cache = enabled
-
-    set_cache(enabled=False)
-    return set_cache
-
-
-@contextlib.contextmanager
-def _enter_both(outer: Any, inner: Any) -> Any:
-    with outer, inner:
-        yield
-
-
-def _policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
-    return CheckpointPolicy.MUST_SAVE if operation in SAVED_OPERATIONS else CheckpointPolicy.PREFER_RECOMPUTE

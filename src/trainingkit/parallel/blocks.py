@@ -96,14 +96,14 @@ def check_chain(
     def record_call(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         calls.append(_Call(module, args[0] if args else None, output))
 
-    with without_side_effects(model):
+    with _without_side_effects(model):
         with forward_hooks(blocks, record_call):
             loss = run()
         if [call.module for call in calls] != blocks:
-            raise cannot_partition_error(model, f"{outline.blocks} does not run its blocks once each, in order")
+            raise _cannot_partition_error(model, f"{outline.blocks} does not run its blocks once each, in order")
         for place, (call, following) in enumerate(itertools.pairwise(calls)):
             if not isinstance(call.output, torch.Tensor) or following.input is not call.output:
-                raise cannot_partition_error(
+                raise _cannot_partition_error(
                     model, f"{outline.blocks}[{place + 1}] does not take one tensor from the previous block"
                 )
         for start in starts:
@@ -111,7 +111,7 @@ def check_chain(
             with forward_hooks([*early, *blocks[:start]], lambda _module, _args, _output, sent=sent: sent):
                 again = run()
             if not torch.allclose(loss, again, rtol=1e-4, atol=1e-6, equal_nan=True):
-                raise cannot_partition_error(
+                raise _cannot_partition_error(
                     model, f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
                 )
 
@@ -119,7 +119,7 @@ def check_chain(
 def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
     """Return the loss with the end of its autograd graph, which shows its denominator, without saving activations."""
     with (
-        without_side_effects(model, grad=True),
+        _without_side_effects(model, grad=True),
         ModuleState(model),
         torch.autograd.graph.saved_tensors_hooks(lambda x: None if x.dim() else x.detach(), lambda x: x),
         forward_hooks(
@@ -147,7 +147,7 @@ def forward_hooks(modules: Iterable[nn.Module], hook: Callable[..., Any]) -> Ite
 
 
 @contextlib.contextmanager
-def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[None]:
+def _without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[None]:
     """Run the model in eval mode, then restore its mode, its buffers and the random state."""
     upcast = model if len({parameter.dtype for parameter in model.parameters()}) > 1 else None
     training = [module for module in model.modules() if module.training]
@@ -180,7 +180,7 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
             buffer_table(module).update(buffers)
 
 
-def cannot_partition_error(model: nn.Module, why: str) -> ConfigError:
+def _cannot_partition_error(model: nn.Module, why: str) -> ConfigError:
     """Return the error for a model that a pipeline would compute incorrectly."""
     return ConfigError(
         "This model cannot be cut into pipeline stages.",
@@ -212,7 +212,7 @@ def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[i
             gradients = torch.autograd.grad(output, list(sources), seed, retain_graph=True, allow_unused=True)
             for name, gradient in zip(sources.values(), gradients, strict=True):
                 if gradient is not None and gradient.nan_to_num().any():
-                    raise cannot_partition_error(
+                    raise _cannot_partition_error(
                         model, f"an auxiliary loss or a skip connection sends a gradient to {name}"
                     )
     return True
@@ -264,7 +264,7 @@ def _graph_leaves(output: Tensor) -> set[Tensor]:
 @contextlib.contextmanager
 def _training_pass(model: nn.Module) -> Iterator[None]:
     """Put the model's own modules in training mode. PyTorch's stay in eval mode, as BatchNorm rejects one sample."""
-    with without_side_effects(model, grad=True), ModuleState(model):
+    with _without_side_effects(model, grad=True), ModuleState(model):
         for module in model.modules():
             module.training = not (type(module).__module__.startswith("torch.") or hasattr(module, "running_mean"))
         yield

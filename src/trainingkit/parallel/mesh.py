@@ -69,7 +69,7 @@ class Mesh:
         """Whether this rank counts the samples that it shares with its tensor and pipeline peers."""
         return self.place("tensor") == self.place("pipeline") == 0
 
-    def same_part(self) -> dist.ProcessGroup | None:
+    def new_buffer_group(self) -> dist.ProcessGroup | None:
         """Create a group of the ranks that hold the same buffers, or return None if there is only one.
 
         All of these ranks must call this.

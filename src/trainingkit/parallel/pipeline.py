@@ -111,7 +111,7 @@ class Pipeline(nn.Module):
 
     Attributes:
         timer: Times each pass. It takes "forward" or "backward", and a label such as "forward 3 in stage 0".
-        weight_ratio: The last batch's true weight divided by its estimate; see `parallel.micro_batch_weights`.
+        weight_ratio: The last batch's true weight divided by its estimate, the count of its labels.
     """
 
     def __init__(

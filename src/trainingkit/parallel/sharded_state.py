@@ -43,11 +43,139 @@ from trainingkit.recovery import training_state
 from trainingkit.recovery.reading import materialize
 from trainingkit.recovery.store import TensorSpec, spec_of
 
-SEPARATOR = "@"
+REGION_SEPARATOR = "@"
 
 
-def stored_layout(parameter: DTensor) -> DTensor:
-    """Return a DTensor with the placements that `parameter` has in a snapshot. Its values are meaningless."""
+class ShardedState:
+    """Converts between this rank's shards and the tensors of a snapshot.
+
+    Args:
+        parts: The local shards that the optimizer updates.
+    """
+
+    def __init__(self, parts: LocalShards) -> None:
+        self._parts = parts
+        self._dtensors = {name: parameter for name, _, parameter in parts.named_shards() if parameter is not None}
+
+    def to_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Wrap sharded parameters and their optimizer states as DTensors. Every rank must call this."""
+        return {self._stored_name(name, tensor): self._to_dtensor(name, tensor) for name, tensor in tensors.items()}
+
+    def load_target(self, name: str, spec: TensorSpec) -> Tensor | None:
+        """Return a meta tensor with the layout of this rank's shard, or None if this rank does not hold the tensor."""
+        owner = _parameter_of(_without_rank(name))
+        if owner is not None and not self._holds_tensor(owner):
+            return None
+        region = self._stored_region(name, spec)
+        if region is not None and not region.overlaps(Region.from_parameter(self._parameter(name))):
+            return None
+        parameter = self._dtensors.get(owner or "")
+        if parameter is None or spec.shape != tuple(parameter.shape):
+            return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
+        shard = torch.empty(local_shard(parameter).shape, dtype=spec.dtype, device="meta")
+        return dtensor_like(shard, _stored_layout(parameter))
+
+    def from_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Convert loaded tensors to this rank's shards. Every rank must call this."""
+        shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
+        for name in sorted(tensors):
+            parameter = self._dtensors.get(_parameter_of(_without_rank(name)) or "")
+            if (
+                parameter is not None
+                and isinstance(tensors[name], DTensor)
+                and _stored_layout(parameter) is not parameter
+            ):
+                shards[name] = _from_stored_layout(materialize(shards[name]), parameter)
+        quantized: dict[str, dict[Region, Tensor]] = {}
+        for name, tensor in tensors.items():
+            if (region := self._stored_region(name, spec_of(tensor))) is not None:
+                quantized.setdefault(name.removesuffix(f"{REGION_SEPARATOR}{region}"), {})[region] = shards.pop(name)
+        for name, stored in quantized.items():
+            shards[name] = reshard_state(name, stored, Region.from_parameter(self._parameter(name)))
+        return shards
+
+    def settings(self, optimizer: Optimizer, rank_states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Select the optimizer settings for this rank's parameters from the saved states of all ranks.
+
+        Raises:
+            CheckpointError: If the snapshot has no settings for a parameter.
+        """
+        known = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
+        groups = []
+        for own in training_state.parameter_group_names(self._parts, optimizer):
+            saved = next((group for group, members in known if members & set(own) or not own), None)
+            if saved is None:
+                raise CheckpointError(
+                    "The snapshot has no optimizer settings for some parameters.",
+                    field="optimizer",
+                    found=f"no settings for {own[0]}",
+                    expected="settings for every parameter",
+                    next_step="Resume with the recipe that made the snapshot.",
+                )
+            groups.append({**saved, "params": own})
+        members = {name for group in groups for name in group["params"]}
+        state = {
+            name: entries
+            for rest in rank_states
+            for name, entries in rest["optimizer"]["state"].items()
+            if name in members
+        }
+        return {"extra_state": {}, "optimizer": {**rank_states[0]["optimizer"], "groups": groups, "state": state}}
+
+    def _parameter(self, name: str) -> Tensor:
+        """Return the model parameter that a snapshot key belongs to."""
+        owner = _parameter_of(_without_rank(name)) or ""
+        return self._dtensors[owner] if owner in self._dtensors else self._parts.get_parameter(owner)
+
+    def _stored_name(self, name: str, tensor: Tensor) -> str:
+        """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
+        if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._dtensors:
+            return name
+        return f"{name}{REGION_SEPARATOR}{Region.from_parameter(self._parameter(name))}"
+
+    def _stored_region(self, name: str, spec: TensorSpec) -> Region | None:
+        """Return the region that a stored 8-bit state covers, or None for any other tensor."""
+        if not _is_quantized(name, spec.dtype):
+            return None
+        if text := name.rpartition("/")[2].partition(REGION_SEPARATOR)[2]:
+            return Region.parse(text)
+        parameter = self._parameter(name)
+        return Region.whole(parameter.shape) if spec.shape == (encoded_bytes(parameter.numel()),) else None
+
+    def _holds_tensor(self, name: str) -> bool:
+        owner, _, leaf = name.rpartition(".")
+        try:
+            module = self._parts.get_submodule(owner)
+        except AttributeError:
+            return False
+        return leaf in parameter_table(module) or leaf in buffer_table(module)
+
+    def _to_dtensor(self, name: str, tensor: Tensor) -> Tensor:
+        parameter = self._dtensors.get(_parameter_of(name) or "")
+        if parameter is None or tensor.shape != local_shard(parameter).shape:
+            return tensor
+        return dtensor_like(_to_stored_layout(tensor, parameter), _stored_layout(parameter))
+
+
+def _is_quantized(name: str, dtype: torch.dtype) -> bool:
+    return dtype == torch.uint8 and _without_rank(name).startswith("optim/")
+
+
+def _without_rank(name: str) -> str:
+    return name.partition("/")[2] if name.startswith("rank-") else name
+
+
+def _parameter_of(name: str) -> str | None:
+    """Extract NAME from the snapshot key `model/NAME` or `optim/NAME/KEY`."""
+    kind, _, rest = name.partition("/")
+    return rest if kind == "model" else rest.rpartition("/")[0] if kind == "optim" else None
+
+
+def _stored_layout(parameter: DTensor) -> DTensor:
+    """Return a DTensor with the placements that `parameter` has in a snapshot. Its values are meaningless.
+
+    Only packed weights differ. Other parameters pass through this and the two conversions unchanged.
+    """
     if _projections(parameter) == 1:
         return parameter
     dims = [getattr(placement, "dim", None) for placement in parameter.placements]
@@ -57,21 +185,21 @@ def stored_layout(parameter: DTensor) -> DTensor:
     )
 
 
-def to_stored(shard: Tensor, parameter: DTensor) -> Tensor:
+def _to_stored_layout(shard: Tensor, parameter: DTensor) -> Tensor:
     """Return the slice that this rank saves, given its shard of `parameter` or of an optimizer state."""
-    return _regroup(shard, parameter, stored_layout(parameter))
+    return _regroup(shard, parameter, _stored_layout(parameter))
 
 
-def from_stored(shard: Tensor, parameter: DTensor) -> Tensor:
-    """Invert `to_stored`."""
-    return _regroup(shard, stored_layout(parameter), parameter)
+def _from_stored_layout(shard: Tensor, parameter: DTensor) -> Tensor:
+    """Invert `_to_stored_layout`."""
+    return _regroup(shard, _stored_layout(parameter), parameter)
 
 
 def gather_full(shard: Tensor, parameter: DTensor) -> Tensor:
     """Return the full tensor, given this rank's shard in the layout of `parameter`."""
     dim = _evenly_packed_dim(parameter)
     full = dtensor_like(
-        shard.to(parameter.device), parameter if dim is None else stored_layout(parameter)
+        shard.to(parameter.device), parameter if dim is None else _stored_layout(parameter)
     ).full_tensor()
     return full if dim is None else _swap_slices(full, dim, parameter.device_mesh.shape[-1], _projections(parameter))
 
@@ -87,7 +215,7 @@ def _regroup(shard: Tensor, source: DTensor, target: DTensor) -> Tensor:
         return shard
     mesh, full = source.device_mesh, gather_full(shard, source)
     if (dim := _evenly_packed_dim(target)) is not None:
-        full, target = _swap_slices(full, dim, _projections(target), mesh.shape[-1]), stored_layout(target)
+        full, target = _swap_slices(full, dim, _projections(target), mesh.shape[-1]), _stored_layout(target)
     replicated = DTensor.from_local(full, mesh, [Replicate()] * mesh.ndim)
     return local_shard(replicated.redistribute(mesh, target.placements)).clone().to(shard.device)
 
@@ -99,7 +227,7 @@ def _evenly_packed_dim(parameter: DTensor) -> int | None:
     """
     if _projections(parameter) == 1:
         return None
-    *others, dim = (each.dim for each in stored_layout(parameter).placements if isinstance(each, Shard))
+    *others, dim = (each.dim for each in _stored_layout(parameter).placements if isinstance(each, Shard))
     slices = _projections(parameter) * parameter.device_mesh.shape[-1]
     return None if dim in others or parameter.shape[dim] % slices else dim
 
@@ -209,128 +337,3 @@ def _shifts(ranges: Sequence[range]) -> Iterator[tuple[range, int]]:
     for each in ranges:
         yield each, position - each.start
         position += len(each)
-
-
-class ShardedState:
-    """Converts between this rank's shards and the tensors of a snapshot.
-
-    Args:
-        parts: The local shards that the optimizer updates.
-    """
-
-    def __init__(self, parts: LocalShards) -> None:
-        self._parts = parts
-        self._dtensors = {name: parameter for name, _, parameter in parts.named_shards() if parameter is not None}
-
-    def to_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Wrap sharded parameters and their optimizer states as DTensors. Every rank must call this."""
-        return {self._stored_name(name, tensor): self._to_dtensor(name, tensor) for name, tensor in tensors.items()}
-
-    def load_target(self, name: str, spec: TensorSpec) -> Tensor | None:
-        """Return a meta tensor with the layout of this rank's shard, or None if this rank does not hold the tensor."""
-        owner = _parameter_of(_without_rank(name))
-        if owner is not None and not self._holds_tensor(owner):
-            return None
-        region = self._stored_region(name, spec)
-        if region is not None and not region.overlaps(Region.from_parameter(self._parameter(name))):
-            return None
-        parameter = self._dtensors.get(owner or "")
-        if parameter is None or spec.shape != tuple(parameter.shape):
-            return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
-        shard = torch.empty(local_shard(parameter).shape, dtype=spec.dtype, device="meta")
-        return dtensor_like(shard, stored_layout(parameter))
-
-    def from_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Convert loaded tensors to this rank's shards. Every rank must call this."""
-        shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
-        for name in sorted(tensors):
-            parameter = self._dtensors.get(_parameter_of(_without_rank(name)) or "")
-            if (
-                parameter is not None
-                and isinstance(tensors[name], DTensor)
-                and stored_layout(parameter) is not parameter
-            ):
-                shards[name] = from_stored(materialize(shards[name]), parameter)
-        quantized: dict[str, dict[Region, Tensor]] = {}
-        for name, tensor in tensors.items():
-            if (region := self._stored_region(name, spec_of(tensor))) is not None:
-                quantized.setdefault(name.removesuffix(f"{SEPARATOR}{region}"), {})[region] = shards.pop(name)
-        for name, stored in quantized.items():
-            shards[name] = reshard_state(name, stored, Region.from_parameter(self._parameter(name)))
-        return shards
-
-    def settings(self, optimizer: Optimizer, rank_states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """Select the optimizer settings for this rank's parameters from the saved states of all ranks.
-
-        Raises:
-            CheckpointError: If the snapshot has no settings for a parameter.
-        """
-        known = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
-        groups = []
-        for own in training_state.parameter_group_names(self._parts, optimizer):
-            saved = next((group for group, members in known if members & set(own) or not own), None)
-            if saved is None:
-                raise CheckpointError(
-                    "The snapshot has no optimizer settings for some parameters.",
-                    field="optimizer",
-                    found=f"no settings for {own[0]}",
-                    expected="settings for every parameter",
-                    next_step="Resume with the recipe that made the snapshot.",
-                )
-            groups.append({**saved, "params": own})
-        members = {name for group in groups for name in group["params"]}
-        state = {
-            name: entries
-            for rest in rank_states
-            for name, entries in rest["optimizer"]["state"].items()
-            if name in members
-        }
-        return {"extra_state": {}, "optimizer": {**rank_states[0]["optimizer"], "groups": groups, "state": state}}
-
-    def _parameter(self, name: str) -> Tensor:
-        """Return the model parameter that a snapshot key belongs to."""
-        owner = _parameter_of(_without_rank(name)) or ""
-        return self._dtensors[owner] if owner in self._dtensors else self._parts.get_parameter(owner)
-
-    def _stored_name(self, name: str, tensor: Tensor) -> str:
-        """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
-        if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._dtensors:
-            return name
-        return f"{name}{SEPARATOR}{Region.from_parameter(self._parameter(name))}"
-
-    def _stored_region(self, name: str, spec: TensorSpec) -> Region | None:
-        """Return the region that a stored 8-bit state covers, or None for any other tensor."""
-        if not _is_quantized(name, spec.dtype):
-            return None
-        if text := name.rpartition("/")[2].partition(SEPARATOR)[2]:
-            return Region.parse(text)
-        parameter = self._parameter(name)
-        return Region.whole(parameter.shape) if spec.shape == (encoded_bytes(parameter.numel()),) else None
-
-    def _holds_tensor(self, name: str) -> bool:
-        owner, _, leaf = name.rpartition(".")
-        try:
-            module = self._parts.get_submodule(owner)
-        except AttributeError:
-            return False
-        return leaf in parameter_table(module) or leaf in buffer_table(module)
-
-    def _to_dtensor(self, name: str, tensor: Tensor) -> Tensor:
-        parameter = self._dtensors.get(_parameter_of(name) or "")
-        if parameter is None or tensor.shape != local_shard(parameter).shape:
-            return tensor
-        return dtensor_like(to_stored(tensor, parameter), stored_layout(parameter))
-
-
-def _is_quantized(name: str, dtype: torch.dtype) -> bool:
-    return dtype == torch.uint8 and _without_rank(name).startswith("optim/")
-
-
-def _without_rank(name: str) -> str:
-    return name.partition("/")[2] if name.startswith("rank-") else name
-
-
-def _parameter_of(name: str) -> str | None:
-    """Extract NAME from the snapshot key `model/NAME` or `optim/NAME/KEY`."""
-    kind, _, rest = name.partition("/")
-    return rest if kind == "model" else rest.rpartition("/")[0] if kind == "optim" else None

@@ -1,4 +1,4 @@
-"""Split a model into pipeline stages and tensor-parallel shards. `placing.shard_model` then applies FSDP."""
+"""Split a model into pipeline stages and tensor-parallel shards. `parallel_model.shard_model` then applies FSDP."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def split_model(
     micro_batches: int = 1,
     boundary: str = "none",
     speeds: Sequence[float] | None = None,
-    most_blocks: Sequence[int] | None = None,
+    max_blocks: Sequence[int] | None = None,
 ) -> SplitModel:
     """Apply pipeline, tensor and expert parallelism in place. Every rank must call this with the full model.
 
@@ -93,12 +93,12 @@ def split_model(
         sample: One batch, required for a pipeline to check the order in which modules run.
         boundary: The format of activations between stages; see `parallel.boundary`.
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
-        most_blocks: The number of blocks that fit in each stage's memory, if known.
+        max_blocks: The number of blocks that fit in each stage's memory, if known.
 
     Raises:
         ConfigError: If the model cannot be split in this way.
     """
-    names, ends, facts, outline = (
+    names, ends, summary, outline = (
         _canonical_names(model),
         embedding_and_head_names(model),
         describe_model(model),
@@ -110,7 +110,7 @@ def split_model(
 
     if mesh.degrees.pipeline == 1:
         experts = apply_parallel_plans(model, mesh)
-        return SplitModel(model, mesh, [chunk(model, model)], experts, names, ends, facts)
+        return SplitModel(model, mesh, [chunk(model, model)], experts, names, ends, summary)
 
     assert sample is not None
     stages = plan_stages(
@@ -121,7 +121,7 @@ def split_model(
         micro_batches=micro_batches,
         tokens=sample["input_ids"].shape[-1] if "input_ids" in sample else 0,
         speeds=speeds,
-        most=most_blocks,
+        max_blocks=max_blocks,
     )
     assert outline is not None
     starts = [part.start for part in stages.ranges[1:]]
@@ -152,7 +152,7 @@ def split_model(
         hidden=hidden_names,
     )
     chunks = [chunk(part, part.model) for part in parts.values()]
-    return SplitModel(pipeline, mesh, chunks, experts, names, ends, facts, stages, bypassed)
+    return SplitModel(pipeline, mesh, chunks, experts, names, ends, summary, stages, bypassed)
 
 
 def _canonical_names(model: nn.Module) -> dict[str, str]:

@@ -64,14 +64,14 @@ class StagePartition:
         """The total cost of each rank's blocks."""
         return [sum(map(self._cost, stages)) for stages in self.by_rank]
 
-    def with_speeds(self, speeds: Sequence[float], most: Sequence[int] | None = None) -> StagePartition:
+    def with_speeds(self, speeds: Sequence[float], max_blocks: Sequence[int] | None = None) -> StagePartition:
         """Return the best partition for ranks with these speeds.
 
         Args:
-            most: The number of blocks that fit in each stage's memory.
+            max_blocks: The number of blocks that fit in each stage's memory.
         """
         by_stage = {stage: speed for speed, own in zip(speeds, self.by_rank, strict=True) for stage in own}
-        ranges = partition_blocks(self.costs, [by_stage[stage] for stage in range(len(self.blocks))], most)
+        ranges = partition_blocks(self.costs, [by_stage[stage] for stage in range(len(self.blocks))], max_blocks)
         return replace(self, blocks=tuple(len(part) for part in ranges))
 
     def speeds(self, seconds: Sequence[float], places: Sequence[int]) -> list[float]:
@@ -116,17 +116,19 @@ def stages_of(rank: int, ranks: int, chunks: int, *, folded: bool) -> tuple[int,
     return tuple(rank + chunk * ranks for chunk in range(chunks))
 
 
-def partition_blocks(costs: Sequence[float], speeds: Sequence[float], most: Sequence[int] | None = None) -> list[range]:
+def partition_blocks(
+    costs: Sequence[float], speeds: Sequence[float], max_blocks: Sequence[int] | None = None
+) -> list[range]:
     """Give each stage at least one consecutive block, minimizing the time of the slowest stage.
 
     Args:
         speeds: The relative speed of each stage.
-        most: The maximum number of blocks per stage. It is ignored if the blocks cannot all fit.
+        max_blocks: The maximum number of blocks per stage. It is ignored if the blocks cannot all fit.
 
     >>> split([1.0] * 12, [2.0, 1.0])
     [range(0, 8), range(8, 12)]
     """
-    limits = most if most is not None and sum(most) >= len(costs) else [len(costs)] * len(speeds)
+    limits = max_blocks if max_blocks is not None and sum(max_blocks) >= len(costs) else [len(costs)] * len(speeds)
     sums = [0.0, *itertools.accumulate(costs)]
     best: list[list[tuple[float, int]]] = [
         [(total / speeds[0] if end <= limits[0] else math.inf, 0) for end, total in enumerate(sums)]

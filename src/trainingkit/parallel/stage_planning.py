@@ -57,7 +57,7 @@ def plan_stages(
     micro_batches: int = 1,
     tokens: int = 0,
     speeds: Sequence[float] | None = None,
-    most: Sequence[int] | None = None,
+    max_blocks: Sequence[int] | None = None,
 ) -> StagePartition:
     """Assign blocks to stages so that the slowest stage is as fast as possible.
 
@@ -65,7 +65,7 @@ def plan_stages(
         ranks: The number of ranks in one pipeline.
         tokens: The sequence length, if any. Long sequences make layers more expensive relative to the head.
         speeds: Relative speeds of the ranks. None means equal speeds.
-        most: The number of blocks that fit in each stage's memory, if known.
+        max_blocks: The number of blocks that fit in each stage's memory, if known.
 
     Raises:
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
@@ -87,7 +87,9 @@ def plan_stages(
         sizes = [float(count_parameters(block)) for block in blocks]
         costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
     one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known)
-    return one_each.with_speeds(speeds or [1.0] * ranks, most if most and len(most) == stages else None)
+    return one_each.with_speeds(
+        speeds or [1.0] * ranks, max_blocks if max_blocks and len(max_blocks) == stages else None
+    )
 
 
 def _planned_costs(model: nn.Module, blocks: int, tokens: int) -> list[float] | None:
@@ -150,7 +152,7 @@ def preview_stages(
 
     Args:
         model: The full model, which may be on the meta device.
-        tokens, speeds: See `cutting.cut`.
+        tokens, speeds: See `plan_stages`.
 
     Raises:
         ConfigError: If the model has fewer blocks than stages.

@@ -230,13 +230,13 @@ class _HostPart:
 
 
 def rescue(
-    target: SnapshotTarget, memory: Path, *, sweeps: bool, former: Sequence[Path] = ()
+    target: SnapshotTarget, memory: Path, *, frees_memory: bool, former: Sequence[Path] = ()
 ) -> tuple[int, int] | None:
     """Write the newest complete in-memory snapshot to disk if it is newer, then free the memory.
 
     Args:
-        memory: The result of `memory.folder_of_run`.
-        sweeps: Whether this rank frees its host's memory.
+        memory: The result of `folder_of_run`.
+        frees_memory: Whether this rank frees its host's memory.
         former: In-memory folders from before rollbacks, which are only deleted.
 
     Returns:
@@ -258,7 +258,7 @@ def rescue(
     on_all_ranks(target.group, lambda: chosen and _begin_on_disk(target, chosen), doing=DOING)
     on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=DOING)
     on_all_ranks(target.group, lambda: chosen and _publish_on_disk(target, chosen), doing=DOING)
-    _free_memory(target, (memory, *former), sweeps)
+    _free_memory(target, (memory, *former), frees_memory)
     return (chosen.step, on_disk) if chosen else None
 
 
@@ -329,9 +329,9 @@ def _publish_on_disk(target: SnapshotTarget, chosen: Manifest) -> None:
             publish(target.folder, chosen.step)
 
 
-def _free_memory(target: SnapshotTarget, folders: Sequence[Path], sweeps: bool) -> None:
+def _free_memory(target: SnapshotTarget, folders: Sequence[Path], frees_memory: bool) -> None:
     def empty() -> None:
-        for folder in folders if sweeps else ():
+        for folder in folders if frees_memory else ():
             shutil.rmtree(folder, ignore_errors=True)
 
     on_all_ranks(target.group, empty, doing=DOING)

@@ -39,66 +39,6 @@ _COPYING = "copying files between hosts"
 _LOCATING = "choosing a snapshot"
 
 
-def copy_from_peers(
-    group: ProcessGroup, wanted: Mapping[str, int], offered: Mapping[str, Path], folder: Path, *, label: str
-) -> None:
-    """Fetch files from other ranks into `folder`. All ranks must call this. Files are memory-mapped, not loaded.
-
-    Args:
-        wanted: The rank to fetch each file from, by the file's path relative to `folder`.
-        offered: The files that other ranks may request from this one, by the same names.
-        label: Title of the progress bar.
-
-    Raises:
-        CheckpointError: On every rank, if a file cannot be read or written, or a peer is lost.
-    """
-    batches: dict[tuple[int, int], list[str]] = defaultdict(list)
-    for receiver, requests in enumerate(on_all_ranks(group, lambda: wanted, doing=_COPYING)):
-        for name, source in requests.items():
-            batches[source, receiver].append(name)
-    for (source, receiver), names in batches.items():
-        paths = [offered[name] if group.rank() == source else folder / name for name in names]
-        for start in range(0, len(paths), MAX_OPEN_FILES):
-            _transfer_files(
-                group, paths[start : start + MAX_OPEN_FILES], source, receiver, f"{label} to rank {receiver}"
-            )
-
-
-def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, receiver: int, label: str) -> None:
-    maps: list[mmap.mmap] = []
-
-    def open_sources() -> list[int]:
-        for path in paths if group.rank() == source else ():
-            with open(path, "rb") as handle:
-                maps.append(mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_COPY))
-        return [len(each) for each in maps]
-
-    def open_targets() -> None:
-        for path, size in zip(paths, sizes, strict=True) if group.rank() == receiver else ():
-            with explained_write_errors(path.parent, sum(sizes)):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                with open(path, "wb+") as handle:
-                    os.posix_fallocate(handle.fileno(), 0, size)  # otherwise a full disk raises SIGBUS
-                    maps.append(mmap.mmap(handle.fileno(), size))
-
-    def release_pages() -> None:
-        for each in maps:
-            each.madvise(mmap.MADV_DONTNEED)  # received data stays in the page cache until it is written
-
-    def flush() -> None:
-        for each in maps if group.rank() == receiver else ():
-            each.flush()
-
-    sizes = on_all_ranks(group, open_sources, doing=_COPYING)[source]
-    on_all_ranks(group, open_targets, doing=_COPYING)
-    tensors = [torch.frombuffer(each, dtype=torch.uint8) for each in maps]
-    try:
-        send_tensors(tensors, group, source=source, receivers=[receiver], label=label, after_chunk=release_pages)
-    except PeerLost as error:
-        raise peer_lost(_COPYING, error) from error
-    on_all_ranks(group, flush, doing=_COPYING)
-
-
 @dataclasses.dataclass(frozen=True)
 class _DiskCopy:
     """One disk's verified part of a snapshot. `folder` is the name of its folder there."""
@@ -190,7 +130,7 @@ class LocatedSnapshot:
                 self._notify("resume", text)
 
     def open(self, rank: int, place: Placer = full_tensor) -> dict[str, Tensor]:
-        """Open the fetched tensors lazily, as `lazy.open_tensors` does. All ranks must call this."""
+        """Open the fetched tensors lazily, as `reading.open_tensors` does. All ranks must call this."""
         tensors: dict[str, Tensor] = {}
         read = functools.partial(open_tensors, lambda: self.path, rank=rank, place=place)
         on_all_ranks(self._target.group, lambda: tensors.update(read()), doing="reading a snapshot")
@@ -225,23 +165,9 @@ class LocatedSnapshot:
 
     def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[_DiskCopy, int]:
         snapshot = dataclasses.replace(self._manifest, files={**present, **received})
-        path = commit_copied(self._target.folder, snapshot, set(received))
+        path = _commit_copied(self._target.folder, snapshot, set(received))
         self._target.distrusted.discard(path)
         return _DiskCopy(path.name, snapshot, None), sum(record.bytes for record in received.values())
-
-
-def commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:
-    """Verify the `copied` files of a partial folder, and publish it in place of any snapshot of the same step."""
-    problem = manifest.mismatch(layout.hidden_path(folder, snapshot.step, "partial"), snapshot, checksums_of=copied)
-    if problem is not None:
-        raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
-    with explained_write_errors(folder, snapshot.total_bytes):
-        seal(folder, snapshot)
-        publish(folder, snapshot.step)
-        replaced = layout.hidden_path(folder, snapshot.step, "replaced")
-        if replaced.exists():
-            layout.remove(folder, snapshot.step, replaced)
-    return layout.published_path(folder, snapshot.step)
 
 
 def locate(
@@ -255,10 +181,10 @@ def locate(
     Returns:
         The snapshot or None, and the damaged, unfinished or incomplete snapshots that were skipped.
     """
-    listings = on_all_ranks(target.group, lambda: [place.step for place in _places(target)], doing=_LOCATING)
+    listings = on_all_ranks(target.group, lambda: [place.step for place in _local_folders(target)], doing=_LOCATING)
     skipped: list[SnapshotStatus] = []
     for candidate in sorted({each for steps in listings for each in steps if step in (None, each)}, reverse=True):
-        results = on_all_ranks(target.group, lambda step=candidate: _verify(target, step), doing=_LOCATING)
+        results = on_all_ranks(target.group, lambda step=candidate: _verify_local_copy(target, step), doing=_LOCATING)
         skipped += [status for _, rejected in results for status in rejected]
         copies = {rank: copy for rank, (copy, _) in enumerate(results) if copy is not None}
         for time_s in sorted({copy.manifest.time_s for copy in copies.values()}, reverse=True):
@@ -273,12 +199,12 @@ def locate(
     return None, skipped
 
 
-def _places(target: SnapshotTarget) -> list[layout.SnapshotFolder]:
+def _local_folders(target: SnapshotTarget) -> list[layout.SnapshotFolder]:
     places = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
     return [place for place in places if place.kind != "removed"]
 
 
-def _verify(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[SnapshotStatus]]:
+def _verify_local_copy(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[SnapshotStatus]]:
     """Return this disk's intact copy of a snapshot, and the copies that were rejected."""
     sealed = layout.hidden_path(target.folder, step, "partial") / manifest.MANIFEST
     if not target.disks.shared and target.disks.is_leader and sealed.exists():
@@ -286,7 +212,7 @@ def _verify(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[S
         with contextlib.suppress(OSError):
             publish(target.folder, step)
     rejected: list[SnapshotStatus] = []
-    for status in (verify_snapshot(place) for place in _places(target) if place.step == step):
+    for status in (verify_snapshot(place) for place in _local_folders(target) if place.step == step):
         if status.problem is None:
             return _DiskCopy(status.path.name, manifest.read(status.path), read_index(status.path)), rejected
         if not status.unfinished:
@@ -294,6 +220,80 @@ def _verify(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[S
         where = "" if target.disks.shared else f" (on the disk of rank {target.rank})"
         rejected.append(dataclasses.replace(status, problem=status.problem + where))
     return None, rejected
+
+
+def _commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:
+    """Verify the `copied` files of a partial folder, and publish it in place of any snapshot of the same step."""
+    problem = manifest.mismatch(layout.hidden_path(folder, snapshot.step, "partial"), snapshot, checksums_of=copied)
+    if problem is not None:
+        raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
+    with explained_write_errors(folder, snapshot.total_bytes):
+        seal(folder, snapshot)
+        publish(folder, snapshot.step)
+        replaced = layout.hidden_path(folder, snapshot.step, "replaced")
+        if replaced.exists():
+            layout.remove(folder, snapshot.step, replaced)
+    return layout.published_path(folder, snapshot.step)
+
+
+def copy_from_peers(
+    group: ProcessGroup, wanted: Mapping[str, int], offered: Mapping[str, Path], folder: Path, *, label: str
+) -> None:
+    """Fetch files from other ranks into `folder`. All ranks must call this. Files are memory-mapped, not loaded.
+
+    Args:
+        wanted: The rank to fetch each file from, by the file's path relative to `folder`.
+        offered: The files that other ranks may request from this one, by the same names.
+        label: Title of the progress bar.
+
+    Raises:
+        CheckpointError: On every rank, if a file cannot be read or written, or a peer is lost.
+    """
+    batches: dict[tuple[int, int], list[str]] = defaultdict(list)
+    for receiver, requests in enumerate(on_all_ranks(group, lambda: wanted, doing=_COPYING)):
+        for name, source in requests.items():
+            batches[source, receiver].append(name)
+    for (source, receiver), names in batches.items():
+        paths = [offered[name] if group.rank() == source else folder / name for name in names]
+        for start in range(0, len(paths), MAX_OPEN_FILES):
+            _transfer_files(
+                group, paths[start : start + MAX_OPEN_FILES], source, receiver, f"{label} to rank {receiver}"
+            )
+
+
+def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, receiver: int, label: str) -> None:
+    maps: list[mmap.mmap] = []
+
+    def open_sources() -> list[int]:
+        for path in paths if group.rank() == source else ():
+            with open(path, "rb") as handle:
+                maps.append(mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_COPY))
+        return [len(each) for each in maps]
+
+    def open_targets() -> None:
+        for path, size in zip(paths, sizes, strict=True) if group.rank() == receiver else ():
+            with explained_write_errors(path.parent, sum(sizes)):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with open(path, "wb+") as handle:
+                    os.posix_fallocate(handle.fileno(), 0, size)  # otherwise a full disk raises SIGBUS
+                    maps.append(mmap.mmap(handle.fileno(), size))
+
+    def release_pages() -> None:
+        for each in maps:
+            each.madvise(mmap.MADV_DONTNEED)  # received data stays in the page cache until it is written
+
+    def flush() -> None:
+        for each in maps if group.rank() == receiver else ():
+            each.flush()
+
+    sizes = on_all_ranks(group, open_sources, doing=_COPYING)[source]
+    on_all_ranks(group, open_targets, doing=_COPYING)
+    tensors = [torch.frombuffer(each, dtype=torch.uint8) for each in maps]
+    try:
+        send_tensors(tensors, group, source=source, receivers=[receiver], label=label, after_chunk=release_pages)
+    except PeerLost as error:
+        raise peer_lost(_COPYING, error) from error
+    on_all_ranks(group, flush, doing=_COPYING)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -335,7 +335,7 @@ def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[CollectedS
                     link_or_copy(source, layout.hidden_path(folder, snapshot.step, "partial") / name)
                     done += record.bytes
                     show(done)
-            commit_copied(folder, merged, set(files) - set(snapshot.files))
+            _commit_copied(folder, merged, set(files) - set(snapshot.files))
         missing = index.hosts_of(index.files(MODEL, FROZEN, STATE) - set(files)) if index else ""
         yield CollectedSnapshot(snapshot.step, added, missing)
 

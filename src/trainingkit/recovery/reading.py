@@ -69,9 +69,9 @@ def load(
     """
     snapshot = _verify(path, rank, world_size, group)
     on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
-    on_all_ranks(group, lambda: check_fit(tensors, stored_specs(path, rank, only)), doing=DOING)
+    on_all_ranks(group, lambda: check_fit(tensors, _stored_specs(path, rank, only)), doing=DOING)
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
-    return {} if only else _state(path, snapshot, rank, world_size)
+    return {} if only else _own_state(path, snapshot, rank, world_size)
 
 
 def load_new(
@@ -97,19 +97,24 @@ def load_new(
     if place is None:
         on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
     specs: dict[str, TensorSpec] = {}
-    on_all_ranks(group, lambda: specs.update(stored_specs(path, owner, only)), doing=DOING)
+    on_all_ranks(group, lambda: specs.update(_stored_specs(path, owner, only)), doing=DOING)
     make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
     allocated = {name: make(name, spec) for name, spec in specs.items()}
     tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
     on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
     if of is not None:
         return tensors, read_state(path, of)
-    return tensors, {} if only else _state(path, snapshot, owner, world_size)
+    return tensors, {} if only else _own_state(path, snapshot, owner, world_size)
 
 
 def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
     """Return the JSON states of the first `ranks` ranks, without verifying them."""
     return [read_state(path, rank) for rank in range(ranks)]
+
+
+def read_state(path: Path, rank: int) -> dict[str, Any]:
+    """Return the JSON state of one rank, without verifying it."""
+    return jsonstate.loads((path / rank_file(rank)).read_bytes(), where=rank_file(rank))
 
 
 def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
@@ -119,7 +124,16 @@ def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
     return jsonstate.loads((path / SHARED).read_bytes(), where="shared")
 
 
-def stored_specs(path: Path, rank: int, only: str = "") -> dict[str, TensorSpec]:
+def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
+    """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
+    newest, _ = newest_good(folder)
+    improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
+    places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
+    ranked = ((verify_snapshot(place), loss) for step, loss in improvements for place in places if place.step == step)
+    return next(((status, loss) for status, loss in ranked if status.problem is None), None)
+
+
+def _stored_specs(path: Path, rank: int, only: str = "") -> dict[str, TensorSpec]:
     """Return the shape and dtype of each tensor that a verified snapshot holds for `rank`."""
     everything = store.describe(path)
     return {n: spec for n, spec in everything.items() if owner_of(n) in (None, rank) and n.startswith(only)}
@@ -208,18 +222,13 @@ def _damaged_error(path: Path, problem: str) -> CheckpointError:
     )
 
 
-def _state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
+def _own_state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
     if world_size < snapshot.world_size and rank == 0:
         LOG.warning("%s: the state of ranks %d to %d is not used", path.name, world_size, snapshot.world_size - 1)
     if rank >= snapshot.world_size:
         LOG.warning("%s was made by %d ranks: rank %d starts without state", path.name, snapshot.world_size, rank)
         return {}
     return read_state(path, rank)
-
-
-def read_state(path: Path, rank: int) -> dict[str, Any]:
-    """Return the JSON state of one rank, without verifying it."""
-    return jsonstate.loads((path / rank_file(rank)).read_bytes(), where=rank_file(rank))
 
 
 class StoredTensor(Tensor):
@@ -301,12 +310,3 @@ def materialize(state: Any) -> Any:
     if type(state) in (list, tuple):
         return type(state)(map(materialize, state))
     return state._load() if isinstance(state, StoredTensor) else state
-
-
-def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
-    """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
-    newest, _ = newest_good(folder)
-    improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
-    places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
-    ranked = ((verify_snapshot(place), loss) for step, loss in improvements for place in places if place.step == step)
-    return next(((status, loss) for status, loss in ranked if status.problem is None), None)

@@ -123,8 +123,8 @@ class Snapshots:
             state: This rank's non-tensor state. See `jsonstate` for the supported types.
             shared: State that is equal on all ranks. Rank 0's copy is stored.
             wait: If True, skip staging and return only when the snapshot is durable.
-            memory: If given, write to this in-memory folder (see `recovery.memory`) instead of the disk.
-            frozen: Names of tensors that are not expected to change (`recovery.frozen`). They are written from the
+            memory: If given, write to this in-memory folder (see `recovery.in_memory`) instead of the disk.
+            frozen: Names of tensors that are not expected to change (`FrozenTensors`). They are written from the
                 live tensors, so the first save that includes them waits for the disk.
             best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
             dtypes: The dtype to store a tensor in, if not its own.

@@ -102,7 +102,7 @@ class TensorSpec:
 
 
 def spec_of(tensor: Tensor) -> TensorSpec:
-    """Shape and dtype of a tensor in memory."""
+    """Return the shape and dtype of a tensor in memory."""
     return TensorSpec(tuple(tensor.shape), tensor.dtype)
 
 

@@ -32,6 +32,63 @@ GroupNames = Sequence[Sequence[str]]
 """Parameter names of each group, in the order of `param_groups`."""
 
 
+def training_tensors(model: nn.Module, optimizer: Optimizer) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Return the live tensors of the model and optimizer by name, and their other state as JSON values.
+
+    Args:
+        model: May be compiled or wrapped in DistributedDataParallel. The inner model's names are used.
+        optimizer: An optimizer for the parameters of `model`.
+
+    Raises:
+        CheckpointError: If the optimizer holds a parameter that the model does not have.
+    """
+    module = unwrap_model(model)
+    tensors = {f"model/{name}": tensor for name, tensor in model_tensors(module).items()}
+    extra: dict[str, Any] = {}
+    for name, value in extra_state(module).items():
+        (tensors if isinstance(value, Tensor) else extra)[f"extra/{name}"] = value
+    optimizer_tensors, rest = _flatten_optimizer(optimizer, parameter_group_names(module, optimizer))
+    return tensors | optimizer_tensors, {"optimizer": rest, "extra_state": extra}
+
+
+def restore_training(
+    model: nn.Module,
+    optimizer: Optimizer,
+    tensors: Mapping[str, Tensor],
+    rest: Mapping[str, Any],
+    *,
+    omitted: Container[str] = (),
+) -> Sequence[str]:
+    """Load the result of `training_tensors` into a model and optimizer, including the hyperparameters.
+
+    Args:
+        tensors: The tensors from `load_new` or `open_tensors`. They are copied, and unknown prefixes are ignored.
+        rest: The second result of `training_tensors`.
+        omitted: Names of parameters that the snapshot does not store. They keep their values.
+
+    Returns:
+        Warnings about optimizer settings that the snapshot lacks. They are also logged.
+
+    Raises:
+        CheckpointError: If the names, shapes, dtypes or parameter groups differ. Nothing is modified in that case.
+    """
+    module = unwrap_model(model)
+    targets = {f"model/{name}": tensor for name, tensor in model_tensors(module).items() if name not in omitted}
+    sources = {name: tensor for name, tensor in tensors.items() if name.startswith("model/")}
+    check_fit(targets, {name: spec_of(tensor) for name, tensor in sources.items()})
+    extra = {n: value for n, value in {**tensors, **rest["extra_state"]}.items() if n.startswith("extra/")}
+    check_names(found=extra, expected={f"extra/{name}" for name in extra_state(module)})
+    notes = _restore_optimizer(optimizer, parameter_group_names(module, optimizer), tensors, rest["optimizer"])
+    with torch.no_grad():
+        for name, target in targets.items():
+            target.copy_(sources[name])
+    for name, value in extra.items():
+        set_extra_state(module, name.removeprefix("extra/"), materialize(value))
+    for note in notes:
+        LOG.warning(note)
+    return notes
+
+
 def unwrap_model(model: nn.Module) -> nn.Module:
     """Unwrap DistributedDataParallel and torch.compile."""
     while True:
@@ -83,11 +140,11 @@ def _name_of(parameter: Tensor, names: Mapping[Tensor, str]) -> str:
     return names[parameter]
 
 
-def flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def _flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Return the optimizer's live tensors by name, and its other state as JSON values."""
     tensors: dict[str, Tensor] = {}
     state: dict[str, dict[str, Any]] = {}
-    for name, (parameter, _) in _parameters(optimizer, group_names).items():
+    for name, (parameter, _) in _parameters_by_name(optimizer, group_names).items():
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, Tensor):
                 tensors[f"optim/{name}/{key}"] = value
@@ -101,18 +158,18 @@ def flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[di
     return tensors, {"class": type(optimizer).__qualname__, "groups": groups, "state": state}
 
 
-def restore_optimizer(
+def _restore_optimizer(
     optimizer: Optimizer, group_names: GroupNames, tensors: Mapping[str, Tensor], rest: Mapping[str, Any]
 ) -> Sequence[str]:
-    """Load the result of `flatten_optimizer`, and return notices about hyperparameters that the snapshot lacks.
+    """Load the result of `_flatten_optimizer`, and return notices about hyperparameters that the snapshot lacks.
 
     Raises:
         CheckpointError: If the class, parameters or groups differ. The optimizer is then unchanged.
     """
     _check_class(optimizer, rest.get("class"))
     _check_groups(group_names, rest["groups"])
-    by_name = _parameters(optimizer, group_names)
-    state = _unflatten(tensors, rest["state"])
+    by_name = _parameters_by_name(optimizer, group_names)
+    state = _unflatten_state(tensors, rest["state"])
     check_names(found=set(state) | set(by_name), expected=by_name)
     saved = with_older_settings(optimizer, rest["groups"])
     groups = enumerate(zip(optimizer.param_groups, saved, strict=True))
@@ -124,7 +181,7 @@ def restore_optimizer(
     return [note for note in notes if note]
 
 
-def _parameters(optimizer: Optimizer, group_names: GroupNames) -> dict[str, tuple[Tensor, Mapping[str, Any]]]:
+def _parameters_by_name(optimizer: Optimizer, group_names: GroupNames) -> dict[str, tuple[Tensor, Mapping[str, Any]]]:
     """Return each parameter and its group, by name."""
     groups = zip(optimizer.param_groups, group_names, strict=True)
     return {name: (p, group) for group, names in groups for name, p in zip(names, group["params"], strict=True)}
@@ -164,7 +221,9 @@ def _check_groups(own: GroupNames, saved: Sequence[Mapping[str, Any]]) -> None:
         )
 
 
-def _unflatten(tensors: Mapping[str, Tensor], plain: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+def _unflatten_state(
+    tensors: Mapping[str, Tensor], plain: Mapping[str, Mapping[str, Any]]
+) -> dict[str, dict[str, Any]]:
     state: dict[str, dict[str, Any]] = {name: dict(entries) for name, entries in plain.items()}
     for name, tensor in tensors.items():
         if name.startswith("optim/"):
@@ -194,60 +253,3 @@ def _copy_to_device(key: str, value: Any, parameter: Tensor, group: Mapping[str,
     if value.shape == parameter.shape:
         return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
     return torch.empty(value.shape, dtype=value.dtype, device=parameter.device).copy_(value)
-
-
-def training_tensors(model: nn.Module, optimizer: Optimizer) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the live tensors of the model and optimizer by name, and their other state as JSON values.
-
-    Args:
-        model: May be compiled or wrapped in DistributedDataParallel. The inner model's names are used.
-        optimizer: An optimizer for the parameters of `model`.
-
-    Raises:
-        CheckpointError: If the optimizer holds a parameter that the model does not have.
-    """
-    module = unwrap_model(model)
-    tensors = {f"model/{name}": tensor for name, tensor in model_tensors(module).items()}
-    extra: dict[str, Any] = {}
-    for name, value in extra_state(module).items():
-        (tensors if isinstance(value, Tensor) else extra)[f"extra/{name}"] = value
-    optimizer_tensors, rest = flatten_optimizer(optimizer, parameter_group_names(module, optimizer))
-    return tensors | optimizer_tensors, {"optimizer": rest, "extra_state": extra}
-
-
-def restore_training(
-    model: nn.Module,
-    optimizer: Optimizer,
-    tensors: Mapping[str, Tensor],
-    rest: Mapping[str, Any],
-    *,
-    omitted: Container[str] = (),
-) -> Sequence[str]:
-    """Load the result of `training_tensors` into a model and optimizer, including the hyperparameters.
-
-    Args:
-        tensors: The tensors from `load_new` or `lazy.open_tensors`. They are copied, and unknown prefixes are ignored.
-        rest: The second result of `training_tensors`.
-        omitted: Names of parameters that the snapshot does not store. They keep their values.
-
-    Returns:
-        Warnings about optimizer settings that the snapshot lacks. They are also logged.
-
-    Raises:
-        CheckpointError: If the names, shapes, dtypes or parameter groups differ. Nothing is modified in that case.
-    """
-    module = unwrap_model(model)
-    targets = {f"model/{name}": tensor for name, tensor in model_tensors(module).items() if name not in omitted}
-    sources = {name: tensor for name, tensor in tensors.items() if name.startswith("model/")}
-    check_fit(targets, {name: spec_of(tensor) for name, tensor in sources.items()})
-    extra = {n: value for n, value in {**tensors, **rest["extra_state"]}.items() if n.startswith("extra/")}
-    check_names(found=extra, expected={f"extra/{name}" for name in extra_state(module)})
-    notes = restore_optimizer(optimizer, parameter_group_names(module, optimizer), tensors, rest["optimizer"])
-    with torch.no_grad():
-        for name, target in targets.items():
-            target.copy_(sources[name])
-    for name, value in extra.items():
-        set_extra_state(module, name.removeprefix("extra/"), materialize(value))
-    for note in notes:
-        LOG.warning(note)
-    return notes

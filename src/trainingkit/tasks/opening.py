@@ -47,68 +47,6 @@ BYTE_MODEL_VOCAB = 512
 """A model with a larger vocabulary than this was not pretrained on bytes."""
 
 
-@dataclass(frozen=True, eq=False)
-class PaddedSource:
-    """The user's source, together with the padding that the model needs."""
-
-    source: Source
-    padding: Padding
-
-    def __len__(self) -> int:
-        return len(self.source)
-
-    def sample(self, index: int) -> Sample:
-        """Return the sample unchanged."""
-        return self.source.sample(index)
-
-
-def open_user_samples(
-    section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool
-) -> Corpus:
-    """Open the samples as they are, adding only the padding and masking that a transformers model needs."""
-    labels = LABELS_BY_FAMILY.get(model.family, "next") if model else "next"
-    pad_token_id = max(0, getattr(model.config, "pad_token_id", None) or 0) if model else 0
-    if isinstance(section, HfData) and section.has_loss_masks():
-        corpus = _labeled_rows(section, labels, pad_token_id, fixed_length)
-        if labels == "separate":
-            corpus = corpus.with_info(objective="seq2seq", model_class="AutoModelForSeq2SeqLM")
-    else:
-        corpus = section.open()
-        if model is not None and corpus.info.task == "language" and not hasattr(corpus.train, "padding"):
-            padding = Padding(pad_token_id, add_mask=True)
-            train, validation = PaddedSource(corpus.train, padding), PaddedSource(corpus.validation, padding)
-            corpus = dataclasses.replace(corpus, train=train, validation=validation)
-    if model is None or not pretrained or not model.has_tokenizer or corpus.info.task != "language":
-        return corpus
-    is_masked_lm = labels == "same" and (model.architecture or MaskedLM.model_class).endswith(MaskedLM.architectures)
-    if is_masked_lm and corpus.info.classes is None and model.tokenizer.mask_token_id is not None:
-        corpus = mask_corpus(corpus, model.tokenizer).with_info(objective="masked_lm", model_class=MaskedLM.model_class)
-    if isinstance(section, HfData):
-        return dataclasses.replace(with_sample(corpus, model.tokenizer, labels), preprocessor=model.tokenizer)
-    return corpus
-
-
-def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
-    """Keep one sample per row, because packing the rows would lose their labels and masks."""
-    assert section.input_ids_column is not None
-    files = find_dataset_files(section.local_path(), section.local_validation_path())
-    encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
-    splits = encode_tables(files, section.validation_share, encode, repr(encode))
-    corpus = row_corpus(
-        files,
-        splits,
-        TOKEN_LAYOUT,
-        encode.columns,
-        seq_len=section.seq_len,
-        pad_token_id=pad_token_id,
-        fixed_length=fixed_length,
-    )
-    highest = max(
-        each.cache.max_value(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
-    )
-    return corpus.with_info(vocab_size=section.vocab_size or highest + 1)
-
-
 def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_length: bool = False) -> Corpus:
     """Open the data, using the model's tokenizer or image processor if it has one.
 
@@ -126,7 +64,7 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     from_scratch = getattr(model_section, "from_scratch", False)
     has_text_or_images = isinstance(section, (AutoData, TextData, StdlibData, TokensData, ImagesData, HfData))
     if not has_text_or_images or getattr(section, "input_ids_column", None):
-        return open_user_samples(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
+        return _open_user_samples(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
     if model is None:
         return _open_plain(section)
     if isinstance(section, AutoData):
@@ -236,3 +174,65 @@ def _prepare(data: TaskInput) -> Corpus:
         )
     overview = (overview_line("task", f"{name} ({model.architecture or task.model_class})"), *corpus.info.overview)
     return corpus.with_info(objective=name, model_class=task.model_class, overview=overview).with_warnings(*warnings)
+
+
+@dataclass(frozen=True, eq=False)
+class PaddedSource:
+    """The user's source, together with the padding that the model needs."""
+
+    source: Source
+    padding: Padding
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def sample(self, index: int) -> Sample:
+        """Return the sample unchanged."""
+        return self.source.sample(index)
+
+
+def _open_user_samples(
+    section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool
+) -> Corpus:
+    """Open the samples as they are, adding only the padding and masking that a transformers model needs."""
+    labels = LABELS_BY_FAMILY.get(model.family, "next") if model else "next"
+    pad_token_id = max(0, getattr(model.config, "pad_token_id", None) or 0) if model else 0
+    if isinstance(section, HfData) and section.has_loss_masks():
+        corpus = _labeled_rows(section, labels, pad_token_id, fixed_length)
+        if labels == "separate":
+            corpus = corpus.with_info(objective="seq2seq", model_class="AutoModelForSeq2SeqLM")
+    else:
+        corpus = section.open()
+        if model is not None and corpus.info.task == "language" and not hasattr(corpus.train, "padding"):
+            padding = Padding(pad_token_id, add_mask=True)
+            train, validation = PaddedSource(corpus.train, padding), PaddedSource(corpus.validation, padding)
+            corpus = dataclasses.replace(corpus, train=train, validation=validation)
+    if model is None or not pretrained or not model.has_tokenizer or corpus.info.task != "language":
+        return corpus
+    is_masked_lm = labels == "same" and (model.architecture or MaskedLM.model_class).endswith(MaskedLM.architectures)
+    if is_masked_lm and corpus.info.classes is None and model.tokenizer.mask_token_id is not None:
+        corpus = mask_corpus(corpus, model.tokenizer).with_info(objective="masked_lm", model_class=MaskedLM.model_class)
+    if isinstance(section, HfData):
+        return dataclasses.replace(with_sample(corpus, model.tokenizer, labels), preprocessor=model.tokenizer)
+    return corpus
+
+
+def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
+    """Keep one sample per row, because packing the rows would lose their labels and masks."""
+    assert section.input_ids_column is not None
+    files = find_dataset_files(section.local_path(), section.local_validation_path())
+    encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
+    splits = encode_tables(files, section.validation_share, encode, repr(encode))
+    corpus = row_corpus(
+        files,
+        splits,
+        TOKEN_LAYOUT,
+        encode.columns,
+        seq_len=section.seq_len,
+        pad_token_id=pad_token_id,
+        fixed_length=fixed_length,
+    )
+    highest = max(
+        each.cache.max_value(key) for each in (splits.train, splits.validation) for key in ("input_ids", "labels")
+    )
+    return corpus.with_info(vocab_size=section.vocab_size or highest + 1)

@@ -95,7 +95,7 @@ def test_the_hosts_memory_does_not_bring_back_what_was_left(run: RunFolder) -> N
         assert not memory.exists() and former_folders(run.snapshots) == [memory]
         memory.mkdir()  # what another host still has
         now = folder_of_run(run.snapshots)
-        assert now != memory and rescue(snapshots.target, now, sweeps=True, former=[memory]) is None
+        assert now != memory and rescue(snapshots.target, now, frees_memory=True, former=[memory]) is None
         assert not memory.exists()
     newest = survey(run).newest
     assert newest is not None and newest.end == 33

@@ -56,7 +56,93 @@ class LabeledImage:
         return self.folders[0]
 
 
-def split_images(
+@dataclass(frozen=True)
+class ImageFiles:
+    """Labeled image files, converted to a common `shape` of (channels, height, width)."""
+
+    files: Sequence[tuple[DataFile, int]]
+    shape: tuple[int, int, int]
+    resize: bool
+    normalizer: Normalizer
+
+    def __len__(self) -> int:
+        return len(self.files)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """Decode one file; see `Normalizer.sample`.
+
+        Raises:
+            DataError: If the file is damaged or has changed since the dataset was opened.
+        """
+        file, label = self.files[index]
+        return self.normalizer.sample(_decode(file, self.shape, self.resize), label)
+
+    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
+        """Return the upright uint8 pixels at their original size, and the label."""
+        file, label = self.files[index]
+        return _read_pixels(file, channels, None), label
+
+
+def open_folders(
+    folder: Path,
+    mean: Sequence[float],
+    std: Sequence[float],
+    *,
+    channels: int | None,
+    image_size: int | None,
+    share: float,
+    held_out: Path | None = None,
+) -> Corpus:
+    """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
+
+    All images are checked first. Unusable ones are skipped and listed in a warning.
+
+    Raises:
+        DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
+            installed.
+    """
+    image_module()
+    files, notes = find_files(str(folder))
+    pictures = [file for file in files if _is_in_class_folder(file)]
+    taken = set(pictures)
+    others = _skipped_file_notes([file for file in files if file not in taken])
+    if held_out is None:
+        train, validation, more = _split_images(pictures, share)
+    else:
+        validation_files, _ = find_files(str(held_out), field="data.validation_path")
+        others += _skipped_file_notes([file for file in validation_files if not _is_in_class_folder(file)])
+        train = _images_of_split(without_files(pictures, validation_files), validation=False)
+        validation, more = _images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True), ()
+    train, validation, headers, problems = _drop_unusable(train, validation)
+    classes = sorted({image.label for image in train})
+    _check_splits(folder, train, validation, classes)
+    common = common_shape(headers, channels=channels, image_size=image_size)
+    normalizer = Normalizer(mean, std, common.shape[0])
+    splits = [
+        ImageFiles(
+            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normalizer
+        )
+        for split in (train, validation)
+    ]
+    warnings = (*others, *more, *problems, *common.notes)
+    used = sorted((image.file for image in train + validation), key=lambda file: file.name)
+    info = DataInfo(
+        f"images in {folder.name}",
+        "images",
+        digest_files(used),
+        "not stated",
+        len(train),
+        len(validation),
+        classes=len(classes),
+        label_names=tuple(classes),
+        image_shape=common.shape,
+        notes=(*warnings, *notes, *sampled_digest_notes(used)),
+        warnings=warnings,
+    )
+    return Corpus(splits[0], splits[1], info)
+
+
+def _split_images(
     files: Sequence[DataFile], share: float
 ) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
     """Return (train, validation, notes). Without split folders, a fraction is held out by file name hash.
@@ -75,7 +161,7 @@ def split_images(
     return *split_by_name(images, [image.file.name for image in images], share), _nested_folder_notes(images)
 
 
-def images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
+def _images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
     """Label the images of one split. If the files have no folders named after splits, all of them belong to it."""
     images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
@@ -151,92 +237,6 @@ def _shorten(names: Sequence[str], shown: int = 4) -> str:
     return ", ".join(names[:shown]) + more
 
 
-@dataclass(frozen=True)
-class ImageFiles:
-    """Labeled image files, converted to a common `shape` of (channels, height, width)."""
-
-    files: Sequence[tuple[DataFile, int]]
-    shape: tuple[int, int, int]
-    resize: bool
-    normalizer: Normalizer
-
-    def __len__(self) -> int:
-        return len(self.files)
-
-    def sample(self, index: int) -> dict[str, np.ndarray]:
-        """Decode one file; see `Normalizer.sample`.
-
-        Raises:
-            DataError: If the file is damaged or has changed since the dataset was opened.
-        """
-        file, label = self.files[index]
-        return self.normalizer.sample(_decode(file, self.shape, self.resize), label)
-
-    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
-        """Return the upright uint8 pixels at their original size, and the label."""
-        file, label = self.files[index]
-        return _read(file, channels, None), label
-
-
-def open_folders(
-    folder: Path,
-    mean: Sequence[float],
-    std: Sequence[float],
-    *,
-    channels: int | None,
-    image_size: int | None,
-    share: float,
-    held_out: Path | None = None,
-) -> Corpus:
-    """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
-
-    All images are checked first. Unusable ones are skipped and listed in a warning.
-
-    Raises:
-        DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
-            installed.
-    """
-    image_module()
-    files, notes = find_files(str(folder))
-    pictures = [file for file in files if _is_in_class_folder(file)]
-    taken = set(pictures)
-    others = _skipped_file_notes([file for file in files if file not in taken])
-    if held_out is None:
-        train, validation, more = split_images(pictures, share)
-    else:
-        validation_files, _ = find_files(str(held_out), field="data.validation_path")
-        others += _skipped_file_notes([file for file in validation_files if not _is_in_class_folder(file)])
-        train = images_of_split(without_files(pictures, validation_files), validation=False)
-        validation, more = images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True), ()
-    train, validation, headers, problems = _drop_unusable(train, validation)
-    classes = sorted({image.label for image in train})
-    _check_splits(folder, train, validation, classes)
-    common = common_shape(headers, channels=channels, image_size=image_size)
-    normalizer = Normalizer(mean, std, common.shape[0])
-    splits = [
-        ImageFiles(
-            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normalizer
-        )
-        for split in (train, validation)
-    ]
-    warnings = (*others, *more, *problems, *common.notes)
-    used = sorted((image.file for image in train + validation), key=lambda file: file.name)
-    info = DataInfo(
-        f"images in {folder.name}",
-        "images",
-        digest_files(used),
-        "not stated",
-        len(train),
-        len(validation),
-        classes=len(classes),
-        label_names=tuple(classes),
-        image_shape=common.shape,
-        notes=(*warnings, *notes, *sampled_digest_notes(used)),
-        warnings=warnings,
-    )
-    return Corpus(splits[0], splits[1], info)
-
-
 def _is_in_class_folder(file: DataFile) -> bool:
     return file.path.suffix.lower() in IMAGE_SUFFIXES and "/" in file.name
 
@@ -287,7 +287,7 @@ def _check_splits(folder: Path, train: list[LabeledImage], validation: list[Labe
     )
 
 
-def _read(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.ndarray:
+def _read_pixels(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.ndarray:
     try:
         with image_module().open(file.path) as picture:
             return pixels_of(picture, channels, size=size)
@@ -297,7 +297,7 @@ def _read(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.nda
 
 def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.ndarray:
     channels, height, width = shape
-    pixels = _read(file, channels, (height, width) if resize else None)
+    pixels = _read_pixels(file, channels, (height, width) if resize else None)
     if pixels.shape[:2] != (height, width):
         size = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
         raise _bad_image_error(file, size, f"{height} x {width} pixels, as when the data were opened")

@@ -33,70 +33,11 @@ HEADER_LINES = 100
 _HOW_TO_QUOTE = 'Put the whole cell in double quotes, and write a quote inside it as "".'
 
 
-@dataclass(frozen=True)
-class Header:
-    """A line that may be the header: its zero-based index, its delimiter and its cells."""
-
-    index: int
-    delimiter: str
-    cells: list[str]
-
-    @property
-    def names(self) -> list[str]:
-        """The cells that are not blank."""
-        return [cell.strip() for cell in self.cells if cell.strip()]
-
-    @property
-    def common_names(self) -> int:
-        """The number of cells that are well-known column names."""
-        return sum(name.lower() in COMMON_NAMES for name in self.names)
-
-
-def find_header(lines: Sequence[str]) -> Header | None:
-    """Return the header among the first lines of a file, or None if they are all blank or comments."""
-    candidates = list(_candidates(lines))
-    for position, candidate in enumerate(candidates):
-        if candidate.common_names:
-            # A data row can hold a word such as "text" too, but then the line above it has the same shape.
-            above = candidates[position - 1]
-            groups_columns = len(above.names) < len(candidate.names) and _has_only_names(candidate)
-            same_shape = len(above.cells) >= len(candidate.cells) and len(above.names) > 1 and not groups_columns
-            all_common = candidate.common_names == len(candidate.names)
-            set_apart = above.index < candidate.index - 1 and _has_only_names(candidate)
-            is_word_list = len(candidate.cells) == 1 and candidate.names[0].lower() != "text"
-            if position == 0 or (not is_word_list and (not same_shape or all_common or set_apart)):
-                return candidate
-            break
-    wide = next((candidate for candidate in candidates[: _MAX_TITLES + 1] if len(candidate.names) > 1), None)
-    if wide and _has_only_names(wide) and all(len(c.cells) >= len(wide.cells) for c in candidates[_MAX_TITLES:][:-1]):
-        return wide
-    return candidates[0] if candidates else None
-
-
-def _has_only_names(candidate: Header) -> bool:
-    return all(_NAME.fullmatch(cell) for cell in candidate.cells if cell)
-
-
-def _candidates(lines: Sequence[str]) -> Iterator[Header]:
-    declared = None
-    for index, line in enumerate(lines):
-        if match := _DECLARATION.fullmatch(line):
-            declared = match[1]
-            continue
-        delimiter = declared or max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", line).count)
-        header = Header(index, delimiter, next(csv.reader([line], delimiter=delimiter), []))
-        is_comment = line.startswith(("# ", "##", "//", "```")) or (line.startswith("#") and len(header.names) < 2)
-        if header.names and (not is_comment or (header.common_names and ":" not in line)):
-            yield header
-            if line.count('"') % 2:  # the following lines are inside a quoted cell
-                return
-
-
 def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:
     """Yield the rows below the header. Rows may omit trailing cells, but may not have more cells than the header."""
     csv.field_size_limit(MAX_ROW_CHARS)
     head = list(islice(read_lines(path), HEADER_LINES))
-    header = find_header(head)
+    header = _find_header(head)
     if header is None:
         return
     if any(line.strip() for line in head[: header.index]):
@@ -125,6 +66,65 @@ def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:
             f"{path.name}: {short_rows:,} row(s) have fewer cells than the header, first on line {first_short}. "
             "Text that contains a line break must be in quotes."
         )
+
+
+@dataclass(frozen=True)
+class Header:
+    """A line that may be the header: its zero-based index, its delimiter and its cells."""
+
+    index: int
+    delimiter: str
+    cells: list[str]
+
+    @property
+    def names(self) -> list[str]:
+        """The cells that are not blank."""
+        return [cell.strip() for cell in self.cells if cell.strip()]
+
+    @property
+    def common_names(self) -> int:
+        """The number of cells that are well-known column names."""
+        return sum(name.lower() in COMMON_NAMES for name in self.names)
+
+
+def _find_header(lines: Sequence[str]) -> Header | None:
+    """Return the header among the first lines of a file, or None if they are all blank or comments."""
+    candidates = list(_header_candidates(lines))
+    for position, candidate in enumerate(candidates):
+        if candidate.common_names:
+            # A data row can hold a word such as "text" too, but then the line above it has the same shape.
+            above = candidates[position - 1]
+            groups_columns = len(above.names) < len(candidate.names) and _has_only_names(candidate)
+            same_shape = len(above.cells) >= len(candidate.cells) and len(above.names) > 1 and not groups_columns
+            all_common = candidate.common_names == len(candidate.names)
+            set_apart = above.index < candidate.index - 1 and _has_only_names(candidate)
+            is_word_list = len(candidate.cells) == 1 and candidate.names[0].lower() != "text"
+            if position == 0 or (not is_word_list and (not same_shape or all_common or set_apart)):
+                return candidate
+            break
+    wide = next((candidate for candidate in candidates[: _MAX_TITLES + 1] if len(candidate.names) > 1), None)
+    if wide and _has_only_names(wide) and all(len(c.cells) >= len(wide.cells) for c in candidates[_MAX_TITLES:][:-1]):
+        return wide
+    return candidates[0] if candidates else None
+
+
+def _has_only_names(candidate: Header) -> bool:
+    return all(_NAME.fullmatch(cell) for cell in candidate.cells if cell)
+
+
+def _header_candidates(lines: Sequence[str]) -> Iterator[Header]:
+    declared = None
+    for index, line in enumerate(lines):
+        if match := _DECLARATION.fullmatch(line):
+            declared = match[1]
+            continue
+        delimiter = declared or max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", line).count)
+        header = Header(index, delimiter, next(csv.reader([line], delimiter=delimiter), []))
+        is_comment = line.startswith(("# ", "##", "//", "```")) or (line.startswith("#") and len(header.names) < 2)
+        if header.names and (not is_comment or (header.common_names and ":" not in line)):
+            yield header
+            if line.count('"') % 2:  # the following lines are inside a quoted cell
+                return
 
 
 def _column_names(titles: list[str]) -> list[str]:

@@ -24,96 +24,6 @@ EXPECTED = "a Corpus, or a pair (train, validation) of Sources, lists of dicts o
 NOTE = "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
 
 
-@dataclass(frozen=True, eq=False)
-class CollectionSource:
-    """Wraps a collection whose items are dicts of numbers, arrays or CPU tensors."""
-
-    collection: Any
-    split: str
-
-    def __len__(self) -> int:
-        return len(self.collection)
-
-    def sample(self, index: int) -> dict[str, np.ndarray]:
-        """Return the item as NumPy arrays.
-
-        Raises:
-            DataError: If the item is not a dict, or has a non-numeric value.
-        """
-        return _arrays(self.collection[index], f"{self.split}[{index}]")
-
-
-def as_source(collection: Any, split: str) -> Source:
-    """Return `collection` if it is a Source, and otherwise wrap it in one.
-
-    Raises:
-        DataError: If the collection has no length or cannot be indexed.
-    """
-    if isinstance(collection, Source):
-        return collection
-    missing = [name for name in ("__len__", "__getitem__") if not hasattr(collection, name)]
-    if missing or isinstance(collection, (dict, str, bytes)):
-        lacks = f" without {' and '.join(missing)}" if missing else ""
-        raise _invalid_data_error(
-            split, f"{type(collection).__name__}{lacks}", "a collection with a length and access by index"
-        )
-    return CollectionSource(collection, split)
-
-
-def first_sample(source: Source, split: str) -> dict[str, np.ndarray]:
-    """Read and validate the first sample of a user's source.
-
-    Raises:
-        DataError: If the source is empty, or the sample is not a dict of arrays.
-    """
-    if not isinstance(source, Source):
-        raise _invalid_data_error(split, type(source).__name__, "an object with __len__ and sample(index)")
-    if not len(source):
-        raise _invalid_data_error(split, "0 samples", "at least one sample")
-    try:
-        sample = source.sample(0)
-    except DataError:
-        raise
-    except Exception as error:
-        raise _invalid_data_error(
-            split, f"sample 0 raised {type(error).__name__}: {error}", "a dict of arrays"
-        ) from error
-    return _arrays(sample, f"{split}[0]")
-
-
-def _arrays(item: Any, name: str) -> dict[str, np.ndarray]:
-    if not isinstance(item, dict) or not item or not all(isinstance(key, str) for key in item):
-        description = f"{name} is a {type(item).__name__}" + (
-            " that is empty or has other keys" * isinstance(item, dict)
-        )
-        raise _invalid_data_error(name, description, "a dict with names as keys, for example input_ids and labels")
-    return {key: _array(value, f"{name}[{key!r}]") for key, value in item.items()}
-
-
-def _array(value: Any, name: str) -> np.ndarray:
-    try:
-        array = np.asarray(value)
-    except Exception as error:
-        raise _invalid_data_error(
-            name, f"{type(error).__name__}: {error}", "a number, an array or a CPU tensor"
-        ) from error
-    if array.dtype.kind not in "biuf":
-        raise _invalid_data_error(
-            name, f"{type(value).__name__} with dtype {array.dtype}", "integers, floats or booleans"
-        )
-    return array
-
-
-def _invalid_data_error(field: str, found: str, expected: str) -> DataError:
-    return DataError(
-        "The result of the data function cannot be used as samples.",
-        field=f"data.ref: {field}",
-        found=found,
-        expected=expected,
-        next_step="Change what the function named by data.ref returns.",
-    )
-
-
 @SOURCES.register("python")
 class PythonData(DataSection):
     """The function is called once per worker and must give every worker the same data."""
@@ -132,8 +42,8 @@ class PythonData(DataSection):
         """
         result = self._call()
         if isinstance(result, Corpus):
-            first_sample(result.train, "train")
-            first_sample(result.validation, "validation")
+            _first_sample(result.train, "train")
+            _first_sample(result.validation, "validation")
             return result
         if not isinstance(result, (tuple, list)) or len(result) != 2:
             raise DataError(
@@ -144,9 +54,9 @@ class PythonData(DataSection):
                 expected=EXPECTED,
                 next_step="Return two collections whose items are dicts of arrays or tensors.",
             )
-        train, validation = as_source(result[0], "train"), as_source(result[1], "validation")
-        sample = first_sample(train, "train")
-        first_sample(validation, "validation")
+        train, validation = _as_source(result[0], "train"), _as_source(result[1], "validation")
+        sample = _first_sample(train, "train")
+        _first_sample(validation, "validation")
         return Corpus(train, validation, self._describe(train, validation, sample))
 
     @classmethod
@@ -201,3 +111,93 @@ class PythonData(DataSection):
             image_shape=pixels.shape if pixels is not None and pixels.ndim == 3 else None,
             notes=(NOTE,),
         )
+
+
+@dataclass(frozen=True, eq=False)
+class CollectionSource:
+    """Wraps a collection whose items are dicts of numbers, arrays or CPU tensors."""
+
+    collection: Any
+    split: str
+
+    def __len__(self) -> int:
+        return len(self.collection)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        """Return the item as NumPy arrays.
+
+        Raises:
+            DataError: If the item is not a dict, or has a non-numeric value.
+        """
+        return _arrays(self.collection[index], f"{self.split}[{index}]")
+
+
+def _as_source(collection: Any, split: str) -> Source:
+    """Return `collection` if it is a Source, and otherwise wrap it in one.
+
+    Raises:
+        DataError: If the collection has no length or cannot be indexed.
+    """
+    if isinstance(collection, Source):
+        return collection
+    missing = [name for name in ("__len__", "__getitem__") if not hasattr(collection, name)]
+    if missing or isinstance(collection, (dict, str, bytes)):
+        lacks = f" without {' and '.join(missing)}" if missing else ""
+        raise _invalid_data_error(
+            split, f"{type(collection).__name__}{lacks}", "a collection with a length and access by index"
+        )
+    return CollectionSource(collection, split)
+
+
+def _first_sample(source: Source, split: str) -> dict[str, np.ndarray]:
+    """Read and validate the first sample of a user's source.
+
+    Raises:
+        DataError: If the source is empty, or the sample is not a dict of arrays.
+    """
+    if not isinstance(source, Source):
+        raise _invalid_data_error(split, type(source).__name__, "an object with __len__ and sample(index)")
+    if not len(source):
+        raise _invalid_data_error(split, "0 samples", "at least one sample")
+    try:
+        sample = source.sample(0)
+    except DataError:
+        raise
+    except Exception as error:
+        raise _invalid_data_error(
+            split, f"sample 0 raised {type(error).__name__}: {error}", "a dict of arrays"
+        ) from error
+    return _arrays(sample, f"{split}[0]")
+
+
+def _arrays(item: Any, name: str) -> dict[str, np.ndarray]:
+    if not isinstance(item, dict) or not item or not all(isinstance(key, str) for key in item):
+        description = f"{name} is a {type(item).__name__}" + (
+            " that is empty or has other keys" * isinstance(item, dict)
+        )
+        raise _invalid_data_error(name, description, "a dict with names as keys, for example input_ids and labels")
+    return {key: _array(value, f"{name}[{key!r}]") for key, value in item.items()}
+
+
+def _array(value: Any, name: str) -> np.ndarray:
+    try:
+        array = np.asarray(value)
+    except Exception as error:
+        raise _invalid_data_error(
+            name, f"{type(error).__name__}: {error}", "a number, an array or a CPU tensor"
+        ) from error
+    if array.dtype.kind not in "biuf":
+        raise _invalid_data_error(
+            name, f"{type(value).__name__} with dtype {array.dtype}", "integers, floats or booleans"
+        )
+    return array
+
+
+def _invalid_data_error(field: str, found: str, expected: str) -> DataError:
+    return DataError(
+        "The result of the data function cannot be used as samples.",
+        field=f"data.ref: {field}",
+        found=found,
+        expected=expected,
+        next_step="Change what the function named by data.ref returns.",
+    )

@@ -270,7 +270,7 @@ class HfSection(ModelSection):
             config.rescale_every = 0
         quantization = getattr(config, "quantization_config", None)
         if bitsandbytes_format(self.pretrained_folder()) is not None:
-            del config.quantization_config  # `models.prequantized` reads these weights.
+            del config.quantization_config  # `models.deferred_loading` reads these weights.
         elif isinstance(quantization, dict) and quantization.get("quant_method") in DEQUANTIZED_METHODS:
             quantization["dequantize"] = True
         if self.attn_implementation in PORTABLE_ATTENTION:

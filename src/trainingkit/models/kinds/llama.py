@@ -20,23 +20,6 @@ if TYPE_CHECKING:
     from torch import nn
 
 
-def require_token_data(info: DataInfo, kind: str) -> tuple[int, int]:
-    """Return the `(vocab_size, seq_len)` of tokenized data.
-
-    Raises:
-        ConfigError: If the data does not consist of token sequences.
-    """
-    if info.task != "language" or info.vocab_size is None or info.seq_len is None:
-        raise ConfigError(
-            f"The model {kind!r} is a language model, but the data are not token sequences.",
-            field="model.kind",
-            found=f"data {info.name!r} with task {info.task!r}",
-            expected="data of task 'language'",
-            next_step="Choose data.kind = 'text', 'tokens' or 'stdlib', or a model of kind 'hf' or 'python'.",
-        )
-    return info.vocab_size, info.seq_len
-
-
 @MODELS.register("llama")
 class LlamaSection(ModelSection):
     """Settings of the decoder."""
@@ -65,7 +48,7 @@ class LlamaSection(ModelSection):
         """Build the decoder for the data's vocabulary and sequence length."""
         from transformers import LlamaConfig, LlamaForCausalLM
 
-        vocab_size, seq_len = require_token_data(info, "llama")
+        vocab_size, seq_len = _require_token_data(info)
         config = LlamaConfig(
             vocab_size=vocab_size,
             hidden_size=self.hidden,
@@ -89,7 +72,24 @@ class LlamaSection(ModelSection):
 
     def parameter_count(self, info: DataInfo) -> int | None:
         """Count the parameters with the formula in the module docstring."""
-        vocab_size, _ = require_token_data(info, "llama")
+        vocab_size, _ = _require_token_data(info)
         kv = self.hidden // self.heads * self.kv_heads
         layer = 2 * self.hidden**2 + 2 * self.hidden * kv + 3 * self.hidden * self.feed_forward + 2 * self.hidden
         return self.layers * layer + vocab_size * self.hidden * (1 if self.tie_embeddings else 2) + self.hidden
+
+
+def _require_token_data(info: DataInfo) -> tuple[int, int]:
+    """Return the `(vocab_size, seq_len)` of tokenized data.
+
+    Raises:
+        ConfigError: If the data does not consist of token sequences.
+    """
+    if info.task != "language" or info.vocab_size is None or info.seq_len is None:
+        raise ConfigError(
+            "The model 'llama' is a language model, but the data are not token sequences.",
+            field="model.kind",
+            found=f"data {info.name!r} with task {info.task!r}",
+            expected="data of task 'language'",
+            next_step="Choose data.kind = 'text', 'tokens' or 'stdlib', or a model of kind 'hf' or 'python'.",
+        )
+    return info.vocab_size, info.seq_len

@@ -93,7 +93,7 @@ def survey(run: RunFolder) -> Survey:
 
 
 def _find_replay(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
-    base = base_in(status.path, status.step, status.world_size) if status.problem is None else None
+    base = _replay_base(status.path, status.step, status.world_size) if status.problem is None else None
     if base is None:
         return RecoveryPoint(status, None, Coverage((), None, None, ()))
     return max(
@@ -112,7 +112,7 @@ def _last_attempt(point: RecoveryPoint) -> int:
     return point.covered.attempt or 0
 
 
-def base_in(snapshot: Path, step: int, world_size: int | None) -> Base | None:
+def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | None:
     """Identify the snapshot that journal segments must follow. Return None if it was taken with the journal off."""
     try:
         state = jsonstate.loads((snapshot / rank_file(0)).read_bytes(), where=rank_file(0))

@@ -39,38 +39,6 @@ RESERVE_SHARE = 0.05
 _TIMED_OUT = object()
 
 
-def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
-    """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
-
-    A segment is obsolete once the next segment of the same rank and attempt starts at a step that every snapshot has
-    reached. All segments of an attempt are obsolete once every snapshot is newer than the start of a later attempt.
-    Until then, they may hold steps that the later attempt did not replay.
-
-    Args:
-        oldest_step: The step of the oldest kept snapshot.
-        leader: The leader of this disk.
-    """
-    existing = slots(journal)
-    followed = {
-        slot
-        for slot, after in pairwise(existing)
-        if (slot.rank, slot.attempt) == (after.rank, after.attempt) and after.first_step - 1 <= oldest_step
-    }
-    newest = max((slot.attempt for slot in existing if slot.first_step - 1 < oldest_step), default=0)
-    return [
-        slot for slot in existing if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
-    ]
-
-
-def _remove_segments(unneeded: list[Slot]) -> None:
-    """Delete segments. A segment that cannot be deleted is logged and skipped."""
-    for slot in unneeded:
-        try:
-            slot.path.unlink(missing_ok=True)
-        except OSError as error:
-            LOG.warning("an old segment of the journal could not be removed: %s", error)
-
-
 @dataclass(frozen=True)
 class _Record:
     step: int
@@ -271,6 +239,38 @@ class JournalWriter:
             self._sync()
             self._handle.close()
         self._handle = None
+
+
+def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, leader: int = 0) -> list[Slot]:
+    """Return the segments that no kept snapshot needs, among those that `origin.rank` is responsible for.
+
+    A segment is obsolete once the next segment of the same rank and attempt starts at a step that every snapshot has
+    reached. All segments of an attempt are obsolete once every snapshot is newer than the start of a later attempt.
+    Until then, they may hold steps that the later attempt did not replay.
+
+    Args:
+        oldest_step: The step of the oldest kept snapshot.
+        leader: The leader of this disk.
+    """
+    existing = slots(journal)
+    followed = {
+        slot
+        for slot, after in pairwise(existing)
+        if (slot.rank, slot.attempt) == (after.rank, after.attempt) and after.first_step - 1 <= oldest_step
+    }
+    newest = max((slot.attempt for slot in existing if slot.first_step - 1 < oldest_step), default=0)
+    return [
+        slot for slot in existing if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
+    ]
+
+
+def _remove_segments(unneeded: list[Slot]) -> None:
+    """Delete segments. A segment that cannot be deleted is logged and skipped."""
+    for slot in unneeded:
+        try:
+            slot.path.unlink(missing_ok=True)
+        except OSError as error:
+            LOG.warning("an old segment of the journal could not be removed: %s", error)
 
 
 def _reason(error: Exception) -> str:

@@ -465,7 +465,7 @@ class Checkpointer:
         assert memory is not None
         self._memory = memory if self._memory_every else None
         try:
-            found = rescue(target, memory, sweeps=self._frees_memory, former=former)
+            found = rescue(target, memory, frees_memory=self._frees_memory, former=former)
         except NotWritten as error:
             self._notify("snapshot", f"{error.problem} Found: {error.found}. A snapshot in memory was not used.")
             return

@@ -2,7 +2,7 @@
 
     every = 50       every 50th step
     every = "30s"    after the first step that ends at least 30 seconds after the previous snapshot
-    every = "auto"   at the interval that minimizes the expected lost time (`recovery.interval`)
+    every = "auto"   at the interval that minimizes the expected lost time (`recovery.snapshots`)
 
 For time-based schedules, rank 0 reads the clock and informs the other ranks through the step's control all-reduce. The
 cost of a snapshot is its staging time plus the slowdown of the steps that overlap with the write.

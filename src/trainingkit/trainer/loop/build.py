@@ -155,7 +155,7 @@ def make_replica_sync(
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
         replicas = make_sync(model, optimizer, session, config, group=group, all_agree=parallel.all_agree)
         sync = MeshSync(parallel, replicas, embeddings=config.sync.embeddings is True)
-        buffer_group = parallel.mesh.same_part()
+        buffer_group = parallel.mesh.new_buffer_group()
     sync.scaler = state.scaler
     return sync, buffer_group
 

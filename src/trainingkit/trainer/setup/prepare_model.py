@@ -320,5 +320,5 @@ def _split(model: nn.Module, recipe: Recipe, session: Session, corpus: Corpus) -
         micro_batches=section.micro_batches,
         boundary=section.boundary,
         speeds=speeds,
-        most_blocks=max_blocks_per_stage(recipe, session, model) if speeds is not None else None,
+        max_blocks=max_blocks_per_stage(recipe, session, model) if speeds is not None else None,
     )
