@@ -12,8 +12,8 @@ from trainingkit.recovery.in_memory import (
     folder_of_run,
     former_folders,
     has_memory,
-    leave_memory,
-    left_in_memory,
+    has_snapshot_in_memory,
+    retire_memory_id,
     steps_in_memory,
 )
 
@@ -26,7 +26,7 @@ def run(tmp_path: Path) -> Path:
     snapshots = tmp_path / "run" / "snapshots"
     snapshots.mkdir(parents=True)
     folder_of_run(snapshots, base=tmp_path)
-    leave_memory(snapshots)
+    retire_memory_id(snapshots)
     (folder_of_run(snapshots, base=tmp_path) / STEP).mkdir(parents=True)
     assert steps_in_memory(snapshots, base=tmp_path) == [12]
     return snapshots
@@ -36,8 +36,8 @@ def test_a_copy_has_no_memory_and_leaves_that_of_the_original(tmp_path: Path, ru
     shutil.copytree(run.parent, tmp_path / "copy")
     copy = tmp_path / "copy" / "snapshots"
     assert (copy / ID_FILE).read_text() == (run / ID_FILE).read_text(), "the name came along"
-    assert not has_memory(copy) and not left_in_memory(copy, base=tmp_path)
-    leave_memory(copy)
+    assert not has_memory(copy) and not has_snapshot_in_memory(copy, base=tmp_path)
+    retire_memory_id(copy)
     assert former_folders(copy, base=tmp_path) == [], "a set-back of the copy frees nothing of the original"
     own = folder_of_run(copy, base=tmp_path)
     assert own != folder_of_run(run, base=tmp_path) and own == folder_of_run(copy, base=tmp_path)
@@ -55,5 +55,5 @@ def test_a_renamed_run_keeps_its_memory(tmp_path: Path, run: Path) -> None:
 def test_a_name_that_is_tied_to_no_folder_does_not_count(tmp_path: Path, run: Path, content: str) -> None:
     (run / ID_FILE).write_text(content)
     assert not has_memory(run)
-    assert not left_in_memory(run, base=tmp_path)
+    assert not has_snapshot_in_memory(run, base=tmp_path)
     assert folder_of_run(run, base=tmp_path).name != "trainingkit-a5e6"

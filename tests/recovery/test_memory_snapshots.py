@@ -13,7 +13,7 @@ import torch
 from ranks import Context, Pool
 from trainingkit.recovery import Snapshots, find, load_new
 from trainingkit.recovery.diskspace import NotWritten, write_error
-from trainingkit.recovery.in_memory import folder_of_run, left_in_memory, rescue
+from trainingkit.recovery.in_memory import folder_of_run, has_snapshot_in_memory, restore_from_memory
 
 
 def opened(context: Context, folder: str) -> tuple[Snapshots, Path]:
@@ -39,7 +39,7 @@ def keep(context: Context, folder: str, on_disk: list[int], in_memory: list[int]
 
 def restart(context: Context, folder: str) -> Any:
     snapshots, memory = opened(context, folder)
-    found = rescue(snapshots.target, memory, frees_memory=True)
+    found = restore_from_memory(snapshots.target, memory, frees_memory=True)
     assert not memory.exists() or not any(memory.iterdir())
     return found
 
@@ -97,7 +97,7 @@ def test_alone(tmp_path: Path) -> None:
         memory = tmp_path / "memory"
         snapshots.save(3, tensors_of(0, 3), {"rank": 0, "step": 3}, memory=memory, wait=True)
         assert not (tmp_path / "disk").exists()
-        assert rescue(snapshots.target, memory, frees_memory=True) == (3, 0)
+        assert restore_from_memory(snapshots.target, memory, frees_memory=True) == (3, 0)
     check(tmp_path, 3, 1)
 
 
@@ -109,7 +109,7 @@ def test_no_room_in_memory_is_said_and_keeps_what_was_there(tmp_path: Path, monk
         with pytest.raises(NotWritten, match="the disk is full"):
             snapshots.save(4, tensors_of(0, 4), {}, memory=memory, wait=True)
         monkeypatch.undo()
-        assert rescue(snapshots.target, memory, frees_memory=True) == (3, 0)
+        assert restore_from_memory(snapshots.target, memory, frees_memory=True) == (3, 0)
 
 
 def test_a_full_memory_is_not_called_a_full_disk() -> None:
@@ -123,11 +123,11 @@ def test_a_full_memory_is_not_called_a_full_disk() -> None:
 def test_a_run_folder_that_is_made_anew_has_another_memory(tmp_path: Path) -> None:
     folder = tmp_path / "snapshots"
     folder.mkdir()
-    assert not left_in_memory(folder, base=tmp_path)
+    assert not has_snapshot_in_memory(folder, base=tmp_path)
     first = folder_of_run(folder, base=tmp_path)
-    assert not left_in_memory(folder, base=tmp_path)
+    assert not has_snapshot_in_memory(folder, base=tmp_path)
     (first / "rank-0" / "step-00000001").mkdir(parents=True)
-    assert left_in_memory(folder, base=tmp_path)
+    assert has_snapshot_in_memory(folder, base=tmp_path)
     assert folder_of_run(folder, base=tmp_path) == first
     shutil.rmtree(folder)
     folder.mkdir()

@@ -173,11 +173,11 @@ def test_a_failure_is_told_at_the_next_call_and_then_saving_goes_on(tmp_path, sn
 def test_too_little_room_is_noticed_before_anything_is_written(tmp_path, snapshots):
     huge = diskspace.free_bytes(tmp_path) + 1
     with pytest.raises(CheckpointError, match="the disk is full") as caught:
-        diskspace.require(tmp_path, huge)
+        diskspace.require_space(tmp_path, huge)
     assert "free in" in caught.value.found
     assert "at least" in caught.value.expected
     assert "earlier snapshots are intact" in caught.value.next_step
-    diskspace.require(tmp_path, 0)
+    diskspace.require_space(tmp_path, 0)
 
 
 def test_a_write_that_hits_a_limit_leaves_the_earlier_snapshot(tmp_path, snapshots):
@@ -203,7 +203,7 @@ def small_disk(tmp_path):
 @pytest.mark.parametrize("seen_beforehand", [True, False])
 def test_a_full_disk(small_disk, seen_beforehand, monkeypatch):
     if not seen_beforehand:
-        monkeypatch.setattr(diskspace, "require", lambda folder, needed_bytes: None)
+        monkeypatch.setattr(diskspace, "require_space", lambda folder, needed_bytes: None)
     with Snapshots(small_disk / "snapshots", keep=1) as snapshots:
         snapshots.save(1, {"w": torch.ones(100_000)}, {}, wait=True)
         with pytest.raises(CheckpointError, match="the disk is full") as caught:

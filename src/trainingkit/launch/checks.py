@@ -13,7 +13,7 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.in_memory import left_in_memory
+from trainingkit.recovery.in_memory import has_snapshot_in_memory
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
@@ -67,7 +67,7 @@ def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
 
 def has_snapshots(run: RunFolder) -> bool:
     """Return whether the run has any snapshot, complete or not, on disk or in this host's memory."""
-    return _has_disk_snapshots(run) or (run.snapshots.is_dir() and left_in_memory(run.snapshots))
+    return _has_disk_snapshots(run) or (run.snapshots.is_dir() and has_snapshot_in_memory(run.snapshots))
 
 
 def announce_checks() -> None:

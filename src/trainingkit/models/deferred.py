@@ -97,13 +97,13 @@ class DeferredTensor(Tensor):
         """Defer an operator that only rearranges values, and run any other on the values."""
         kwargs = kwargs or {}
         if func in (_aten.detach.default, _aten.alias.default):
-            return _snapshot(args[0])
+            return _independent_alias(args[0])
         if func is TO_COPY and not args[0]._views_only:
             return _convert(args[0], kwargs.get("dtype") or args[0].dtype, kwargs.get("device") or args[0].device)
         tensors: list[Any] = [leaf for leaf in tree_leaves(args) if isinstance(leaf, Tensor)]
         deferrable = all(isinstance(each, cls) and (func.is_view or not each._views_only) for each in tensors)
         if deferrable and (func.is_view or func in _COPIES):
-            return _defer(partial(func, **kwargs), tree_map_only(cls, _snapshot, args), tensors[0])
+            return _defer(partial(func, **kwargs), tree_map_only(cls, _independent_alias, args), tensors[0])
         if mutates_inputs(func) and any(isinstance(leaf, cls) for leaf in tree_leaves(kwargs.get("out", args[0]))):
             raise ModelError(
                 "The model modifies a weight in place before it is loaded.",
@@ -186,7 +186,7 @@ def _owned_values(tensor: DeferredTensor, device: torch.device | None) -> Tensor
     return tensor._load().to(device or tensor.device, tensor.dtype, copy=True)
 
 
-def _snapshot(tensor: DeferredTensor) -> DeferredTensor:
+def _independent_alias(tensor: DeferredTensor) -> DeferredTensor:
     """Return an equal tensor that a later `replace_data` does not affect."""
     return DeferredTensor(tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype)
 

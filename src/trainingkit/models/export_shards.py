@@ -52,7 +52,7 @@ class BaseTensor:
 
 
 @dataclass(frozen=True)
-class Layout:
+class CheckpointLayout:
     """How a model's tensors relate to those of its base checkpoint. The default describes a model without one.
 
     Attributes:
@@ -77,7 +77,7 @@ def fits_one_shard(model: Any) -> bool:
     return 4 * sum(parameter.numel() for parameter in model.parameters()) <= SHARD_BYTES
 
 
-def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
+def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> CheckpointLayout:
     """Match a model without adapters to the checkpoint in `base`, whose config.json is `config`.
 
     The model remembers the conversions that this checkpoint needs, as it does after `from_pretrained`.
@@ -104,7 +104,9 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
             dtypes[name] = tensor.dtype
     set_weight_conversions(model, [rule for rule in rules if rule.was_used()])
 
-    fused = {name: torch.empty_like(state[name], device="meta") for name in _unnamed(model, state, sources)}
+    fused = {
+        name: torch.empty_like(state[name], device="meta") for name in _tensors_without_source(model, state, sources)
+    }
     has_new_tensors = not _revert(model, fused).keys() <= {tensor.name for tensor in stored}
     keeps_class = type(model).__name__ in (config.get("architectures") or ()) or not has_new_tensors
     can_copy = keeps_class
@@ -112,7 +114,7 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
         # The export is dequantized, so scales are obsolete, and a layer that is still quantized would be unreadable.
         unused = {tensor: name for tensor, name in unused.items() if not name.startswith(tuple(state))}
         can_copy = keeps_class and all(tensor.dtype for tensor in unused)
-    return Layout(
+    return CheckpointLayout(
         keeps_class,
         sources if keeps_class else {},
         dtypes,
@@ -124,17 +126,22 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Layout:
 
 def save_model(model: Any, folder: Path, notify: Callable[[str], object]) -> None:
     """Write what `model.save_pretrained(folder)` would, for a model that has no base checkpoint."""
-    save_weights(model, folder, Layout(), notify)
+    save_weights(model, folder, CheckpointLayout(), notify)
     model.config.architectures, model.config.dtype = [type(model).__name__], model.dtype
     model.config.save_pretrained(folder)
 
 
 def save_weights(
-    model: Any, folder: Path, layout: Layout, notify: Callable[[str], object], *, dtype: torch.dtype | None = None
+    model: Any,
+    folder: Path,
+    layout: CheckpointLayout,
+    notify: Callable[[str], object],
+    *,
+    dtype: torch.dtype | None = None,
 ) -> None:
     """Write the model's tensors and the base's other tensors, which are converted to `dtype` if it is given."""
     state = model.state_dict(keep_vars=True)
-    own = {name: state[name] for name in (*layout.sources, *_unnamed(model, state, layout.sources))}
+    own = {name: state[name] for name in (*layout.sources, *_tensors_without_source(model, state, layout.sources))}
     copied = {tensor.name: tensor.deferred() for tensor in layout.copied}
     copied = {name: value.to(dtype) if dtype and value.is_floating_point() else value for name, value in copied.items()}
     # The two groups can have equal names, so a key also says whether the tensor is the model's.
@@ -157,7 +164,9 @@ def save_weights(
         (folder / WEIGHTS_INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _write_shard(model: Any, shard: dict[tuple[bool, str], Tensor], layout: Layout, path: Path) -> dict[str, int]:
+def _write_shard(
+    model: Any, shard: dict[tuple[bool, str], Tensor], layout: CheckpointLayout, path: Path
+) -> dict[str, int]:
     """Write one file, and return the size in bytes of each tensor in it."""
     tensors, fused = {}, {}
     for (is_own, name), tensor in shard.items():
@@ -198,7 +207,7 @@ def _most_common_dtype(tensors: Iterable[BaseTensor]) -> torch.dtype:
     return max(counts, key=counts.__getitem__, default=torch.float32)
 
 
-def _unnamed(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor]) -> list[str]:
+def _tensors_without_source(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor]) -> list[str]:
     """Return the tensors to save that have no direct source. Of tied weights, only the primary one is saved."""
     seen = {id(state[name]) for name in sources}
     secondary = getattr(model, "all_tied_weights_keys", None) or ()

@@ -14,7 +14,7 @@ from torch import nn
 
 from trainingkit.compat.modules import forward_pre_hooks
 
-SHARE = 0.15
+MASKED_SHARE = 0.15
 IGNORED = -100
 _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
 """The multipliers of the splitmix64 hash, as signed 64-bit integers."""
@@ -45,7 +45,7 @@ class MaskInputs:
         if not torch.equal(ids * is_token, labels * is_token):
             return args, kwargs
         seeds = torch.randint(2**62, (len(ids), 1), device=ids.device) if module.training else _digest(ids, is_token)
-        count = (SHARE * is_token.sum(1, keepdim=True).double()).round().clamp(min=1)
+        count = (MASKED_SHARE * is_token.sum(1, keepdim=True).double()).round().clamp(min=1)
         is_target = is_token & (_noise(ids, seeds).masked_fill(~is_token, 1.0).argsort(1).argsort(1) < count)
         draw = _noise(ids, seeds + 1)
         random_ids = (_noise(ids, seeds + 2) * self.vocab_size).long().clamp_(max=self.vocab_size - 1)

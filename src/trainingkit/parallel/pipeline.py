@@ -28,10 +28,10 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
 
-Weigh = Callable[[Mapping[str, Any]], float]
+CountLabels = Callable[[Mapping[str, Any]], float]
 Denominator = Callable[[torch.Tensor, Mapping[str, Any]], float]
 
-SEEDS = 1 << 40
+SEED_RANGE = 1 << 40
 Timer = Callable[[str, str], contextlib.AbstractContextManager[None]]
 
 
@@ -46,7 +46,7 @@ class Weighting:
             so that batches without padding need no correction and are not rounded a second time.
     """
 
-    count: Weigh
+    count: CountLabels
     denominator: Denominator | None = None
     reference: tuple[float, float] = (1.0, 1.0)
 
@@ -167,7 +167,7 @@ class Pipeline(nn.Module):
         """Run forward and backward for all micro-batches, and return the mean loss, or 0 without any labels."""
         device = next(self.parameters()).device
         losses = self._losses = MicroBatchLosses(self._weighting, batch, self._micro_batches, scale)
-        seed = torch.randint(SEEDS, (), device="cpu")
+        seed = torch.randint(SEED_RANGE, (), device="cpu")
         dist.broadcast(seed, group_src=0, group=self._host_group)
         for part in self._parts.values():
             part.begin(int(seed), device.type, dtype)

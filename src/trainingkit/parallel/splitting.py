@@ -23,7 +23,7 @@ from trainingkit.parallel.blocks import (
 )
 from trainingkit.parallel.local_shards import embedding_and_head_names
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.pipeline import Denominator, Pipeline, Weigh, Weighting
+from trainingkit.parallel.pipeline import CountLabels, Denominator, Pipeline, Weighting
 from trainingkit.parallel.stage import Stage, has_router_loss
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
@@ -75,7 +75,7 @@ def split_model(
     mesh: Mesh,
     *,
     loss: Callable[[Any], torch.Tensor],
-    weigh: Weigh,
+    weigh: CountLabels,
     denominator: Denominator | None = None,
     sample: Mapping[str, Any] | None = None,
     schedule: str = "1f1b",

@@ -10,7 +10,7 @@ from pathlib import Path
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_bytes
 
-FULL = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
+OUT_OF_SPACE_REASONS = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
 IN_MEMORY = Path("/dev/shm")
 """The RAM-backed file system that Linux provides."""
 MEMORY_PREFIX = "trainingkit-"
@@ -28,16 +28,16 @@ def free_bytes(folder: Path) -> int:
     return stats.f_bavail * stats.f_frsize
 
 
-def require(folder: Path, needed_bytes: int) -> None:
+def require_space(folder: Path, needed_bytes: int) -> None:
     """Raise NotWritten when the filesystem has fewer than `needed_bytes` left."""
     if free_bytes(folder) < needed_bytes:
-        raise _out_of_space_error(folder, needed_bytes, FULL[errno.ENOSPC])
+        raise _out_of_space_error(folder, needed_bytes, OUT_OF_SPACE_REASONS[errno.ENOSPC])
 
 
 def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:
     """Convert the OSError of a failed save into a user-facing error."""
-    if error.errno in FULL:
-        return _out_of_space_error(folder, needed_bytes, FULL[error.errno])
+    if error.errno in OUT_OF_SPACE_REASONS:
+        return _out_of_space_error(folder, needed_bytes, OUT_OF_SPACE_REASONS[error.errno])
     return NotWritten(
         f"The snapshot could not be written: {error.strerror or error}.",
         field="snapshots",

@@ -88,7 +88,7 @@ def assign_writers(files: Sequence[PlannedFile], ranks: Sequence[int]) -> dict[i
     return assigned
 
 
-def select_within(files: Sequence[PlannedFile], limit_bytes: float) -> list[PlannedFile]:
+def select_files_within(files: Sequence[PlannedFile], limit_bytes: float) -> list[PlannedFile]:
     """Select files whose total size is within the limit, preferring large ones."""
     selected = []
     for file in sorted(files, key=lambda file: -file.bytes):

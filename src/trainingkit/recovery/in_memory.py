@@ -2,7 +2,7 @@
 
 The files are the same as in a snapshot on disk. If a host dies, the next rank's host still has its files. Only ranks
 that share a run folder exchange files: hosts with separate disks each keep their own replica, so nothing is sent.
-After a restart, `rescue` assembles an in-memory snapshot on disk if it is newer than those there. It is then verified,
+After a restart, `restore_from_memory` assembles an in-memory snapshot on disk if it is newer than those there. It is then verified,
 restored and pruned like any other snapshot.
 
     BASE/<run>/rank-R/step-00000120/   this rank's files, the previous rank's, and the full manifest
@@ -13,7 +13,7 @@ inode and file system ID. A renamed run folder therefore keeps its in-memory sna
 folder that was moved to another file system. The file system ID comes from statvfs, because device numbers differ
 between hosts that mount the same network file system.
 
-A rollback assigns a new <run> (see `leave_memory`), so that no host can restore the discarded steps from its memory.
+A rollback assigns a new <run> (see `retire_memory_id`), so that no host can restore the discarded steps from its memory.
 The remaining lines of the file list the earlier IDs.
 """
 
@@ -54,7 +54,7 @@ MESSAGE_BYTES = 4 << 20
 
 Files = dict[str, FileRecord]
 
-DOING = "looking for a snapshot in memory"
+_RESTORING = "looking for a snapshot in memory"
 
 
 def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
@@ -78,7 +78,7 @@ def former_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
     return _folders(snapshots, base)[1:]
 
 
-def leave_memory(snapshots: Path) -> None:
+def retire_memory_id(snapshots: Path) -> None:
     """Invalidate the run's in-memory snapshots on all hosts that share this folder."""
     names = _read_ids(snapshots)
     if names:
@@ -105,7 +105,7 @@ def _identity(snapshots: Path) -> str:
     return f"{os.statvfs(snapshots).f_fsid:x}:{snapshots.stat().st_ino}"
 
 
-def left_in_memory(snapshots: Path, *, base: Path = BASE) -> bool:
+def has_snapshot_in_memory(snapshots: Path, *, base: Path = BASE) -> bool:
     """Return whether this host's memory holds any part of a snapshot of the run."""
     return bool(steps_in_memory(snapshots, base=base))
 
@@ -152,7 +152,7 @@ def _begin_in_memory(partial: Path, needed: int) -> None:
         if partial.exists():
             shutil.rmtree(partial)
         partial.mkdir(parents=True)
-        diskspace.require(partial, needed)
+        diskspace.require_space(partial, needed)
 
 
 def _neighbor(target: SnapshotTarget, shift: int) -> int:
@@ -229,7 +229,7 @@ class _HostPart:
     files: dict[str, Path]
 
 
-def rescue(
+def restore_from_memory(
     target: SnapshotTarget, memory: Path, *, frees_memory: bool, former: Sequence[Path] = ()
 ) -> tuple[int, int] | None:
     """Write the newest complete in-memory snapshot to disk if it is newer, then free the memory.
@@ -246,18 +246,18 @@ def rescue(
         CheckpointError: If it cannot be written. The memory is then left unchanged.
     """
     disks = target.disks
-    parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=DOING)
+    parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=_RESTORING)
     parts = [
         own_parts if leader == disks.leader else []
         for own_parts, leader in zip(parts_by_rank, disks.leader_of, strict=True)
     ]
-    on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=DOING)[disks.leader]
+    on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=_RESTORING)[disks.leader]
     newest = _newest_complete(parts)
     chosen = newest if newest is not None and newest.step > on_disk else None
     # Each disk decides for itself, but all ranks take part in every collective.
-    on_all_ranks(target.group, lambda: chosen and _begin_on_disk(target, chosen), doing=DOING)
-    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=DOING)
-    on_all_ranks(target.group, lambda: chosen and _publish_on_disk(target, chosen), doing=DOING)
+    on_all_ranks(target.group, lambda: chosen and _begin_on_disk(target, chosen), doing=_RESTORING)
+    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=_RESTORING)
+    on_all_ranks(target.group, lambda: chosen and _publish_on_disk(target, chosen), doing=_RESTORING)
     _free_memory(target, (memory, *former), frees_memory)
     return (chosen.step, on_disk) if chosen else None
 
@@ -334,4 +334,4 @@ def _free_memory(target: SnapshotTarget, folders: Sequence[Path], frees_memory: 
         for folder in folders if frees_memory else ():
             shutil.rmtree(folder, ignore_errors=True)
 
-    on_all_ranks(target.group, empty, doing=DOING)
+    on_all_ranks(target.group, empty, doing=_RESTORING)

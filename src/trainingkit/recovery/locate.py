@@ -28,7 +28,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
 from trainingkit.recovery.file_plan import list_shards, plan_files
 from trainingkit.recovery.layout import SnapshotStatus, find, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
-from trainingkit.recovery.reading import Placer, full_tensor, open_tensors
+from trainingkit.recovery.reading import Placer, open_tensors, unsharded_template
 from trainingkit.recovery.staging import FrozenTensors, find_intact, link_or_copy
 from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, publish, seal
 
@@ -129,7 +129,7 @@ class LocatedSnapshot:
                 text = f"Rank {rank} received {format_bytes(size)} of the snapshot of step {self.step} from a peer."
                 self._notify("resume", text)
 
-    def open(self, rank: int, place: Placer = full_tensor) -> dict[str, Tensor]:
+    def open(self, rank: int, place: Placer = unsharded_template) -> dict[str, Tensor]:
         """Open the fetched tensors lazily, as `reading.open_tensors` does. All ranks must call this."""
         tensors: dict[str, Tensor] = {}
         read = functools.partial(open_tensors, lambda: self.path, rank=rank, place=place)

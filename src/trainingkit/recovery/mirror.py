@@ -28,7 +28,7 @@ from trainingkit.recovery.in_memory import has_memory
 from trainingkit.recovery.journal.rollback import History, read_history, repeat_rollback, write_history
 from trainingkit.recovery.writing import explained_write_errors
 
-DOING = "comparing the hosts' run folders"
+_COMPARING = "comparing the hosts' run folders"
 TAIL_BYTES = 1 << 16
 """Two copies of a file count as equal up to a position if this many bytes before it are equal."""
 _ATTEMPT = re.compile(rb'"attempt": ?(\d+)')
@@ -62,7 +62,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
             if disks.is_leader and not layout.list_snapshot_folders(run.snapshots) and not has_memory(run.snapshots):
                 write_history(run, History(uuid.uuid4().hex))
         return
-    gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=DOING)
+    gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=_COMPARING)
     states = [state for state in gathered if state is not None]
     started = [state for state in states if state.newest_step >= 0]
     newest = max(started or states, key=_precedence)
@@ -76,8 +76,8 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
             next_step="Rename the folder on the hosts that have the wrong run, then start again.",
         )
     known = next((state.history.run for state in started if state.history.run), "")
-    name = known or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=DOING)[0]
-    on_all_ranks(group, lambda: _adopt(run, newest, name) if disks.is_leader else None, doing=DOING)
+    name = known or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
+    on_all_ranks(group, lambda: _adopt(run, newest, name) if disks.is_leader else None, doing=_COMPARING)
     mirror_records(run, disks, group, training=False)
 
 
@@ -137,17 +137,17 @@ def mirror_records(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, 
         return
     ranks = len(disks.leader_of)
     if not training:  # earlier attempts may have had more ranks
-        ranks = max(on_all_ranks(group, lambda: _recorded_ranks(run), doing=DOING))
+        ranks = max(on_all_ranks(group, lambda: _recorded_ranks(run), doing=_COMPARING))
     writers = {run.decisions: 0, run.formats: 0}
     writers |= {path: rank for rank in range(ranks) for path in (run.metrics(rank), run.timeline(rank))}
-    states = on_all_ranks(group, lambda: [_file_state(path) for path in writers if disks.is_leader], doing=DOING)
+    states = on_all_ranks(group, lambda: [_file_state(path) for path in writers if disks.is_leader], doing=_COMPARING)
     for number, (path, writer) in enumerate(writers.items()):
         copies = {leader: states[leader][number] for leader in disks.leaders}
         source = disks.leader_of[writer] if training else max(copies, key=copies.__getitem__)
         outdated = {leader: copy for leader, copy in copies.items() if copy != copies[source]}
         if outdated and copies[source].size:
             _send_update(path, group, source, outdated)
-    on_all_ranks(group, lambda: None, doing=DOING)
+    on_all_ranks(group, lambda: None, doing=_COMPARING)
 
 
 def _recorded_ranks(run: RunFolder) -> int:
@@ -170,7 +170,7 @@ def _send_update(path: Path, group: ProcessGroup, source: int, outdated: Mapping
     try:
         update = send_bytes(update, group, source=source, receivers=list(outdated), label=f"Copying {path.name}")
     except PeerLost as error:
-        raise peer_lost(DOING, error) from error
+        raise peer_lost(_COMPARING, error) from error
     if not update or group.rank() == source:
         return
     try:

@@ -29,7 +29,7 @@ from trainingkit.recovery.manifest import FROZEN, MODEL, BadManifest, Manifest, 
 from trainingkit.recovery.store import Reader, TensorSpec, spec_of
 from trainingkit.recovery.writing import SHARED, rank_file
 
-DOING = "reading a snapshot"
+_READING = "reading a snapshot"
 NAMES_SHOWN = 3
 
 MAX_LAZY_PER_FILE = 256
@@ -68,9 +68,9 @@ def load(
         CheckpointError: On every rank of `group`, if the snapshot is damaged or does not match `tensors`.
     """
     snapshot = _verify(path, rank, world_size, group)
-    on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
-    on_all_ranks(group, lambda: check_fit(tensors, _stored_specs(path, rank, only)), doing=DOING)
-    on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
+    on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
+    on_all_ranks(group, lambda: check_fit(tensors, _stored_specs(path, rank, only)), doing=_READING)
+    on_all_ranks(group, lambda: store.read(path, tensors), doing=_READING)
     return {} if only else _own_state(path, snapshot, rank, world_size)
 
 
@@ -95,13 +95,13 @@ def load_new(
     owner = rank if of is None else of
     snapshot = _verify(path, rank, world_size, group) if verify else manifest.read(path)
     if place is None:
-        on_all_ranks(group, lambda: check_all_shards(path), doing=DOING)
+        on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
     specs: dict[str, TensorSpec] = {}
-    on_all_ranks(group, lambda: specs.update(_stored_specs(path, owner, only)), doing=DOING)
+    on_all_ranks(group, lambda: specs.update(_stored_specs(path, owner, only)), doing=_READING)
     make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
     allocated = {name: make(name, spec) for name, spec in specs.items()}
     tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
-    on_all_ranks(group, lambda: store.read(path, tensors), doing=DOING)
+    on_all_ranks(group, lambda: store.read(path, tensors), doing=_READING)
     if of is not None:
         return tensors, read_state(path, of)
     return tensors, {} if only else _own_state(path, snapshot, owner, world_size)
@@ -194,7 +194,7 @@ def _abbreviate(names: set[str]) -> str:
 def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
     """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
     part, parts = (rank, world_size) if group is not None else (0, 1)
-    return on_all_ranks(group, _checker(path, part, parts), doing=DOING)[0]
+    return on_all_ranks(group, _checker(path, part, parts), doing=_READING)[0]
 
 
 def _checker(path: Path, part: int, parts: int) -> Callable[[], Manifest]:
@@ -269,12 +269,12 @@ class StoredTensor(Tensor):
         return values
 
 
-def full_tensor(_name: str, spec: TensorSpec) -> Tensor:
+def unsharded_template(_name: str, spec: TensorSpec) -> Tensor:
     """Place a stored tensor on this rank without sharding it."""
     return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
 
 
-def open_tensors(folder: Callable[[], Path], *, rank: int = 0, place: Placer = full_tensor) -> dict[str, Tensor]:
+def open_tensors(folder: Callable[[], Path], *, rank: int = 0, place: Placer = unsharded_template) -> dict[str, Tensor]:
     """Return the common tensors of a verified snapshot and those of `rank`, as `StoredTensor`s or DTensors of them.
 
     Args:

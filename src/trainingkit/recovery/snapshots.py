@@ -32,7 +32,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.all_ranks import wrap_unexpected_error
-from trainingkit.recovery.file_plan import owner_of, select_within
+from trainingkit.recovery.file_plan import owner_of, select_files_within
 from trainingkit.recovery.in_memory import rank_folder, write_in_memory
 from trainingkit.recovery.manifest import FROZEN
 from trainingkit.recovery.staging import FrozenTensors, LiveFiles, Staging
@@ -42,12 +42,12 @@ from trainingkit.recovery.writing import (
     Assignment,
     SnapshotContent,
     SnapshotTarget,
-    assign,
+    assign_files,
     rank_file,
     write_snapshot,
 )
 
-LEAST_S = 1e-3
+MIN_DURATION_S = 1e-3
 """Lower bound for measured durations, which can be negative after a clock change."""
 
 
@@ -147,7 +147,7 @@ class Snapshots:
         )
         target, writes_frozen = self._target, False
         with self._deferring_errors(step):
-            work = assign(target, content, target.folder if memory is None else rank_folder(memory, target.rank))
+            work = assign_files(target, content, target.folder if memory is None else rank_folder(memory, target.rank))
             writes_frozen = bool(work.index.files(FROZEN, rank=target.rank) - work.linked)
             content, work = self._stage(content, work, 0 if wait else staging_bytes)
             for device in {local_shard(tensor).device for tensor in tensors.values()}:
@@ -244,7 +244,7 @@ class Snapshots:
         self.stageable_bytes = sum(file.bytes for file in changing)
         tensors = {name: content.tensors[name] for file in changing for name in file.tensors}
         live = {file.name for file in work.files} - work.linked
-        if staged := select_within(changing, limit_bytes):
+        if staged := select_files_within(changing, limit_bytes):
             try:
                 tensors |= self._staging.copy({name: tensors[name] for file in staged for name in file.tensors})
                 live -= {file.name for file in staged}
@@ -302,7 +302,7 @@ class Snapshots:
 
 def best_interval_s(cost_s: float, between_failures_s: float) -> float:
     """Return the optimal seconds between snapshots, given the cost of one and the job's mean time between failures."""
-    cost_s, between_failures_s = max(cost_s, LEAST_S), max(between_failures_s, LEAST_S)
+    cost_s, between_failures_s = max(cost_s, MIN_DURATION_S), max(between_failures_s, MIN_DURATION_S)
     if cost_s >= 2.0 * between_failures_s:
         return between_failures_s
     share = cost_s / (2.0 * between_failures_s)

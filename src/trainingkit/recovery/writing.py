@@ -187,7 +187,7 @@ def _on_host(error: CheckpointError, host: str) -> CheckpointError:
     )
 
 
-def assign(target: SnapshotTarget, content: SnapshotContent, folder: Path) -> Assignment:
+def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path) -> Assignment:
     """Agree on the snapshot's files and return this rank's share. All ranks must call this.
 
     Args:
@@ -258,7 +258,7 @@ def begin_partial(folder: Path, step: int, needed_bytes: int) -> None:
     """Check the free space and create an empty partial folder for the snapshot of `step`."""
     folder.mkdir(parents=True, exist_ok=True)
     layout.discard(folder, step)
-    diskspace.require(folder, needed_bytes)
+    diskspace.require_space(folder, needed_bytes)
     layout.begin(folder, step)
 
 

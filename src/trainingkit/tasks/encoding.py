@@ -139,7 +139,7 @@ def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplit
     return encode_tables(data.files, share, checked, [data.model.cache_key(), data.seq_len, data.is_legacy, *key])
 
 
-def compared_with(legacy: Encode, current: Encode | None) -> Encode:
+def noting_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
     """Return an encoder with the results of `legacy`, which notes the rows that `current` encodes otherwise."""
 
     def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:

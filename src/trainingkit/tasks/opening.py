@@ -25,7 +25,7 @@ from trainingkit.data.sources.tokens import TokensData
 from trainingkit.models import ModelSection
 from trainingkit.tasks.encoding import encode_tables
 from trainingkit.tasks.kinds.masked_lm import MaskedLM, mask_corpus
-from trainingkit.tasks.overview import Labels, name_list, overview_line, with_sample
+from trainingkit.tasks.overview import Labels, name_list, overview_line, with_sample_preview
 from trainingkit.tasks.pretrained import Pretrained
 from trainingkit.tasks.registry import TASKS, TaskInput, choose_task
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, row_corpus, token_columns
@@ -213,7 +213,7 @@ def _open_user_samples(
     if is_masked_lm and corpus.info.classes is None and model.tokenizer.mask_token_id is not None:
         corpus = mask_corpus(corpus, model.tokenizer).with_info(objective="masked_lm", model_class=MaskedLM.model_class)
     if isinstance(section, HfData):
-        return dataclasses.replace(with_sample(corpus, model.tokenizer, labels), preprocessor=model.tokenizer)
+        return dataclasses.replace(with_sample_preview(corpus, model.tokenizer, labels), preprocessor=model.tokenizer)
     return corpus
 
 

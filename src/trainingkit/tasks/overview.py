@@ -40,7 +40,7 @@ def format_line(files: DatasetFiles, layout: str, columns: Sequence[str]) -> str
     return overview_line("format", text + (f"; ignored: {name_list(ignored)}" if ignored else ""))
 
 
-def with_sample(corpus: Corpus, tokenizer: Any, labels: Labels, count: int = 1) -> Corpus:
+def with_sample_preview(corpus: Corpus, tokenizer: Any, labels: Labels, count: int = 1) -> Corpus:
     """Add the decoded first training row, which has `count` samples, with double brackets around the loss tokens."""
     for index in sorted({0, count - 1}):
         sample = corpus.train.sample(index)

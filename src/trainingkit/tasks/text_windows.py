@@ -27,8 +27,8 @@ from trainingkit.tasks.encoding import (
     EncodedSplits,
     Selection,
     check_vocabulary,
-    compared_with,
     encode_for_model,
+    noting_outdated_rows,
     text_of,
     with_progress,
 )
@@ -112,7 +112,7 @@ def _encode_column(data: TaskInput, outdated: bool) -> tuple[EncodedSplits, Data
         pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
         return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
 
-    legacy = compared_with(partial(encode, keeps_special=True), None if outdated else encode)
+    legacy = noting_outdated_rows(partial(encode, keeps_special=True), None if outdated else encode)
     splits = encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
 

@@ -13,7 +13,7 @@ from journal_files import RANKS, write
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots, find
-from trainingkit.recovery.in_memory import folder_of_run, former_folders, rescue
+from trainingkit.recovery.in_memory import folder_of_run, former_folders, restore_from_memory
 from trainingkit.recovery.journal import MARK, roll_back, slots, survey
 
 
@@ -95,7 +95,7 @@ def test_the_hosts_memory_does_not_bring_back_what_was_left(run: RunFolder) -> N
         assert not memory.exists() and former_folders(run.snapshots) == [memory]
         memory.mkdir()  # what another host still has
         now = folder_of_run(run.snapshots)
-        assert now != memory and rescue(snapshots.target, now, frees_memory=True, former=[memory]) is None
+        assert now != memory and restore_from_memory(snapshots.target, now, frees_memory=True, former=[memory]) is None
         assert not memory.exists()
     newest = survey(run).newest
     assert newest is not None and newest.end == 33

@@ -21,7 +21,9 @@ from trainingkit.data.contract import Corpus, Source
 from trainingkit.data.registry import SOURCES, DataSection
 
 EXPECTED = "a Corpus, or a pair (train, validation) of Sources, lists of dicts or map-style Datasets of dicts"
-NOTE = "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
+DIGEST_NOTE = (
+    "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
+)
 
 
 @SOURCES.register("python")
@@ -109,7 +111,7 @@ class PythonData(DataSection):
             seq_len=ids.shape[-1] if ids is not None and ids.ndim else None,
             classes=self.classes,
             image_shape=pixels.shape if pixels is not None and pixels.ndim == 3 else None,
-            notes=(NOTE,),
+            notes=(DIGEST_NOTE,),
         )
 
 

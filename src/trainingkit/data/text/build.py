@@ -19,12 +19,12 @@ from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split
 from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileSum, ShardWriter, Split, TokenManifest
 from trainingkit.data.text.tokenizer import (
     BpeSampler,
-    id_bound,
     load_tokenizer,
     save_tokenizer,
     separator_of,
     train_bpe,
     unknown_token_id,
+    vocabulary_size,
 )
 
 UINT16_IDS = 1 << 16
@@ -121,7 +121,7 @@ def _build(
     else:
         tokenizer, sampled = _train_tokenizer(train, options, progress)
     separator, separator_id = separator_of(tokenizer, origin, options.separator)
-    vocab_size = id_bound(tokenizer)
+    vocab_size = vocabulary_size(tokenizer)
     dtype = "uint16" if vocab_size <= UINT16_IDS else "uint32"
     saved = save_tokenizer(tokenizer, origin, separator, output / "tokenizer")
     writer = _SplitWriter(tokenizer, separator_id, progress, span_bytes([*train, *validation]))

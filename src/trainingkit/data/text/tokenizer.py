@@ -28,7 +28,7 @@ VOCAB = "vocab.json"
 WORDS = "vocab.txt"
 SENTENCEPIECE = "tokenizer.model"
 KNOWN_SEPARATORS = (SEPARATOR, "</s>", "<|end_of_text|>", "<eos>", "[SEP]")
-KEPT_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 
 SPACELESS_BYTES = 2 * 10**6
 """The maximum number of bytes without spaces that the tokenizer is trained on."""
@@ -93,7 +93,7 @@ def _from_wordpiece_vocab(path: Path) -> Any:
 
 
 def _config_of(folder: Path) -> dict[str, Any]:
-    path = folder / KEPT_FILES[1]
+    path = folder / TOKENIZER_FILES[1]
     try:
         config = json.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError):
@@ -189,7 +189,7 @@ def unknown_token_id(tokenizer: Any) -> int | None:
     return tokenizer.token_to_id(name) if isinstance(name, str) else model.get("unk_id")
 
 
-def id_bound(tokenizer: Any) -> int:
+def vocabulary_size(tokenizer: Any) -> int:
     """Return the highest token id plus one."""
     return max(tokenizer.get_vocab(with_added_tokens=True).values()) + 1
 
@@ -207,7 +207,7 @@ def save_tokenizer(tokenizer: Any, origin: Path | None, separator: str, folder: 
         write_atomic(folder / "tokenizer_config.json", json.dumps(config, indent=1))
     else:
         write_atomic(folder / "tokenizer.json", _tokenizer_json(tokenizer, origin))
-        for name in KEPT_FILES[1:]:
+        for name in TOKENIZER_FILES[1:]:
             if (tokenizer_folder(origin) / name).is_file():
                 write_atomic(folder / name, (tokenizer_folder(origin) / name).read_bytes())
     return sorted(folder.iterdir())
@@ -224,7 +224,7 @@ def _tokenizer_json(tokenizer: Any, origin: Path) -> bytes:
 def _eos_of(folder: Path | None) -> list[str]:
     """Return a list with the EOS token that a tokenizer folder declares, or an empty list."""
     folder = tokenizer_folder(folder) if folder else None
-    for name in KEPT_FILES[1:]:
+    for name in TOKENIZER_FILES[1:]:
         path = folder / name if folder else None
         if path is None or not path.is_file():
             continue

@@ -24,7 +24,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout
-from trainingkit.recovery.in_memory import folder_of_run, leave_memory
+from trainingkit.recovery.in_memory import folder_of_run, retire_memory_id
 from trainingkit.recovery.journal.coverage import Base, check_reaches
 from trainingkit.recovery.journal.segments import Scan
 from trainingkit.recovery.journal.steps import Step
@@ -207,7 +207,7 @@ def _is_newer(scan: Scan, step: int, attempt: int) -> bool:
 def _invalidate_memory(run: RunFolder, contents: Survey) -> None:
     """Invalidate the in-memory snapshots. This host's part has already been copied to `aside/`."""
     memory = folder_of_run(run.snapshots) if contents.in_memory else None
-    leave_memory(run.snapshots)
+    retire_memory_id(run.snapshots)
     if memory is not None:
         shutil.rmtree(memory)
 

@@ -30,14 +30,14 @@ from typing import Any, BinaryIO
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import jsonstate
 
-MAGIC = b"TKJR"
+RECORD_MAGIC = b"TKJR"
 _FRONT = struct.Struct("<4sI")
 _REST = struct.Struct("<QIQ")
 FRAME_BYTES = _FRONT.size + _REST.size
 
 Bytes = bytes | bytearray | memoryview
 
-OPENING = b"TKJOURN1"
+SEGMENT_MAGIC = b"TKJOURN1"
 VERSION = 1
 _NAME = re.compile(r"seg-(\d{8,})\.a(\d+)\.tkj")
 _RANK = re.compile(r"rank-(\d+)")
@@ -83,7 +83,7 @@ def pack_record(step: int, head: Mapping[str, Any], blobs: Mapping[str, Bytes]) 
     crc = 0
     for part in (rest, text, *blobs.values()):
         crc = zlib.crc32(part, crc)
-    return [_FRONT.pack(MAGIC, crc) + rest + text, *blobs.values()]
+    return [_FRONT.pack(RECORD_MAGIC, crc) + rest + text, *blobs.values()]
 
 
 def read_record(handle: BinaryIO, left: int) -> Record:
@@ -100,8 +100,8 @@ def read_record(handle: BinaryIO, left: int) -> Record:
         raise BadFrame(f"it ends after {len(front)} of {FRAME_BYTES} bytes of a frame", cut=True)
     magic, crc = _FRONT.unpack_from(front)
     step, head_bytes, blob_bytes = _REST.unpack_from(front, _FRONT.size)
-    if magic != MAGIC:
-        raise BadFrame(f"found {magic!r}, expected {MAGIC!r}", cut=False)
+    if magic != RECORD_MAGIC:
+        raise BadFrame(f"found {magic!r}, expected {RECORD_MAGIC!r}", cut=False)
     length = FRAME_BYTES + head_bytes + blob_bytes
     if length > left:
         raise BadFrame(f"it ends after {left} of {length} bytes of a record", cut=True)
@@ -191,7 +191,7 @@ def slots(journal: Path) -> list[Slot]:
 
 def encode_segment_start(origin: Origin) -> list[Bytes]:
     """Return the bytes with which a segment file starts."""
-    return [OPENING, *pack_record(origin.base_step, dataclasses.asdict(origin), {})]
+    return [SEGMENT_MAGIC, *pack_record(origin.base_step, dataclasses.asdict(origin), {})]
 
 
 @dataclass(frozen=True)
@@ -270,10 +270,10 @@ def scan(slot: Slot) -> Scan:
 
 
 def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
-    magic = handle.read(len(OPENING))
-    if magic != OPENING:
-        raise BadFrame(f"found {magic!r}, expected {OPENING!r}", cut=OPENING.startswith(magic))
-    record = read_record(handle, size - len(OPENING))
+    magic = handle.read(len(SEGMENT_MAGIC))
+    if magic != SEGMENT_MAGIC:
+        raise BadFrame(f"found {magic!r}, expected {SEGMENT_MAGIC!r}", cut=SEGMENT_MAGIC.startswith(magic))
+    record = read_record(handle, size - len(SEGMENT_MAGIC))
     try:
         origin = Origin(**record.head)
     except TypeError as error:
@@ -284,7 +284,7 @@ def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
     if (origin.rank, origin.base_step, origin.attempt) != named:
         text = f"it is rank {origin.rank}'s from step {origin.base_step + 1} on, attempt {origin.attempt}"
         raise BadFrame(f"{text}, which does not match its file name", cut=False)
-    return origin, len(OPENING) + record.length
+    return origin, len(SEGMENT_MAGIC) + record.length
 
 
 def _check_order(record: Record, entries: list[Entry], origin: Origin) -> None:

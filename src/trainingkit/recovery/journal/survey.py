@@ -28,7 +28,7 @@ from trainingkit.recovery.writing import rank_file
 MARK = "journal"
 """The key in a snapshot's state that identifies the run and attempt that wrote it."""
 
-DOING = "scanning the journal"
+_SCANNING = "scanning the journal"
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class JournalScan:
             return [scan(slot) for slot in wanted[local.index(disks.rank) :: len(local)]]
 
         copies: dict[Path, dict[int, Scan]] = {}
-        for rank, share in enumerate(on_all_ranks(group, scan_share, doing=DOING)):
+        for rank, share in enumerate(on_all_ranks(group, scan_share, doing=_SCANNING)):
             for scanned in map(self._with_local_path, share):
                 copies.setdefault(scanned.slot.path, {})[disks.leader_of[rank]] = scanned
         longest = {path: max(each.values(), key=lambda scanned: len(scanned.entries)) for path, each in copies.items()}

@@ -13,7 +13,7 @@ from trainingkit.data.rows import Row
 from trainingkit.data.text.tables import UnclearColumn
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.tasks.encoding import CHARS_PER_TOKEN, encode_for_model, text_of, tokenize_starts, valid_unicode
-from trainingkit.tasks.overview import with_sample
+from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, choose_task, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
@@ -42,7 +42,7 @@ class CausalLM(Task):
         else:
             outdated = data.is_legacy and (_is_preformatted(data) or _is_chat_in_new_runs(data))
             corpus = window_corpus(data, data.model.special_affixes[0], (), outdated=outdated)
-        return with_sample(corpus, data.model.tokenizer, "next")
+        return with_sample_preview(corpus, data.model.tokenizer, "next")
 
     def example(self, folder: Path) -> Path:
         """Write rows of text."""

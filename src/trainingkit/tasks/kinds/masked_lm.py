@@ -10,7 +10,7 @@ import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
-from trainingkit.tasks.overview import with_sample
+from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus
 from trainingkit.tasks.text_windows import window_corpus
@@ -36,7 +36,7 @@ class MaskedLM(Task):
             )
         affixes = data.model.special_affixes
         corpus = pretokenized_corpus(data, "same") if data.is_tokenized else window_corpus(data, *affixes)
-        return with_sample(mask_corpus(corpus, tokenizer), tokenizer, "same")
+        return with_sample_preview(mask_corpus(corpus, tokenizer), tokenizer, "same")
 
     def example(self, folder: Path) -> Path:
         """Write rows of text."""

@@ -9,7 +9,7 @@ from trainingkit.data import chats
 from trainingkit.data.contract import Corpus
 from trainingkit.data.rows import Row
 from trainingkit.tasks.encoding import encode_for_model, text_of, tokenize_truncated
-from trainingkit.tasks.overview import with_sample
+from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import TokenRows, pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
@@ -31,7 +31,7 @@ class SequenceToSequence(Task):
         """Build one sample per row. Source and target are each truncated to `seq_len` tokens."""
         tokenizer = data.model.tokenizer
         if data.is_tokenized and "labels" in TokenRows.for_table(data, "separate").columns:
-            return with_sample(pretokenized_corpus(data, "separate"), tokenizer, "separate")
+            return with_sample_preview(pretokenized_corpus(data, "separate"), tokenizer, "separate")
         *sources, target = columns = _columns(data)
 
         def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
@@ -47,7 +47,7 @@ class SequenceToSequence(Task):
             ]
 
         corpus = task_corpus(data, encode_for_model(data, encode, "pairs", columns), "source and target", columns)
-        return with_sample(corpus, tokenizer, "separate")
+        return with_sample_preview(corpus, tokenizer, "separate")
 
     def example(self, folder: Path) -> Path:
         """Write sentences with their endings as targets."""

@@ -15,9 +15,9 @@ from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.chat_template import install_template, set_template_defaults
-from trainingkit.tasks.encoding import Encode, compared_with, encode_for_model
+from trainingkit.tasks.encoding import Encode, encode_for_model, noting_outdated_rows
 from trainingkit.tasks.legacy_chats import LegacyEncoder, LegacyRenderer, legacy_formats
-from trainingkit.tasks.overview import overview_line, with_sample
+from trainingkit.tasks.overview import overview_line, with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 
@@ -44,7 +44,7 @@ class SupervisedFineTuning(Task):
         """
         tokenizer = data.model.tokenizer
         if data.is_tokenized:
-            return with_sample(pretokenized_corpus(data, "next"), tokenizer, "next")
+            return with_sample_preview(pretokenized_corpus(data, "next"), tokenizer, "next")
         formats = _layouts(data)
         if not formats:
             raise data.unsuitable_error(
@@ -71,7 +71,7 @@ class SupervisedFineTuning(Task):
         )
         origins = splits.train.origins
         count = int((origins == origins[0]).sum())
-        return with_sample(corpus.with_overview(overview_line("template", origin)), tokenizer, "next", count)
+        return with_sample_preview(corpus.with_overview(overview_line("template", origin)), tokenizer, "next", count)
 
     def example(self, folder: Path) -> Path:
         """Write prompts with completions."""
@@ -95,7 +95,7 @@ def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
         modern = current([*_layouts(data.as_current()), layout][0])
     except ConfigError:  # A stored run resumes even if a new one would refuse its template.
         modern = None
-    return compared_with(legacy, modern), renderer.end_of_turn
+    return noting_outdated_rows(legacy, modern), renderer.end_of_turn
 
 
 def _is_named(data: TaskInput) -> bool:

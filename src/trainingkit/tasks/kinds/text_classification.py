@@ -12,7 +12,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
 from trainingkit.tasks.encoding import EncodedSplits, encode_for_model, text_of, tokenize_truncated
-from trainingkit.tasks.overview import name_list, overview_line, with_sample
+from trainingkit.tasks.overview import name_list, overview_line, with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
@@ -67,7 +67,7 @@ class TextClassification(Task):
         columns = [*(column for each in inputs.values() for column in each), label]
         corpus = task_corpus(data, splits, TOKEN_LAYOUT if token_rows else "labeled text", columns, class_ids)
         corpus = corpus.with_info(classes=len(names), label_names=tuple(names))
-        return with_sample(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
+        return with_sample_preview(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
 
     def example(self, folder: Path) -> Path:
         """Write sentences in three classes."""

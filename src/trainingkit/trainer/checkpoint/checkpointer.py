@@ -43,7 +43,7 @@ from trainingkit.recovery import (
 )
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, rescue
+from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, restore_from_memory
 from trainingkit.recovery.locate import LocatedSnapshot, locate
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
@@ -465,7 +465,7 @@ class Checkpointer:
         assert memory is not None
         self._memory = memory if self._memory_every else None
         try:
-            found = rescue(target, memory, frees_memory=self._frees_memory, former=former)
+            found = restore_from_memory(target, memory, frees_memory=self._frees_memory, former=former)
         except NotWritten as error:
             self._notify("snapshot", f"{error.problem} Found: {error.found}. A snapshot in memory was not used.")
             return

@@ -17,7 +17,13 @@ from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
 from trainingkit.models.deferred import materialize, replace_data
-from trainingkit.models.export_shards import Layout, fits_one_shard, match_checkpoint, save_model, save_weights
+from trainingkit.models.export_shards import (
+    CheckpointLayout,
+    fits_one_shard,
+    match_checkpoint,
+    save_model,
+    save_weights,
+)
 from trainingkit.models.lora import remove_adapters
 from trainingkit.models.model_folder import has_weights, read_config
 from trainingkit.trainer.evaluate import eval_limit
@@ -68,7 +74,7 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
             if is_adapter
             else "Note: The adapters are merged into the dequantized 4-bit weights that they were trained on."
         )
-    layout = Layout()
+    layout = CheckpointLayout()
     if base is not None and not recipe.model.get("from_scratch") and not is_adapter:
         layout = _match_base(trained, base, notify)
         _restore_towers(model, layout, unused)
@@ -120,7 +126,7 @@ def _merge(trained: TrainedModel, notify: Notify) -> Any:
     return model
 
 
-def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> Layout:
+def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> CheckpointLayout:
     """Match the model to its base's weights. A run that trained all weights can be exported without them."""
     try:
         trained.recipe.model_section().download()
@@ -130,7 +136,7 @@ def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> Layout:
     if not available:
         notify("Note: The base model's weights are not available, so the export has only the trained model's tensors.")
         dtype = read_config(base).dtype
-        return Layout(dtype=dtype if dtype in export.DTYPES.values() else torch.float32)
+        return CheckpointLayout(dtype=dtype if dtype in export.DTYPES.values() else torch.float32)
     layout = match_checkpoint(trained.model, base, files.read_json(base / files.CONFIG))
     if layout.omitted:
         notify(f"Note: {len(layout.omitted)} tensors of the base do not fit the export, such as {layout.omitted[0]}.")
@@ -147,7 +153,7 @@ def _unused_towers(model: Any) -> set[int]:
     return frozen - {id(parameter) for module in used if module is not None for parameter in module.parameters()}
 
 
-def _restore_towers(model: Any, layout: Layout, unused: set[int]) -> None:
+def _restore_towers(model: Any, layout: CheckpointLayout, unused: set[int]) -> None:
     """Give the `unused` parameters the base's values again. Training may have held them in bf16 or in 4 bits."""
     for name, parameter in model.named_parameters():
         source = layout.sources.get(name)
@@ -201,7 +207,7 @@ def _save_checkpoint(
     model: Any,
     folder: Path,
     base: Path,
-    layout: Layout,
+    layout: CheckpointLayout,
     forced: torch.dtype | None,
     token_ids: dict[str, int],
     notify: Notify,
