@@ -9,10 +9,11 @@ import pytest
 
 from trainingkit import cli
 from trainingkit.bench.result import read
+from trainingkit.bench.suite.chaos import summarize
 from trainingkit.bench.suite.chaos.lab_run import History, goodput, usual_step_s
 from trainingkit.bench.suite.chaos.parts import ANY, EXCHANGE, FIRST, RECOVERY, find_periods, plan_kills
-from trainingkit.bench.suite.chaos.run import result_of
 from trainingkit.bench.suite.chaos.settings import ChaosSettings, Findings, Outcome
+from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.core.records import EventRecord, StartRecord, StepRecord
 
 
@@ -87,10 +88,10 @@ def test_findings_become_checks_that_ignore_the_rivals() -> None:
     kills = [Outcome("kills", ANY, 2, 0.1 * number, 1.0, 0) for number in range(5, 16)]
     findings = Findings([*kills, Outcome("torchrun", ANY, 2, 40.0, 1.0, 3)], comparisons=[True], goodput=[0.95, 0.85])
     findings.loss, findings.seed_losses = 2.05, [2.0, 2.1, 1.9]
-    checks = {check.name: check for check in result_of(ChaosSettings(), findings, command="c").checks}
+    checks = {check.name: check for check in summarize(ChaosSettings(), (findings, TimeLimit(None))).checks}
     assert checks["pause_median_s"].value == 1.0 and checks["loss_gap"].value == pytest.approx(0.25)
     assert [name for name, check in checks.items() if not check.holds] == ["goodput"]
-    assert not result_of(ChaosSettings(), Findings(hangs=["kills: no step"]), command="c").holds
+    assert not summarize(ChaosSettings(), (Findings(hangs=["kills: no step"]), TimeLimit(None))).holds
 
 
 @pytest.mark.parametrize("words", [["--parts", "kils"], ["--link", "fast"], ["--kills", "0"], ["--folder", "."]])

@@ -15,7 +15,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.bench.result import read
-from trainingkit.bench.suite.finetune.run import Launch, summarize
+from trainingkit.bench.suite.finetune import FinetuneSettings, Measurements, summarize
+from trainingkit.bench.suite.finetune.contenders import Launch
 from trainingkit.bench.suite.finetune.workload import CHARACTERS_PER_TOKEN, Batches, write_default_chats
 from trainingkit.bench.suite.gpu.checks import compare_with_trl
 
@@ -35,7 +36,7 @@ def test_the_fastest_rival_counts_and_steps_are_paired() -> None:
         rival("trl-unpadded", 3.0, host_bytes=800, startup_s=12.5),
         rival("trl-padding-free", 2.5, host_bytes=1000, startup_s=8.0, losses=[2.0] * 5 + [2.2]),
     ]
-    result = summarize([*rivals, OURS, replace(OURS, case="full")], FACTS)
+    result = summarize(FinetuneSettings(), Measurements([*rivals, OURS, replace(OURS, case="full")], FACTS))
     found = {check.name: (check.value, check.low, check.high, check.holds) for check in result.checks}
     assert found == {
         "vs_trl_best[lora]": pytest.approx((2.5, 2.5, 2.5, True)),
@@ -48,7 +49,9 @@ def test_the_fastest_rival_counts_and_steps_are_paired() -> None:
 
 
 def test_one_slow_step_lowers_the_ratio_and_defaults_are_not_called_best() -> None:
-    result = summarize([replace(OURS, step_s=[*STEP_S[:-1], 12.0]), rival("trl-default", 3.0)], FACTS)
+    result = summarize(
+        FinetuneSettings(), Measurements([replace(OURS, step_s=[*STEP_S[:-1], 12.0]), rival("trl-default", 3.0)], FACTS)
+    )
     assert (result.checks[0].name, result.checks[0].value) == ("vs_trl_default[lora]", pytest.approx(1.5))
 
 

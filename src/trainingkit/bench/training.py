@@ -98,7 +98,8 @@ class FixedBatchTraining:
         else:
             return_freed_memory()
         dist.barrier(group=group)
-        self.kit._state.clock.restart()  # The recorded step must not include other runs' trials.
+        _, loop = self.kit.parts()
+        loop.state.clock.restart()  # The recorded step must not include other runs' trials.
         begun_s = time.perf_counter()
         for _ in range(steps):
             self.step()

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cli.output import check_json_path, print_text, write_json_file
+from trainingkit.cli.output import print_text, write_json_file
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE, FAILED
+from trainingkit.core.files import check_json_path
 from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 
 if TYPE_CHECKING:

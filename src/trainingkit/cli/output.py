@@ -59,17 +59,6 @@ def _raise_broken_pipe() -> None:
     raise BrokenPipeError
 
 
-def check_json_path(path: Path | None) -> None:
-    """Raise `ConfigError` before a long command starts, if its result could not be stored at `path`."""
-    if path is not None and (path.is_dir() or not path.parent.is_dir()):
-        raise ConfigError(
-            "`--json` must name a file in an existing folder.",
-            field="--json",
-            found=str(path),
-            next_step="Create the folder, or choose another file.",
-        )
-
-
 def write_json_file(path: Path, content: str | bytes) -> None:
     """Write serialized JSON atomically, or raise `ConfigError`."""
     try:

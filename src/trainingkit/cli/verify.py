@@ -8,9 +8,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cli.output import check_json_path, print_text, write_json_file
+from trainingkit.cli.output import print_text, write_json_file
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import check_json_path
 from trainingkit.verify.result import CannotVerify, Result
 
 MAX_STEPS = 100

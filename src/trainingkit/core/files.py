@@ -8,6 +8,8 @@ import os
 import zlib
 from pathlib import Path
 
+from trainingkit.core.errors import ConfigError
+
 
 def user_path(path: str | Path) -> Path:
     """Expand a leading `~` or `~name`, as a shell does."""
@@ -77,3 +79,14 @@ def crc32_of(path: Path) -> int:
         while block := handle.read(CRC_BLOCK_BYTES):
             crc = zlib.crc32(block, crc)
     return crc
+
+
+def check_json_path(path: Path | None) -> None:
+    """Raise `ConfigError` before a long command starts, if its result could not be stored at `path`."""
+    if path is not None and (path.is_dir() or not path.parent.is_dir()):
+        raise ConfigError(
+            "`--json` must name a file in an existing folder.",
+            field="--json",
+            found=str(path),
+            next_step="Create the folder, or choose another file.",
+        )

@@ -1,1 +1,146 @@
-"""The chaos benchmark: real training commands on simulated hosts that are killed, frozen, cut off and added."""
+"""Measure what a run loses when hosts are killed, freeze, lose their link, fill their disk or join.
+
+It runs `trainingkit train --hosts MIN:MAX` and `trainingkit join` on simulated hosts with separate disks, beside a
+torchrun restart and, if it is installed, torchft. It needs Linux, and root or user namespaces.
+
+Examples:
+  trainingkit bench chaos --json chaos.json
+  trainingkit bench chaos --parts kills,torchrun --kills 4 --scale tiny
+"""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from trainingkit.bench.benchmark import Benchmark, Context
+from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.scales import SCALES
+from trainingkit.bench.stats import Interval, median_interval
+from trainingkit.bench.suite.chaos.settings import (
+    BATCH_SIZE,
+    CODEC,
+    GRACE_S,
+    LOCAL_CODEC,
+    PARTS,
+    ChaosSettings,
+    Findings,
+    Outcome,
+)
+from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.core.errors import ConfigError
+
+RIVALS = ("torchrun", "torchft")
+NOTES = [
+    "A pause is the longest gap between two steps of the remaining hosts, minus their usual step time. It "
+    "includes the interrupted step. For a freeze or a partition it includes the grace period.",
+    "goodput is the fraction of a minute with one kill and one rejoin that was spent on steps, each counted at its "
+    "undisturbed duration on the hosts that trained it. The minute is extended if the rejoin takes longer.",
+    "loss_gap is the distance from the undisturbed run of the same seed, divided by the range of all seeds.",
+]
+
+
+def measure(settings: ChaosSettings, context: Context) -> tuple[Findings, TimeLimit]:
+    """Run the chosen parts until Ctrl-C or the time limit.
+
+    Raises:
+        ConfigError: If `--folder` cannot be created.
+        ClusterError: If this machine cannot simulate hosts, or a run does not start.
+    """
+    from trainingkit.bench.suite.chaos.lab_run import Experiment
+    from trainingkit.bench.suite.chaos.parts import MEASURE
+
+    findings, chosen = Findings(), settings.parts or PARTS
+    with tempfile.TemporaryDirectory(prefix="chaos-") as temporary, TimeLimit(settings.minutes) as limit:
+        folder = _create_folder(settings.folder) if settings.folder else Path(temporary)
+        for part in PARTS:
+            if part in chosen or (part == "goodput" and "loss" in chosen):
+                began_s = time.monotonic()
+                MEASURE[part](Experiment(settings, findings, folder, context.show))
+                findings.part_seconds[part] = round(time.monotonic() - began_s)
+    return findings, limit
+
+
+def _create_folder(folder: Path) -> Path:
+    try:
+        folder.mkdir(parents=True)
+    except OSError as error:
+        raise ConfigError(
+            f"The folder cannot be created: {error.strerror}.",
+            field="--folder",
+            found=str(folder),
+            next_step="Name a folder that does not exist yet.",
+        ) from error
+    return folder.resolve()
+
+
+def summarize(settings: ChaosSettings, measured: tuple[Findings, TimeLimit]) -> Result:
+    """Build the checks, and one row per fault."""
+    (findings, limit), scale = measured, SCALES[settings.scale]
+    facts = {"link": settings.link, "scale": settings.scale, "batch": f"{BATCH_SIZE} x {scale.seq_len} per host"}
+    facts |= {
+        "codec": CODEC,
+        "local_codec": LOCAL_CODEC,
+        "grace_s": GRACE_S,
+        "seed": settings.seed,
+        "steps": settings.steps,
+    }
+    optional = {
+        "replica_comparisons": len(findings.comparisons),
+        "goodput_of_all_hosts": findings.of_all_hosts,
+        "final_loss": findings.loss,
+        "undisturbed_losses": findings.seed_losses,
+    }
+    notes = [*(f"A run hung. {hang}" for hang in findings.hangs), *findings.notes, *NOTES]
+    rows = [_row(outcome) for outcome in findings.outcomes]
+    facts |= {name: value for name, value in optional.items() if value} | {"part_seconds": findings.part_seconds}
+    result = make_result("chaos", checks=_checks(findings), rows=rows, facts=facts, notes=notes)
+    return limit.noted(result, "later parts")
+
+
+def _checks(findings: Findings) -> list[Check]:
+    ours = [outcome for outcome in findings.outcomes if outcome.series not in RIVALS]
+    pauses = {part: [each.pause_s for each in findings.outcomes if each.series == part] for part in PARTS}
+    checks = []
+    if pauses["kills"]:
+        checks.append(make_check("pause_median_s", median_interval(pauses["kills"]), "<= 1.5", unit="s"))
+    if pauses["local-kills"]:
+        checks.append(_spread("pause_median_s@local steps", pauses["local-kills"], "<= 1.5", "s"))
+    if ours or findings.hangs:
+        checks.append(_count("steps_lost", sum(outcome.steps_lost for outcome in ours)))
+        checks.append(_count("hangs", len(findings.hangs)))
+    if findings.comparisons:
+        checks.append(_count("unequal_replicas", findings.comparisons.count(False)))
+    if findings.sample_counts:
+        checks.append(_count("wrong_data_positions", findings.sample_counts.count(False)))
+    if findings.split_steps is not None:
+        checks.append(_count("steps_of_a_cut_off_host", findings.split_steps))
+    if named := [outcome.named_s for outcome in ours if outcome.named_s is not None]:
+        checks.append(_spread("named_s", named, "<= 5", "s"))
+    if findings.goodput:
+        checks.append(_spread("goodput", findings.goodput, ">= 0.9", "ratio"))
+    if findings.loss is not None and len(set(losses := findings.seed_losses)) > 1:
+        gap = abs(findings.loss - losses[0]) / (max(losses) - min(losses))
+        checks.append(_spread("loss_gap", [gap], "<= 1", "ratio"))
+    return checks
+
+
+def _spread(name: str, values: Sequence[float], goal: str, unit: str) -> Check:
+    """Judge a few values by their worst, since they are too few for a confidence interval."""
+    spread = Interval(statistics.median(values), min(values), max(values))
+    return make_check(name, spread, goal, unit=unit, bounds="range")
+
+
+def _count(name: str, count: int) -> Check:
+    return _spread(name, [count], "<= 0", "count")
+
+
+def _row(outcome: Outcome) -> dict[str, Any]:
+    return {name: round(value, 3) if isinstance(value, float) else value for name, value in vars(outcome).items()}
+
+
+BENCHMARK = Benchmark(ChaosSettings, measure, summarize, smallest="--parts kills --kills 1 --scale tiny")

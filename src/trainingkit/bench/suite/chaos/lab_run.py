@@ -22,14 +22,26 @@ from typing import Any, TypeVar
 
 import torch
 
-from trainingkit.bench.suite.chaos.settings import BATCH_SIZE, RUN_FOLDER, ChaosSettings, Findings, Outcome
+from trainingkit.bench.suite.chaos.settings import BATCH_SIZE, HOSTS, RUN_FOLDER, ChaosSettings, Findings, Outcome
 from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import Show
 from trainingkit.netlab import HostProcess, Lab, LabSpec
 from trainingkit.recovery import load_new, newest_good
 
+T = TypeVar("T")
+Wrap = Callable[[Sequence[str]], Sequence[str]]
+
+TRAININGKIT = (sys.executable, "-m", "trainingkit")
+RECIPE = "recipe.toml"
+START_S = 240.0
+HANG_S = 120.0
+"""A run hangs if it has not recovered after this time."""
+POLL_S = 0.05
+USUAL_STEPS = 3
+"""Steps after a recovery that are awaited to learn the usual step time."""
 MEMBERSHIP_EVENTS = ("leave", "join", "regroup")
 
 
@@ -70,12 +82,12 @@ class History:
 
     def steps(self, hosts: Collection[str] | None = None) -> list[Step]:
         """Return the steps that any of `hosts` completed, in order. The default is all hosts."""
-        found: dict[tuple[int, int], Step] = {}
+        steps: dict[tuple[int, int], Step] = {}
         for (attempt, number, rank), record in sorted(self._steps.items(), key=lambda item: item[1].time_s):
             start = self._starts.get((attempt, rank))
             if start is not None and (hosts is None or start.host in hosts):
-                found.setdefault((attempt, number), Step(attempt, number, record.time_s, start.world_size))
-        return list(found.values())
+                steps.setdefault((attempt, number), Step(attempt, number, record.time_s, start.world_size))
+        return list(steps.values())
 
     def changed_between(self, begin_s: float, end_s: float) -> bool:
         """Return whether any rank completed a membership change in this period."""
@@ -115,12 +127,12 @@ class History:
     def samples_counted(self, batch_size: int) -> list[bool]:
         """Return whether the data position was the sum of the completed steps' batches, for each membership change."""
         steps = sorted(self.steps(), key=lambda step: step.attempt)
-        found = {}
+        correct = {}
         for (attempt, _, _), change in self._changes.items():
             ranks = {step.number: step.world_size for step in steps if step.attempt < attempt}
             expected = batch_size * sum(count for number, count in ranks.items() if number <= change.step)
-            found[attempt] = found.get(attempt, True) and change.detail["samples"] == expected
-        return list(found.values())
+            correct[attempt] = correct.get(attempt, True) and change.detail["samples"] == expected
+        return list(correct.values())
 
 
 def usual_step_s(steps: Iterable[Step], disturbed: Collection[tuple[float, float]]) -> dict[int, float]:
@@ -129,7 +141,7 @@ def usual_step_s(steps: Iterable[Step], disturbed: Collection[tuple[float, float
     for before, after in pairwise(steps):
         if before.attempt == after.attempt and not any(begin < after.time_s <= end for begin, end in disturbed):
             gaps.setdefault(after.world_size, []).append(after.time_s - before.time_s)
-    return {size: statistics.median(found) for size, found in gaps.items()}
+    return {size: statistics.median(seconds) for size, seconds in gaps.items()}
 
 
 def goodput(steps: Iterable[Step], usual_s: Mapping[int, float], begin_s: float, end_s: float) -> tuple[float, float]:
@@ -143,23 +155,10 @@ def goodput(steps: Iterable[Step], usual_s: Mapping[int, float], begin_s: float,
         return 0.0, 0.0
     seconds = inside[-1].time_s - max(step.time_s for step in steps if step.time_s <= begin_s)
     last = {step.number: step for step in steps}
-    kept = [step for step in inside if last[step.number] is step]
+    counted = [step for step in inside if last[step.number] is step]
     most = max(usual_s)
-    useful_s = math.fsum(usual_s.get(step.world_size, 0.0) for step in kept)
-    return useful_s / seconds, sum(step.world_size for step in kept) / most * usual_s[most] / seconds
-
-
-T = TypeVar("T")
-Wrap = Callable[[Sequence[str]], Sequence[str]]
-
-TRAININGKIT = (sys.executable, "-m", "trainingkit")
-RECIPE = "recipe.toml"
-START_S = 240.0
-HANG_S = 120.0
-"""A run hangs if it has not recovered after this time."""
-POLL_S = 0.05
-USUAL_STEPS = 3
-"""Steps after a recovery that are awaited to learn the usual step time."""
+    useful_s = math.fsum(usual_s.get(step.world_size, 0.0) for step in counted)
+    return useful_s / seconds, sum(step.world_size for step in counted) / most * usual_s[most] / seconds
 
 
 class Hang(Exception):
@@ -171,10 +170,12 @@ class LabRun:
 
     Attributes:
         alive: The hosts that should be training.
+        findings: Receives what is observed.
     """
 
-    def __init__(self, lab: Lab, folder: Path, series: str) -> None:
+    def __init__(self, lab: Lab, folder: Path, series: str, findings: Findings) -> None:
         self.lab = lab
+        self.findings = findings
         self.alive = set(lab.hosts)
         self._folder = folder
         self._series = series
@@ -186,7 +187,7 @@ class LabRun:
     def history(self) -> History:
         """All records written so far."""
         for host in self.lab.hosts:
-            for path in self.run(host).metrics_folder.glob("rank-*.jsonl"):
+            for path in self.run_folder(host).metrics_folder.glob("rank-*.jsonl"):
                 with contextlib.suppress(FileNotFoundError):
                     if self._sizes.get(path) != (size := path.stat().st_size):
                         self._sizes[path] = size
@@ -198,7 +199,7 @@ class LabRun:
         """Whether the command of any host in `alive` is still running."""
         return any(self._processes[host].poll() is None for host in self.alive)
 
-    def run(self, host: int) -> RunFolder:
+    def run_folder(self, host: int) -> RunFolder:
         """Return a host's run folder."""
         return RunFolder(self.lab.disk(host).work / RUN_FOLDER)
 
@@ -212,22 +213,18 @@ class LabRun:
             self._processes[host] = self.lab.run(host, argv, stdout=log, stderr=log)
 
     def train(self, *, fewest: int, wraps: Sequence[Wrap] | None = None) -> None:
-        """Start `train` on the first host and `join` on the others, each inside its entry of `wraps`."""
+        """Start `train` on the first host and `join` on the others, each inside its entry of `wraps`.
+
+        Raises:
+            ClusterError: If the hosts do not take their first steps.
+        """
         hosts = self.lab.spec.hosts
         wraps = wraps or [list] * hosts
         self.start(0, wraps[0]([*TRAININGKIT, "train", RECIPE, "--hosts", f"{fewest}:{hosts}"]))
         for host in range(1, hosts):
             self.join(host, through=0, wrap=wraps[host])
-        self.wait_for_start()
-
-    def join(self, host: int, *, through: int, wrap: Wrap = list) -> None:
-        """Start `join` on a host, with the address of the host `through`."""
-        self.start(host, wrap([*TRAININGKIT, "join", self.lab.address(through), "--folder", RUN_FOLDER]))
-
-    def wait_for_start(self, steps: int = USUAL_STEPS) -> None:
-        """Wait for the first steps of all hosts. Raise ClusterError if there are none."""
         try:
-            self.wait_for_steps(0.0, steps, deadline_s=START_S)
+            self.wait_for_steps(0.0, deadline_s=START_S)
         except Hang as error:
             raise ClusterError(
                 "A run of the benchmark did not start.",
@@ -235,6 +232,10 @@ class LabRun:
                 found=str(error),
                 next_step="Run it again with --folder, and read the hosts' logs there.",
             ) from error
+
+    def join(self, host: int, *, through: int, wrap: Wrap = list) -> None:
+        """Start `join` on a host, with the address of the host `through`."""
+        self.start(host, wrap([*TRAININGKIT, "join", self.lab.address(through), "--folder", RUN_FOLDER]))
 
     def kill(self, host: int) -> float:
         """Kill all processes of a host, and return the time."""
@@ -276,57 +277,64 @@ class LabRun:
         """Wait until the hosts in `alive` have completed `count` steps after `since_s`, and return the first."""
 
         def steps() -> list[Step]:
-            found = self.steps_together(since_s)
-            return found if len(found) >= count else []
+            together = self.steps_together(since_s)
+            return together if len(together) >= count else []
 
         return self.until(steps, f"{count} steps of {len(self.alive)} hosts", deadline_s=deadline_s)[0]
 
-    def outcome(self, fault: str, fault_s: float, resumed: Step, others: Collection[int], **more: float) -> Outcome:
-        """Describe the effect of a fault on the hosts `others`."""
+    def record(self, fault: str, fault_s: float, resumed: Step, others: Collection[int], **more: float) -> None:
+        """Record the effect of a fault on the hosts `others`."""
         history, names = self.history, self.names(others)
         pause_s, step_s = history.pause(fault_s, resumed, names)
         lost = history.steps_lost(fault_s, resumed, names)
-        return Outcome(self._series, fault, resumed.world_size, pause_s, step_s, lost, **more)
+        self.findings.outcomes.append(Outcome(self._series, fault, resumed.world_size, pause_s, step_s, lost, **more))
 
     def stop(self) -> None:
         """Ask the run to save and stop, and wait until it has."""
         self._processes[min(self.alive)].send_signal(signal.SIGTERM)
         self.until(lambda: not self.running, "end of the run")
 
-    def compare_replicas(self, findings: Findings, hosts: Collection[int] = ()) -> None:
+    def compare_replicas(self, hosts: Collection[int]) -> None:
         """Check the states and data positions that the ranks reported, and the last snapshots of `hosts`."""
-        findings.comparisons += self.history.digests_equal()
-        findings.sample_counts += self.history.samples_counted(BATCH_SIZE)
+        self.findings.comparisons += self.history.digests_equal()
+        self.findings.sample_counts += self.history.samples_counted(BATCH_SIZE)
         if len(hosts) > 1:
-            digests = {_model_digest(self.run(host)) for host in hosts}
-            findings.comparisons.append(len(digests) == 1 and None not in digests)
+            digests = {_model_digest(self.run_folder(host)) for host in hosts}
+            self.findings.comparisons.append(len(digests) == 1 and None not in digests)
 
 
-@contextlib.contextmanager
-def open_run(
-    spec: ChaosSettings, findings: Findings, folder: Path, series: str, *, hosts: int, recipe: dict[str, Any]
-) -> Iterator[LabRun]:
-    """Create a lab whose disks hold the recipe. A `Hang` in the block is recorded, and snapshots are deleted."""
-    folder.mkdir()
-    try:
-        with Lab(LabSpec(hosts=hosts, link=spec.link, disks=folder / "disks")) as lab:
-            for host in lab.hosts:
-                (lab.disk(host).work / RECIPE).write_text(toml.dump(recipe), encoding="utf-8")
-            yield LabRun(lab, folder, series)
-    except Hang as error:
-        findings.hangs.append(f"{series}: {error}")
-    finally:
-        for snapshots in folder.glob(f"disks/*/work/{RUN_FOLDER}/snapshots"):
-            shutil.rmtree(snapshots, ignore_errors=True)
+@dataclass(frozen=True)
+class Experiment:
+    """What all parts of the benchmark share. Their runs keep logs and records in subfolders of `folder`."""
+
+    settings: ChaosSettings
+    findings: Findings
+    folder: Path
+    show: Show
+
+    @contextlib.contextmanager
+    def open_run(self, series: str, recipe: dict[str, Any], *, hosts: int = HOSTS, name: str = "") -> Iterator[LabRun]:
+        """Create a lab whose disks hold the recipe. A `Hang` in the block is recorded, and snapshots are deleted."""
+        (folder := self.folder / (name or series)).mkdir()
+        try:
+            with Lab(LabSpec(hosts=hosts, link=self.settings.link, disks=folder / "disks")) as lab:
+                for host in lab.hosts:
+                    (lab.disk(host).work / RECIPE).write_text(toml.dump(recipe), encoding="utf-8")
+                yield LabRun(lab, folder, series, self.findings)
+        except Hang as error:
+            self.findings.hangs.append(f"{series}: {error}")
+        finally:
+            for snapshots in folder.glob(f"disks/*/work/{RUN_FOLDER}/snapshots"):
+                shutil.rmtree(snapshots, ignore_errors=True)
 
 
 def _model_digest(run: RunFolder) -> str | None:
     """Hash the step and the weights of the newest snapshot, or return None if there is none."""
-    found, _ = newest_good(run.snapshots)
-    if found is None:
+    snapshot, _ = newest_good(run.snapshots)
+    if snapshot is None:
         return None
-    tensors, _ = load_new(found.path, only="model/")
-    digest = hashlib.sha256(str(found.step).encode())
+    tensors, _ = load_new(snapshot.path, only="model/")
+    digest = hashlib.sha256(str(snapshot.step).encode())
     for name in sorted(tensors):
         digest.update(tensors[name].reshape(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest() if tensors else None

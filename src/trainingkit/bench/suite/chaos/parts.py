@@ -15,27 +15,29 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from pydantic import Field
 
-from trainingkit.bench.cache import keep, read_kept
+from trainingkit.bench.cache import read_cached, write_cached
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.chaos.lab_run import (
     HANG_S,
     RECIPE,
     TRAININGKIT,
+    Experiment,
     LabRun,
     Wrap,
     goodput,
-    open_run,
     usual_step_s,
 )
 from trainingkit.bench.suite.chaos.settings import (
     BATCH_SIZE,
     CODEC,
+    GRACE_S,
     HOSTS,
     LOCAL_CODEC,
     RUN_FOLDER,
@@ -50,7 +52,7 @@ from trainingkit.core.files import cache_folder
 from trainingkit.core.records import EvalRecord, Record, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import Status
 
 ANY, FIRST, EXCHANGE, RECOVERY = "kill", "kill of the first host", "kill mid-exchange", "kill during a recovery"
 KILLS_PER_RUN = 4
@@ -58,6 +60,27 @@ KILLS_PER_RUN = 4
 SECOND_KILL_S = (0.02, 0.25)
 SENDING_BYTES, SAMPLE_S = 10_000, 0.005
 """A host is in an exchange if it sends this many bytes within this time. Heartbeats are much smaller."""
+
+BRIEF_OUTAGE_S = 2.0
+FAULTS_SNAPSHOT_EVERY = 8
+SMALL_DISK = """
+mkdir -p runs && mount -t tmpfs -o size=1g tmpfs runs || exit
+await() { until [ -e "$1" ]; do sleep 0.1; done; }
+(await fill; cat /dev/zero > runs/filler 2> /dev/null; touch full; await free; rm runs/filler; touch freed) &
+exec "$@"
+"""
+"""Runs a command with its run folder on a small file system, which files in the working folder fill and free."""
+
+PERIOD_S = 60.0
+CALM_STEPS = 6
+"""Steps before the first kill, and before a killed host is restarted. They give the undisturbed step times."""
+CPU_SHARE = 0.95
+"""The fraction of the machine that the hosts' CPU limits add up to."""
+UNLIMITED = "CPU limits are unavailable, so a starting host takes CPU time from the others and lowers the goodput."
+
+RIVALS_SNAPSHOT_EVERY = 5
+RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
+"""Shorter than torchrun's defaults of 5 s and 30 s."""
 
 
 def plan_kills(count: int, draw: random.Random) -> list[list[str]]:
@@ -70,191 +93,166 @@ def plan_kills(count: int, draw: random.Random) -> list[list[str]]:
     return runs
 
 
-def measure_kills(spec: ChaosSettings, findings: Findings, folder: Path, show: Show, *, local: bool) -> None:
-    """Run the series of kills with a gradient exchange in every step, or with local steps."""
-    series, count, codec = ("local-kills", spec.local_kills, LOCAL_CODEC) if local else ("kills", spec.kills, CODEC)
-    draw, recipe = random.Random(f"{spec.seed}/{series}"), spec.recipe(sync={"codec": codec})
-    runs = plan_kills(count, draw)
+def measure_kills(experiment: Experiment, *, local: bool) -> None:
+    """Kill hosts one after another at seeded random moments, under a gradient exchange in every step or local steps."""
+    settings = experiment.settings
+    series, codec = ("local-kills", LOCAL_CODEC) if local else ("kills", CODEC)
+    draw, recipe = random.Random(f"{settings.seed}/{series}"), settings.recipe(sync={"codec": codec})
+    runs = plan_kills(settings.local_kills if local else settings.kills, draw)
     for number, kinds in enumerate(runs):
-        show(Status(series, number / len(runs), text=f"run {number + 1} of {len(runs)}"))
-        run_folder = folder / f"{series}-{number}"
-        with open_run(spec, findings, run_folder, series, hosts=KILLS_PER_RUN + 1, recipe=recipe) as job:
-            job.train(fewest=1)
+        experiment.show(Status(series, number / len(runs), text=f"run {number + 1} of {len(runs)}"))
+        with experiment.open_run(series, recipe, hosts=KILLS_PER_RUN + 1, name=f"{series}-{number}") as run:
+            run.train(fewest=1)
             for kind, following in zip(kinds, [*kinds[1:], None], strict=True):
                 if kind != RECOVERY:
-                    _kill(job, findings, draw, kind, twice=following == RECOVERY)
-            if len(job.alive) > 1:
-                job.stop()
-            job.compare_replicas(findings, job.alive)
+                    _kill(run, draw, kind, twice=following == RECOVERY)
+            if len(run.alive) > 1:
+                run.stop()
+            run.compare_replicas(run.alive)
 
 
-def sleep_part_of_a_step(job: LabRun, draw: random.Random, steps: int = 1) -> None:
-    """Sleep for a random time of at most `steps` steps."""
-    before, last = job.history.steps()[-2:]
-    time.sleep(draw.random() * steps * (last.time_s - before.time_s))
+def _sleep_part_of_a_step(run: LabRun, draw: random.Random) -> None:
+    """Sleep for a random fraction of a step."""
+    before, last = run.history.steps()[-2:]
+    time.sleep(draw.random() * (last.time_s - before.time_s))
 
 
-def _kill(job: LabRun, findings: Findings, draw: random.Random, kind: str, *, twice: bool) -> None:
+def _kill(run: LabRun, draw: random.Random, kind: str, *, twice: bool) -> None:
     """Kill a host, and with `twice` another one while the run recovers. Both then count the whole pause."""
-    first = job.first_host()
-    victim = first if kind == FIRST else draw.choice(sorted(job.alive - {first}))
-    sleep_part_of_a_step(job, draw)
+    first = run.first_host()
+    victim = first if kind == FIRST else draw.choice(sorted(run.alive - {first}))
+    _sleep_part_of_a_step(run, draw)
     if kind == EXCHANGE:
-        job.until(lambda: _is_sending(job, victim), "exchange")
-    faults, killed_s = [kind], job.kill(victim)
+        run.until(lambda: _is_sending(run, victim), "exchange")
+    faults, killed_s = [kind], run.kill(victim)
     last_s = killed_s
     if twice:
         time.sleep(draw.uniform(*SECOND_KILL_S))
-        last_s = job.kill(draw.choice(sorted(job.alive)))
-    resumed = job.wait_for_steps(last_s)
+        last_s = run.kill(draw.choice(sorted(run.alive)))
+    resumed = run.wait_for_steps(last_s)
     if twice:
-        faults.append("kill just after a recovery" if job.history.changed_between(killed_s, last_s) else RECOVERY)
-    findings.outcomes += [job.outcome(fault, killed_s, resumed, job.alive) for fault in faults]
+        faults.append("kill just after a recovery" if run.history.changed_between(killed_s, last_s) else RECOVERY)
+    for fault in faults:
+        run.record(fault, killed_s, resumed, run.alive)
 
 
-def _is_sending(job: LabRun, host: int) -> bool:
-    before = job.lab.counters(host).sent_bytes
+def _is_sending(run: LabRun, host: int) -> bool:
+    before = run.lab.counters(host).sent_bytes
     time.sleep(SAMPLE_S)
-    return job.lab.counters(host).sent_bytes - before >= SENDING_BYTES
+    return run.lab.counters(host).sent_bytes - before >= SENDING_BYTES
 
 
-FAULTS = "faults"
-GRACE_S = 8.0
-SHORT_CUT_S = 2.0
-FAULTS_SNAPSHOT_EVERY = 8
-SMALL_DISK = """
-mkdir -p runs && mount -t tmpfs -o size=1g tmpfs runs || exit
-await() { until [ -e "$1" ]; do sleep 0.1; done; }
-(await fill; cat /dev/zero > runs/filler 2> /dev/null; touch full; await free; rm runs/filler; touch freed) &
-exec "$@"
-"""
-"""Runs a command with its run folder on a small file system, which files in the working folder fill and free."""
-
-
-def measure_faults(spec: ChaosSettings, findings: Findings, folder: Path, show: Show) -> None:
-    """Inject each fault once, and let the run recover before the next."""
-    recipe = spec.recipe(membership={"grace_s": GRACE_S}, snapshot={"every": FAULTS_SNAPSHOT_EVERY})
-    with open_run(spec, findings, folder / FAULTS, FAULTS, hosts=HOSTS, recipe=recipe) as job:
+def measure_faults(experiment: Experiment) -> None:
+    """Freeze a host, cut links, replace a host and fill its disk. The run recovers from each fault before the next."""
+    recipe = experiment.settings.recipe(membership={"grace_s": GRACE_S}, snapshot={"every": FAULTS_SNAPSHOT_EVERY})
+    with experiment.open_run("faults", recipe) as run:
         faults = {
             "freeze": _freeze,
-            "short cut": _short_cut,
+            "short cut": _brief_outage,
             "partition": _partition,
-            "join": _join,
+            "join": _replace_host,
             "disk": _fill_disk,
         }
-        show(Status(FAULTS, 0.0, text="starting"))
-        job.train(fewest=HOSTS - 1)
+        experiment.show(Status("faults", 0.0, text="starting"))
+        run.train(fewest=HOSTS - 1)
         for number, (name, fault) in enumerate(faults.items()):
-            show(Status(FAULTS, number / len(faults), text=name))
-            fault(job, findings)
-        job.stop()
-        job.compare_replicas(findings, range(HOSTS - 1))  # the last host's file system has ended with its command
+            experiment.show(Status("faults", number / len(faults), text=name))
+            fault(run)
+        run.stop()
+        run.compare_replicas(range(HOSTS - 1))  # the last host's file system has ended with its command
 
 
-def _freeze(job: LabRun, findings: Findings) -> None:
-    send = partial(job.lab.signal_host, 1)
-    _drop_and_return(job, findings, 1, "freeze", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
+def _freeze(run: LabRun) -> None:
+    send = partial(run.lab.signal_host, 1)
+    _drop_and_return(run, 1, "freeze", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
 
 
-def _partition(job: LabRun, findings: Findings) -> None:
+def _partition(run: LabRun) -> None:
     """Cut off the host with rank 0, which must not continue alone."""
-    host = job.first_host()
-    connect, name = partial(job.lab.set_connected, host), job.lab.name(host)
-    before = len(job.history.steps([name]))
+    host = run.first_host()
+    connect, name = partial(run.lab.set_connected, host), run.lab.name(host)
+    before = len(run.history.steps([name]))
 
     def heal() -> None:
-        alone = [step for step in job.history.steps([name])[before:] if step.world_size < HOSTS]
-        findings.split_steps = len(alone)
+        alone = [step for step in run.history.steps([name])[before:] if step.world_size < HOSTS]
+        run.findings.split_steps = len(alone)
         connect(True)
 
-    _drop_and_return(job, findings, host, "partition", partial(connect, False), heal)
+    _drop_and_return(run, host, "partition", partial(connect, False), heal)
 
 
-def _drop_and_return(
-    job: LabRun, findings: Findings, host: int, fault: str, begin: Callable[[], None], end: Callable[[], None]
-) -> None:
+def _drop_and_return(run: LabRun, host: int, fault: str, begin: Callable[[], None], end: Callable[[], None]) -> None:
     """Silence a host until the others have dropped it, then let it rejoin by itself."""
-    others = sorted(job.alive - {host})
-    printed, fault_s = len(job.output(others[0])), time.time()
+    others = sorted(run.alive - {host})
+    printed, fault_s = len(run.output(others[0])), time.time()
     begin()
-    job.alive.discard(host)
-    awaited = re.compile(rf"Waiting for .*\b{job.lab.name(host)}\b")
-    job.until(lambda: awaited.search(job.output(others[0]), printed), f"message about the {fault}")
+    run.alive.discard(host)
+    awaited = re.compile(rf"Waiting for .*\b{run.lab.name(host)}\b")
+    run.until(lambda: awaited.search(run.output(others[0]), printed), f"message about the {fault}")
     named_s = time.time() - fault_s
-    findings.outcomes.append(job.outcome(fault, fault_s, job.wait_for_steps(fault_s), others, named_s=named_s))
-    _returns(job, findings, host, f"return after the {fault}", end)
+    run.record(fault, fault_s, run.wait_for_steps(fault_s), others, named_s=named_s)
+    _bring_back(run, host, f"return after the {fault}", end)
 
 
-def _returns(job: LabRun, findings: Findings, host: int, fault: str, begin: Callable[[], None]) -> None:
-    others, began_s = set(job.alive), time.time()
+def _bring_back(run: LabRun, host: int, fault: str, begin: Callable[[], None]) -> None:
+    others, began_s = set(run.alive), time.time()
     begin()
-    job.alive.add(host)
-    resumed = job.wait_for_steps(began_s)
-    findings.outcomes.append(job.outcome(fault, began_s, resumed, others, rejoin_s=resumed.time_s - began_s))
+    run.alive.add(host)
+    resumed = run.wait_for_steps(began_s)
+    run.record(fault, began_s, resumed, others, rejoin_s=resumed.time_s - began_s)
 
 
-def _short_cut(job: LabRun, findings: Findings) -> None:
+def _brief_outage(run: LabRun) -> None:
     fault_s = time.time()
-    job.lab.set_connected(1, False)
-    time.sleep(SHORT_CUT_S)
-    job.lab.set_connected(1, True)
-    resumed = job.wait_for_steps(time.time())
-    findings.outcomes.append(job.outcome(f"link cut for {SHORT_CUT_S:g} s", fault_s, resumed, job.alive))
+    run.lab.set_connected(1, False)
+    time.sleep(BRIEF_OUTAGE_S)
+    run.lab.set_connected(1, True)
+    resumed = run.wait_for_steps(time.time())
+    run.record(f"link cut for {BRIEF_OUTAGE_S:g} s", fault_s, resumed, run.alive)
 
 
-def _join(job: LabRun, findings: Findings) -> None:
+def _replace_host(run: LabRun) -> None:
     """Replace the last host with one whose disk is empty."""
 
     def on_small_disk(argv: Sequence[str]) -> list[str]:
         return ["sh", "-c", SMALL_DISK, "sh", *argv]
 
     host = HOSTS - 1
-    killed_s = job.kill(host)
-    findings.outcomes.append(job.outcome("kill", killed_s, job.wait_for_steps(killed_s), job.alive))
-    job.lab.erase_disk(host)
-    _returns(job, findings, host, "join of a new host", partial(job.join, host, through=1, wrap=on_small_disk))
+    killed_s = run.kill(host)
+    run.record("kill", killed_s, run.wait_for_steps(killed_s), run.alive)
+    run.lab.erase_disk(host)
+    _bring_back(run, host, "join of a new host", partial(run.join, host, through=1, wrap=on_small_disk))
 
 
-def _fill_disk(job: LabRun, findings: Findings) -> None:
+def _fill_disk(run: LabRun) -> None:
     """Keep the last host's disk full for longer than a snapshot interval."""
-    work = job.lab.disk(HOSTS - 1).work
+    work = run.lab.disk(HOSTS - 1).work
     (work / "fill").touch()
-    job.until((work / "full").exists, "full disk")
+    run.until((work / "full").exists, "full disk")
     full_s = time.time()
-    job.wait_for_steps(full_s, FAULTS_SNAPSHOT_EVERY + 3)
-    findings.outcomes.append(job.outcome("full disk", full_s, job.steps_together(full_s)[-3], job.alive))
+    run.wait_for_steps(full_s, FAULTS_SNAPSHOT_EVERY + 3)
+    run.record("full disk", full_s, run.steps_together(full_s)[-3], run.alive)
     (work / "free").touch()
-    job.until((work / "freed").exists, "free disk")
+    run.until((work / "freed").exists, "free disk")
 
 
-GOODPUT = "goodput"
-PERIOD_S = 60.0
-CALM_STEPS = 6
-"""Steps before the first kill, and before a killed host is restarted. They give the undisturbed step times."""
-CPU_SHARE = 0.95
-"""The fraction of the machine that the hosts' CPU limits add up to."""
-UNLIMITED = "CPU limits are unavailable, so a starting host takes CPU time from the others and lowers the goodput."
-
-
-def measure_goodput(spec: ChaosSettings, findings: Findings, folder: Path, show: Show) -> None:
-    """Train for `spec.steps` steps with a kill every minute."""
-    show(Status(GOODPUT, 0.0, text="starting"))
-    with (
-        _cpu_limits(findings) as wraps,
-        open_run(spec, findings, folder / GOODPUT, GOODPUT, hosts=HOSTS, recipe=finite_recipe(spec)) as job,
-    ):
-        job.train(fewest=HOSTS - 1, wraps=wraps)
-        job.wait_for_steps(0.0, CALM_STEPS)
-        kills_s, joins = _kill_every_minute(spec, job, findings, wraps, show)
-        steps = job.history.steps()
+def measure_goodput(experiment: Experiment) -> None:
+    """Kill and restart one host per minute, and measure the goodput and the final loss."""
+    settings, findings = experiment.settings, experiment.findings
+    experiment.show(Status("goodput", 0.0, text="starting"))
+    with _cpu_limits(findings) as wraps, experiment.open_run("goodput", _finite_recipe(settings)) as run:
+        run.train(fewest=HOSTS - 1, wraps=wraps)
+        run.wait_for_steps(0.0, CALM_STEPS)
+        kills_s, joins = _kill_every_minute(experiment, run, wraps)
+        steps = run.history.steps()
         usual_s = usual_step_s(steps, joins)
         for begin_s, end_s in find_periods(kills_s, [end_s for _, end_s in joins], steps[-1].time_s):
             of_alive, of_all = goodput(steps, usual_s, begin_s, end_s)
             findings.goodput.append(of_alive)
             findings.of_all_hosts.append(of_all)
-        job.compare_replicas(findings, job.alive)
-        last = job.history.last_eval
-        findings.loss = last.metrics["loss"] if last is not None and last.step == spec.steps else None
+        run.compare_replicas(run.alive)
+        last = run.history.last_eval
+        findings.loss = last.metrics["loss"] if last is not None and last.step == settings.steps else None
 
 
 def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float) -> list[tuple[float, float]]:
@@ -262,51 +260,54 @@ def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: 
 
     Periods that end after the run's last step, at `last_s`, are dropped unless there is no other.
     """
-    found = [(begin_s, max(begin_s + PERIOD_S, end_s)) for begin_s, end_s in zip(kills_s, rejoined_s, strict=True)]
-    return [period for period in found if period[1] <= last_s] or found[:1]
+    periods = [(begin_s, max(begin_s + PERIOD_S, end_s)) for begin_s, end_s in zip(kills_s, rejoined_s, strict=True)]
+    return [period for period in periods if period[1] <= last_s] or periods[:1]
 
 
 def _kill_every_minute(
-    spec: ChaosSettings, job: LabRun, findings: Findings, wraps: Sequence[Wrap], show: Show
+    experiment: Experiment, run: LabRun, wraps: Sequence[Wrap]
 ) -> tuple[list[float], list[tuple[float, float]]]:
     """Disturb the run until it ends. Return the times of the kills, and the periods in which a host was joining.
 
     Such a period includes the step in which the hosts wait for the snapshot that follows the join.
     """
-    draw = random.Random(f"{spec.seed}/{GOODPUT}")
+    settings = experiment.settings
+    draw = random.Random(f"{settings.seed}/goodput")
     kills_s: list[float] = []
     joins: list[tuple[float, float]] = []
 
     def steps_left() -> int:
-        done = job.history.steps()[-1].number
-        show(Status(GOODPUT, done / spec.steps, text=f"step {done} of {spec.steps}, {len(kills_s)} kills"))
-        return spec.steps - done
+        done = run.history.steps()[-1].number
+        text = f"step {done} of {settings.steps}, {len(kills_s)} kills"
+        experiment.show(Status("goodput", done / settings.steps, text=text))
+        return settings.steps - done
 
-    sleep_part_of_a_step(job, draw)
+    _sleep_part_of_a_step(run, draw)
     while steps_left() > 2 * CALM_STEPS:
-        victim = draw.choice(sorted(job.alive))
-        kills_s.append(killed_s := job.kill(victim))
-        others = set(job.alive)
-        findings.outcomes.append(job.outcome("kill", killed_s, job.wait_for_steps(killed_s, CALM_STEPS), others))
+        victim = draw.choice(sorted(run.alive))
+        kills_s.append(killed_s := run.kill(victim))
+        others = set(run.alive)
+        run.record("kill", killed_s, run.wait_for_steps(killed_s, CALM_STEPS), others)
         began_s = time.time()
-        job.join(victim, through=min(others), wrap=wraps[victim])
-        job.alive.add(victim)
-        job.until(lambda since_s=began_s: len(job.steps_together(since_s)) > 2 or not steps_left(), "rejoin")
-        together = job.steps_together(began_s)
+        run.join(victim, through=min(others), wrap=wraps[victim])
+        run.alive.add(victim)
+        run.until(lambda since_s=began_s: len(run.steps_together(since_s)) > 2 or not steps_left(), "rejoin")
+        together = run.steps_together(began_s)
         joins.append((began_s, together[:3][-1].time_s if together else math.inf))
         if len(together) > 2:
             rejoin_s = together[0].time_s - began_s
-            findings.outcomes.append(job.outcome("rejoin", began_s, together[0], others, rejoin_s=rejoin_s))
+            run.record("rejoin", began_s, together[0], others, rejoin_s=rejoin_s)
         elif not together:
-            job.kill(victim)
-        job.until(lambda due_s=killed_s + PERIOD_S: time.time() >= due_s or not steps_left(), "further steps")
-    job.until(lambda: not job.running, "end of the run", deadline_s=2 * HANG_S)
+            run.kill(victim)
+        run.until(lambda due_s=killed_s + PERIOD_S: time.time() >= due_s or not steps_left(), "further steps")
+    run.until(lambda: not run.running, "end of the run", deadline_s=2 * HANG_S)
     return kills_s, joins
 
 
-def finite_recipe(spec: ChaosSettings, seed: int = 0) -> dict[str, Any]:
-    """Return the recipe of a run that ends with an evaluation after `spec.steps` steps."""
-    return spec.recipe(run={"steps": spec.steps, "seed": seed}, eval={"samples": SCALES[spec.scale].eval_samples})
+def _finite_recipe(settings: ChaosSettings, seed: int = 0) -> dict[str, Any]:
+    """Return the recipe of a run that ends with an evaluation after `settings.steps` steps."""
+    samples = SCALES[settings.scale].eval_samples
+    return settings.recipe(run={"steps": settings.steps, "seed": seed}, eval={"samples": samples})
 
 
 @contextlib.contextmanager
@@ -326,30 +327,35 @@ def _cpu_limits(findings: Findings) -> Iterator[list[Wrap]]:
 
 
 class SeedLosses(Section):
-    """A cache entry."""
+    """The cached outcome of the undisturbed runs."""
 
     losses: list[float] = Field(description="final validation loss by seed")
 
 
-def measure_seeds(spec: ChaosSettings, findings: Findings, folder: Path, show: Show) -> None:
-    """Train each seed in one process with the global batch of all hosts. Raise ClusterError if one fails."""
+def measure_seeds(experiment: Experiment) -> None:
+    """Train the undisturbed runs that the final loss is compared with. Raise ClusterError if one fails.
+
+    Each seed trains in one process with the global batch of all hosts. Timing does not affect them, so they are cached.
+    """
+    settings, findings = experiment.settings, experiment.findings
     single = {"batch": {"size": HOSTS * BATCH_SIZE}, "snapshot": {"every": 0}}
-    recipes = [toml.dump(finite_recipe(spec, seed) | single) for seed in range(spec.seeds)]
+    recipes = [toml.dump(_finite_recipe(settings, seed) | single) for seed in range(settings.seeds)]
     key = hashlib.sha256(json.dumps([recipes, describe_versions(), cpu_name()]).encode()).hexdigest()[:32]
     path = cache_folder("chaos") / f"{key}.json"
-    if (cached := read_kept(path, SeedLosses)) is not None:
+    if (cached := read_cached(path, SeedLosses)) is not None:
         findings.notes.append("The undisturbed seeds were taken from the cache.")
     else:
-        cached = SeedLosses(losses=_train(recipes, spec.steps, folder, show))
-        keep(path, cached.model_dump_json())
+        cached = SeedLosses(losses=_train_seeds(experiment, recipes))
+        write_cached(path, cached)
     findings.seed_losses = cached.losses
 
 
-def _train(recipes: list[str], steps: int, folder: Path, show: Show) -> list[float]:
+def _train_seeds(experiment: Experiment, recipes: list[str]) -> list[float]:
+    """Train all recipes concurrently, and return their final validation losses."""
     with contextlib.ExitStack() as stack:
         runs = []
         for seed, recipe in enumerate(recipes):
-            (work := folder / f"seed-{seed}").mkdir()
+            (work := experiment.folder / f"seed-{seed}").mkdir()
             (work / RECIPE).write_text(recipe, encoding="utf-8")
             with (work / "output.log").open("w") as log:
                 process = subprocess.Popen([*TRAININGKIT, "train", RECIPE], cwd=work, stdout=log, stderr=log)
@@ -357,7 +363,8 @@ def _train(recipes: list[str], steps: int, folder: Path, show: Show) -> list[flo
             stack.callback(process.terminate)
             runs.append((process, work))
         while any(process.poll() is None for process, _ in runs):
-            show(Status("loss", min(1.0, len(_records(runs[0][1])) / steps), text=f"{len(runs)} undisturbed seeds"))
+            done = min(1.0, len(_records(runs[0][1])) / experiment.settings.steps)
+            experiment.show(Status("loss", done, text=f"{len(runs)} undisturbed seeds"))
             time.sleep(1.0)
     for process, work in runs:
         if process.returncode:
@@ -374,54 +381,55 @@ def _records(work: Path) -> list[Record]:
     return read_records(RunFolder(work / RUN_FOLDER).metrics(0))[0]
 
 
-RIVALS_SNAPSHOT_EVERY = 5
-RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
-"""Shorter than torchrun's defaults of 5 s and 30 s."""
-
-
-def measure_torchrun(spec: ChaosSettings, findings: Findings, folder: Path, show: Show) -> None:
+def measure_torchrun(experiment: Experiment) -> None:
     """Run `trainingkit train` under torchrun, which restarts all workers from the newest snapshot."""
 
-    def command(job: LabRun, host: int) -> list[str]:
+    def command(run: LabRun, host: int) -> list[str]:
         options = f"--nnodes {HOSTS - 1}:{HOSTS} --nproc-per-node 1 --max-restarts 9 --rdzv-backend c10d --rdzv-id job"
-        options += f" --rdzv-endpoint {job.lab.address(0)}:29400 --local-addr {job.lab.address(host)}"
+        options += f" --rdzv-endpoint {run.lab.address(0)}:29400 --local-addr {run.lab.address(host)}"
         options += f" --rdzv-conf is_host={int(host == 0)},{RENDEZVOUS}"
         return [sys.executable, "-m", "torch.distributed.run", *options.split(), "-m", "trainingkit", "train", RECIPE]
 
-    _kill_once(spec, findings, folder, show, "torchrun", command, after_steps=RIVALS_SNAPSHOT_EVERY + 2)
+    _kill_once(experiment, "torchrun", command, after_steps=RIVALS_SNAPSHOT_EVERY + 2)
 
 
-def measure_torchft(spec: ChaosSettings, findings: Findings, folder: Path, show: Show) -> None:
+def measure_torchft(experiment: Experiment) -> None:
     """Train the same model with torchft's manager, if torchft is installed."""
 
-    def command(job: LabRun, host: int) -> list[str]:
-        addresses = [job.lab.address(each) for each in job.lab.hosts]
+    def command(run: LabRun, host: int) -> list[str]:
+        addresses = [run.lab.address(each) for each in run.lab.hosts]
         return [sys.executable, "-m", "trainingkit.bench.suite.chaos.torchft_worker", RECIPE, str(host), *addresses]
 
     if importlib.util.find_spec("torchft") is None:
-        findings.notes.append("torchft was not installed, so it was not measured.")
+        experiment.findings.notes.append("torchft was not installed, so it was not measured.")
         return
-    _kill_once(spec, findings, folder, show, "torchft", command, after_steps=2)
+    _kill_once(experiment, "torchft", command, after_steps=2)
 
 
 def _kill_once(
-    spec: ChaosSettings,
-    findings: Findings,
-    folder: Path,
-    show: Show,
-    series: str,
-    command: Callable[[LabRun, int], list[str]],
-    *,
-    after_steps: int,
+    experiment: Experiment, series: str, command: Callable[[LabRun, int], list[str]], *, after_steps: int
 ) -> None:
     """Kill the last host. Neither rival survives the loss of the first, which serves its rendezvous."""
-    show(Status(series))
-    own, recipe = Findings(), spec.recipe(snapshot={"every": RIVALS_SNAPSHOT_EVERY})
-    with open_run(spec, own, folder / series, series, hosts=HOSTS, recipe=recipe) as job:
-        for host in job.lab.hosts:
-            job.start(host, command(job, host))
-        job.wait_for_steps(0.0, after_steps)
-        sleep_part_of_a_step(job, random.Random(f"{spec.seed}/rivals"))
-        killed_s = job.kill(HOSTS - 1)
-        findings.outcomes.append(job.outcome("kill", killed_s, job.wait_for_steps(killed_s), job.alive))
-    findings.notes += [f"A rival failed. {hang}" for hang in own.hangs]
+    experiment.show(Status(series))
+    rival, settings = replace(experiment, findings=Findings()), experiment.settings  # A rival's hang fails no check.
+    with rival.open_run(series, settings.recipe(snapshot={"every": RIVALS_SNAPSHOT_EVERY})) as run:
+        for host in run.lab.hosts:
+            run.start(host, command(run, host))
+        run.wait_for_steps(0.0, after_steps)
+        _sleep_part_of_a_step(run, random.Random(f"{settings.seed}/rivals"))
+        killed_s = run.kill(HOSTS - 1)
+        run.record("kill", killed_s, run.wait_for_steps(killed_s), run.alive)
+    experiment.findings.outcomes.extend(rival.findings.outcomes)
+    experiment.findings.notes.extend(f"A rival failed. {hang}" for hang in rival.findings.hangs)
+
+
+MEASURE: dict[str, Callable[[Experiment], None]] = {
+    "kills": partial(measure_kills, local=False),
+    "local-kills": partial(measure_kills, local=True),
+    "faults": measure_faults,
+    "goodput": measure_goodput,
+    "loss": measure_seeds,
+    "torchrun": measure_torchrun,
+    "torchft": measure_torchft,
+}
+"""The function of each part."""

@@ -3,36 +3,53 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal, get_args
+from pathlib import Path
+from typing import Annotated, Any
 
 from pydantic import Field, field_validator
 
+from trainingkit.bench.benchmark import Settings, one_of
 from trainingkit.bench.scales import SCALES
-from trainingkit.core.section import Section
 from trainingkit.netlab import parse_rate
 
-Part = Literal["kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft"]
-PARTS: tuple[Part, ...] = get_args(Part)
+PARTS = ("kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft")
+"""The parts of the benchmark, in the order in which they run."""
 CODEC, LOCAL_CODEC = "all|int4", "every(4)|all|int4"
 HOSTS = 3
 """The number of hosts, except in the kill series."""
 BATCH_SIZE = 2
+GRACE_S = 8.0
+"""How long the others wait for a host that is frozen or cut off."""
 ENDLESS = 100_000
 RUN_FOLDER = "runs/chaos"
 
 
-class ChaosSettings(Section):
-    """Settings of the chaos benchmark."""
+class ChaosSettings(Settings):
+    """The options of `bench chaos`."""
 
-    parts: list[Part] = Field(default=list(PARTS), min_length=1, description="the parts to run")
-    kills: int = Field(default=20, ge=1, le=1000, description="kills with a gradient exchange in every step")
-    local_kills: int = Field(default=3, ge=1, le=1000, description="kills under local steps")
-    steps: int = Field(default=64, ge=20, le=ENDLESS, description="length of the run that measures goodput and loss")
-    seeds: int = Field(default=3, ge=2, le=100, description="undisturbed runs to compare the loss with")
-    seed: int = Field(default=0, description="seed of the victims and moments")
-    link: str = Field(default="100mbit", description="rate of each host's link")
-    scale: Literal["full", "tiny"] = Field(default="full", description="size of the model")
-    minutes: float = Field(default=20.0, gt=0, description="total time limit")
+    UNRECORDED = (*Settings.UNRECORDED, "folder")
+
+    parts: tuple[Annotated[str, one_of(PARTS)], ...] | None = Field(default=None, min_length=1)
+    """Separated by commas: kills, local-kills, faults, goodput, loss (includes goodput), torchrun, torchft.
+    Default: all."""
+    kills: int = Field(default=20, ge=1, le=1000)
+    """Kills with a gradient exchange in every step."""
+    local_kills: int = Field(default=3, ge=1, le=1000)
+    """Kills under local steps."""
+    steps: int = Field(default=64, ge=20, le=ENDLESS)
+    """Length of the run that measures goodput and the final loss."""
+    seeds: int = Field(default=3, ge=2, le=100)
+    """Undisturbed runs to compare the final loss with."""
+    seed: int = 0
+    """Seed of the victims and of the moments at which they are killed."""
+    link: str = "100mbit"
+    """Rate of each host's link."""
+    scale: Annotated[str, one_of(SCALES)] = "full"
+    """"full": a decoder of 10.8 M parameters. "tiny": for a quick test."""
+    minutes: float = Field(default=20.0, gt=0)
+    """Total time limit."""
+    folder: Path | None = None
+    """Keep the hosts' logs and records in this new folder."""
 
     @field_validator("link")
     @classmethod
@@ -63,7 +80,7 @@ class ChaosSettings(Section):
 class Outcome:
     """The effect of one fault on the other hosts.
 
-    Args:
+    Attributes:
         series: The part of the benchmark.
         hosts: The number of hosts that trained afterwards.
         pause_s: The longest gap between two steps, minus `step_s`.
@@ -87,7 +104,7 @@ class Outcome:
 class Findings:
     """Everything that was measured so far.
 
-    Args:
+    Attributes:
         hangs: A description of each run that stopped making progress.
         comparisons: Whether the replicas were bitwise equal, for each time that they were compared.
         sample_counts: Whether the data position matched the completed steps, for each membership change.
@@ -95,6 +112,7 @@ class Findings:
         goodput: The goodput of each minute, relative to the hosts that trained in it.
         of_all_hosts: The same, relative to an undisturbed run.
         loss, seed_losses: The final validation loss of the goodput run, and of undisturbed runs by seed.
+        part_seconds: The duration of each finished part.
     """
 
     outcomes: list[Outcome] = field(default_factory=list)
@@ -107,3 +125,4 @@ class Findings:
     loss: float | None = None
     seed_losses: list[float] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    part_seconds: dict[str, int] = field(default_factory=dict)

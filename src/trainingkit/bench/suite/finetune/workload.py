@@ -1,26 +1,33 @@
-"""The work that all contenders do: the default chats, the batches that the recipe draws, and their useful FLOPs."""
+"""Prepare what all contenders share: the default chats, the recipe's batches, their useful FLOPs, and the machine."""
 
 from __future__ import annotations
 
 import ast
 import bisect
 import json
+import os
 import random
+import re
 import sysconfig
 import textwrap
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 
+from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.probe.compute import fastest
-from trainingkit.config.recipe import Recipe
+from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
+from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.contract import IGNORED
 from trainingkit.data.order import SampleOrder
-from trainingkit.device import is_gpu, synchronize
+from trainingkit.device import empty_cache, gpu_name, is_gpu, synchronize
+from trainingkit.precision.compute import choose_compute
 from trainingkit.trainer.setup.open_data import open_data
 
 CHATS = 1000
@@ -29,6 +36,8 @@ ANSWER_TOKENS |= {0.97: 443, 1: 594}
 """Quantiles of the answers' lengths in LLaMA-Factory's 999 Alpaca demo chats, with SmolLM2's tokenizer."""
 CHARACTERS_PER_TOKEN = 3.9
 MATMUL_SIDES = {"cpu": (1024, 2048), "cuda": (4096, 8192)}
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+RANK_VARIABLES = re.compile(r"(LOCAL_)?(RANK|WORLD_SIZE)$|MASTER_|TORCHELASTIC_|SLURM_|OMPI_|PMI_|TRAININGKIT_LAUNCH")
 
 
 def write_default_chats(path: Path) -> None:
@@ -120,7 +129,62 @@ class Batches:
         ]
 
 
-def matmul_peak(device: torch.device, dtype: torch.dtype) -> float:
+@dataclass(frozen=True)
+class Case:
+    """LoRA or full fine-tuning: the recipe, the overrides that select it, and the work of its steps."""
+
+    name: str
+    recipe: Recipe
+    overrides: list[str]
+    model_folder: Path
+    batches: Batches
+    flops: list[float]
+
+
+def prepare_case(case: str, model: str, data: str, steps: int) -> Case:
+    """Download the model, tokenize the data and bring the weights into the page cache."""
+    settings = [f"run.steps={steps}", *(["lora.rank=0"] if case == "full" else [])]
+    section = load_recipe("finetune", source_overrides("finetune", model=model, data=data)).model_section()
+    section.download()
+    folder = section.pretrained_folder()
+    assert folder is not None
+    overrides = [*source_overrides("finetune", model=str(folder.absolute()), data=data), *settings]
+    recipe = load_recipe("finetune", overrides)
+    batches = Batches.of_recipe(recipe, steps)
+    for weights in hub.matching_files(folder, hub.WEIGHT_FILES):  # so that the first launch does not wait for the disk
+        with weights.open("rb") as file:
+            while file.read(1 << 24):
+                pass
+    return Case(case, recipe, overrides, folder, batches, batches.useful_flops(folder, lora=case == "lora"))
+
+
+@dataclass(frozen=True)
+class Machine:
+    """What all contenders compute with."""
+
+    device: torch.device
+    on_gpu: bool
+    compute: str
+    threads: int
+    peak_flops: float
+    environment: dict[str, str] = field(repr=False)
+
+
+def measure_machine(recipe: Recipe, wanted_threads: int | None, *, on_gpu: bool) -> Machine:
+    """Choose the threads, the precision and the contenders' environment, and measure the matmul peak."""
+    device = torch.device("cuda", 0) if on_gpu else torch.device("cpu")
+    threads = threads_per_worker(1, wanted=wanted_threads)
+    compute, _ = choose_compute(recipe.precision, device, cpu_has_bf16=has_fast_bf16())
+    torch.set_num_threads(threads)
+    peak_flops = _matmul_peak(device, DTYPES[compute])
+    empty_cache(device)
+    environment = {name: value for name, value in os.environ.items() if not RANK_VARIABLES.match(name)}
+    environment |= {"OMP_NUM_THREADS": str(threads), "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    environment["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
+    return Machine(device, on_gpu, compute, threads, peak_flops, environment)
+
+
+def _matmul_peak(device: torch.device, dtype: torch.dtype) -> float:
     """Measure the highest FLOP/s of square matmuls, with this process's threads."""
 
     def speed(side: int) -> float:
@@ -135,3 +199,20 @@ def matmul_peak(device: torch.device, dtype: torch.dtype) -> float:
         return 2 * side**3 / fastest(multiply, 0.5)
 
     return max(map(speed, MATMUL_SIDES[device.type]))
+
+
+def describe_work(model: str, data: str | None, case: Case, machine: Machine) -> dict[str, Any]:
+    """Return the settings that launches must share to be compared."""
+    batches = case.batches
+    return {
+        "model": model if hub.is_hub_name(model) else case.model_folder.name,
+        "data": Path(data).name if data else "the standard library's functions",
+        "batches": xxhash.xxh3_64_hexdigest(json.dumps(batches.steps).encode()),
+        "steps": len(batches.steps),
+        "samples_per_step": len(batches.steps[0]),
+        "tokens": sum(batches.tokens),
+        "labeled_tokens": sum(batches.labeled),
+        "device": gpu_name(machine.device) if machine.on_gpu else "cpu",
+        "compute": machine.compute,
+        "threads": machine.threads,
+    }

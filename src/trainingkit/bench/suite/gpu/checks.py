@@ -22,9 +22,10 @@ from torch.nn.utils import parameters_to_vector
 
 from trainingkit.api import compress
 from trainingkit.bench import paired
+from trainingkit.bench.benchmark import Context
 from trainingkit.bench.result import describe_aa
-from trainingkit.bench.suite import codec
-from trainingkit.bench.suite.finetune import run as finetune
+from trainingkit.bench.suite import codec, finetune
+from trainingkit.bench.suite.finetune.contenders import INSTALL, require_trl
 from trainingkit.bench.suite.gpu.report import INT4, CheckResult, Workload, make_check_result
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
@@ -32,7 +33,6 @@ from trainingkit.codec.kernel_checks import check_kernels
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.status import ignore
 from trainingkit.device import compute_capability, find_cuda, gpu_name, set_current_device, synchronize, total_bytes
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.trainer import Trainer
@@ -218,15 +218,15 @@ def compare_with_trl(*, quick: bool) -> CheckResult:
     if quick:
         return CheckResult(status="skipped", summary="not part of --quick")
     spec = finetune.FinetuneSettings(
-        cases=["lora"], contenders=["trainingkit", "trl-padding-free", "trl-padded"], steps=12
+        cases=("lora",), contenders=("trainingkit", "trl-padding-free", "trl-padded"), steps=12
     )
     try:
-        finetune.require_trl()
+        require_trl()
         hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))
     except ConfigError as error:
-        advice = "" if error.field == "model" else f" Run: {finetune.INSTALL}"
+        advice = "" if error.field == "model" else f" Run: {INSTALL}"
         return CheckResult(status="skipped", summary=f"{error.problem}{advice}")
-    result = finetune.run(spec, command="trainingkit bench gpu", show=ignore)
+    result = finetune.BENCHMARK.run(spec, Context(command="trainingkit bench gpu"))
     checks = {check.name.partition("[")[0]: check for check in result.checks}
     summary = ", ".join(f"{name} {check.value:.2f}" for name, check in checks.items())
     return make_check_result(checks["loss_gap"].holds, summary, result=result.model_dump())
