@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import shlex
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import cyclopts
 import pytest
 
 from ranks.cli import run_cli
+from support.pretrained import tiny_chat_model
 from trainingkit import cli
 from trainingkit.bench import suite
 from trainingkit.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
@@ -21,7 +23,8 @@ from trainingkit.bench.result import read
 UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.glob("bench/*.py")}
 NAMES = [name for name in benchmark_names() if name not in UNPORTED]
 NEEDS: dict[str, str] = {"advise": "can_lab"}
-"""The fixture that skips a benchmark's smallest run on a machine that lacks what it needs."""
+NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
+"""The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
 
 TOY = '''"""Add some numbers.
@@ -116,6 +119,19 @@ def test_the_smallest_run_writes_its_result_and_page(name: str, tmp_path: Path, 
     assert (result.bench, result.command) == (name, shlex.join(["trainingkit", *words]))
     assert result.settings and (result.rows or result.checks)
     assert ended.code == (0 if benchmark.passed(result) else 1), ended.stderr
+
+
+@pytest.fixture
+def can_limit_cpu() -> None:
+    if os.geteuid() != 0:
+        pytest.skip("CPU limits need root")
+
+
+@pytest.fixture
+def tiny_default_model(tmp_path: Path) -> None:
+    """Put a tiny model into the folder that is named like the default model, so that nothing is downloaded."""
+    (folder := tmp_path / load_benchmark("finetune").settings().model).parent.mkdir()
+    tiny_chat_model(tmp_path / "tiny").rename(folder)
 
 
 @pytest.fixture
