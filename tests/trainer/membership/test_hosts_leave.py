@@ -21,7 +21,7 @@ from support.elastic_runs import (
 from trainingkit.core.records import StartRecord
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending
-from trainingkit.trainer.callbacks.recording import ID_FILE
+from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE
 
 
 def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(hosts):
@@ -137,7 +137,7 @@ def test_the_new_first_host_takes_over_the_tracker(hosts):
     hosts.finish(0, 1)
     events = accumulator.EventAccumulator(str(hosts.run(1).root / "tensorboard")).Reload()
     assert [each.step for each in events.Scalars("train/loss")] == list(range(5, 13))
-    assert len({(hosts.run(host).root / ID_FILE).read_text() for host in (0, 1)}) == 1
+    assert len({(hosts.run(host).root / TRACKER_ID_FILE).read_text() for host in (0, 1)}) == 1
 
 
 @pytest.mark.slow

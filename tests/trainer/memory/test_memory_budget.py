@@ -22,7 +22,13 @@ from trainingkit.recovery import newest_good
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.memory.budget import CELLS, CHOOSE_STEP, USABLE_FRACTION, MeasuredBlock, blocks_to_keep
+from trainingkit.trainer.memory.budget import (
+    CHOOSE_STEP,
+    KNAPSACK_CELLS,
+    USABLE_FRACTION,
+    MeasuredBlock,
+    blocks_to_keep,
+)
 
 WIDTH, BLOCKS, ROWS = 32, 5, 2_000
 
@@ -88,7 +94,7 @@ def test_no_choice_that_fits_saves_more(blocks: list[tuple[float, float]], room:
     seconds, sizes = [each[0] for each in blocks], [each[1] for each in blocks]
     chosen = blocks_to_keep(seconds, sizes, room)
     assert sum(sizes[number] for number in chosen) <= room + 1e-9
-    tighter = room * (1 - len(blocks) / CELLS)  # sizes are rounded up
+    tighter = room * (1 - len(blocks) / KNAPSACK_CELLS)  # sizes are rounded up
     for mask in range(1 << len(blocks)):
         picked = [number for number in range(len(blocks)) if mask >> number & 1]
         if sum(sizes[number] for number in picked) <= tighter:

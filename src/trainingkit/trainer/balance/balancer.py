@@ -25,7 +25,7 @@ from trainingkit.sync.control import ControlSum, max_over_ranks
 from trainingkit.trainer.balance.batch_split import SCALING_PHASES, Speed, StepTiming, give_one_sample, split_batch
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
 from trainingkit.trainer.balance.split_policy import BatchSplitPolicy, SplitChange
-from trainingkit.trainer.balance.torch_loader import read_ahead, with_unequal_batches
+from trainingkit.trainer.balance.torch_loader import prefetched_batches, with_unequal_batches
 
 USABLE_FREE_FRACTION = 0.8
 """The fraction of free memory that larger batches may use. The rest is a safety margin."""
@@ -256,7 +256,9 @@ class LoadBalancer:
         if self._ranks == 1 or (self._manual_shares is None and self._follower is None):
             return loader, None
         dealt = (loader, loader) if isinstance(loader, SplittableLoader) else with_unequal_batches(loader, self._ranks)
-        alike = self._follower is None or _equal_on_all_ranks(read_ahead(loader) if dealt is not None else -1, group)
+        alike = self._follower is None or _equal_on_all_ranks(
+            prefetched_batches(loader) if dealt is not None else -1, group
+        )
         if dealt is None or not alike:  # A new split would start at a different batch on each rank.
             if not self._warned:
                 self._notify("balance", UNSUPPORTED_LOADER if alike else LOADERS_DIFFER)

@@ -139,7 +139,7 @@ TIMING_NOISE = 0.05
 """The assumed relative noise when comparing the timings of two batch sizes."""
 SAME_SPEED_RATIO = 1.25
 """Times per sample that differ by less than this factor count as the same speed."""
-NOISE = 1.31
+MEDIAN_ERROR_FACTOR = 1.31
 """The standard error of a median of n normal values is this factor times median(|x[i+1] - x[i]|) / sqrt(n).
 
 Successive differences are used because a lasting change of speed barely affects them.
@@ -261,7 +261,7 @@ class SpeedEstimate:
 
     def _steady_window(self, times: Sequence[float], steps: int) -> tuple[int, float]:
         """Return how many recent steps match the current speed, and the noise of a single step."""
-        noise_s = NOISE * statistics.median([abs(after - before) for before, after in pairwise(times)])
+        noise_s = MEDIAN_ERROR_FACTOR * statistics.median([abs(after - before) for before, after in pairwise(times)])
         length = min(steps, len(times))
         usual_s, away_s = statistics.median(times[-length:]), SIGNIFICANCE * noise_s / math.sqrt(length)
         while length < len(times) and abs(statistics.median(times[-2 * length :]) - usual_s) <= away_s:

@@ -36,7 +36,7 @@ TRIAL_BUDGET = 0.02
 """The fraction of the training time that trials of a rank that is still slow may cost."""
 TRIAL_STEPS = MIN_STEPS + 1
 """The length of a trial: enough steps for an estimate, whose timings arrive one step late."""
-RECOVERED = 0.5
+RECOVERED_FRACTION = 0.5
 """A trial starts early if the rank's update takes less than this fraction of its earlier time."""
 IDLE_WINDOW = 7
 
@@ -76,7 +76,8 @@ class IdleRank:
             return False
         cost_s = TRIAL_STEPS * max(0.0, self.speed.seconds(1) - self._step_s) + 2 * self._change_s
         return (
-            TRIAL_BUDGET * self._idle_s >= cost_s or statistics.median(self._update_s) < RECOVERED * self._reference_s
+            TRIAL_BUDGET * self._idle_s >= cost_s
+            or statistics.median(self._update_s) < RECOVERED_FRACTION * self._reference_s
         )
 
 
@@ -88,13 +89,13 @@ ERROR_MARGIN = 2.0
 """Standard errors of the slowest rank's speed that are added to the required gain."""
 IDLE_SLOWDOWN = 2.0
 """A rank loses its last sample only if it is this many times slower than the fastest, which rules out noise."""
-COST_S = 0.5
+CHANGE_COST_S = 0.5
 """The cost of changing the split: prefetched batches are read again and buffers are reallocated."""
 HORIZON = 200
 """The number of steps for which a measured speed is assumed to last."""
 WARMUP_STEPS = 2
 """Initial steps that are ignored because they include one-time setup."""
-LASTING_S = 1.0
+MIN_SLOWDOWN_S = 1.0
 INTERVAL_S = 0.05
 """Training seconds per rank between two decisions. A decision takes about 0.1 ms per rank."""
 MIN_WINDOW, MAX_WINDOW = 7, 15
@@ -189,12 +190,12 @@ class BatchSplitPolicy:
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
         gain_s = now_s - step_s(new, speeds)
         clearly = gain_s > (worth + ERROR_MARGIN * speeds[slowest].error) * now_s
-        if not (fits and clearly and gain_s * min(left or HORIZON, HORIZON) > COST_S):
+        if not (fits and clearly and gain_s * min(left or HORIZON, HORIZON) > CHANGE_COST_S):
             return None
         self._pending = new
         for rank in range(len(new)):
             if counts[rank] and not new[rank]:
-                self._idle.setdefault(rank, IdleRank(speeds[rank], COST_S)).restart(speeds[rank])
+                self._idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
         return SplitChange(new, self._explain(speeds, steps, now_s, new))
 
     def _deal(self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None) -> tuple[int, ...]:
@@ -270,6 +271,6 @@ class BatchSplitPolicy:
 
 
 def _window_length(seconds: float) -> int:
-    """Return a window length whose median ignores slowdowns shorter than `LASTING_S`."""
-    wanted = 2 * math.ceil(LASTING_S / max(seconds, 1e-3)) - 1
+    """Return a window length whose median ignores slowdowns shorter than `MIN_SLOWDOWN_S`."""
+    wanted = 2 * math.ceil(MIN_SLOWDOWN_S / max(seconds, 1e-3)) - 1
     return min(max(wanted, MIN_WINDOW), MAX_WINDOW)

@@ -122,7 +122,7 @@ def _set_seed_state(generator: torch.Generator | None, state: torch.Tensor) -> N
     torch.set_rng_state(state) if generator is None else generator.set_state(state)
 
 
-def read_ahead(loader: object) -> int:
+def prefetched_batches(loader: object) -> int:
     """Return the number of batches that the loader prefetches. Their split can no longer change."""
     return loader.num_workers * (loader.prefetch_factor or 0) if isinstance(loader, DataLoader) else 0
 

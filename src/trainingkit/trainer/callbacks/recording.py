@@ -159,7 +159,7 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
     )
 
 
-FIRST_STEP, GROWTH = 3, 10
+FIRST_PROFILED_STEP, PROFILE_GROWTH = 3, 10
 
 
 class Timelines(Callback):
@@ -177,21 +177,21 @@ class Timelines(Callback):
         self._run = run
         self._device = device
         self._on_error = on_error
-        self._next = state.start_step + FIRST_STEP
+        self._next = state.start_step + FIRST_PROFILED_STEP
         if isinstance(state.model, Pipeline):
             state.model.timer = state.clock.piece
 
     def on_world_change(self, kit: RunContext) -> None:
         """Profile the new ranks soon, and at the same steps on all of them."""
         if self._state.start_step == kit.step_number:
-            self._next, self._clock.detailed = kit.step_number + FIRST_STEP, False
+            self._next, self._clock.detailed = kit.step_number + FIRST_PROFILED_STEP, False
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Write the timeline if this step was profiled, and decide whether to profile the next one."""
         if self._clock.detailed:
             self._write(kit.rank, metrics.step, metrics.exchange_spans)
             start = self._state.start_step
-            self._next = start + (metrics.step - start) * GROWTH
+            self._next = start + (metrics.step - start) * PROFILE_GROWTH
         self._clock.detailed = metrics.step + 1 == self._next
 
     def _write(self, rank: int, step: int, intervals: Iterable[tuple[str, float, float]]) -> None:
@@ -233,7 +233,7 @@ def _tensors(state: Any) -> list[torch.Tensor]:
     return [value for value in state.values() if isinstance(value, torch.Tensor)] if isinstance(state, dict) else []
 
 
-ID_FILE = "tracker-id"
+TRACKER_ID_FILE = "tracker-id"
 FLUSH_TIMEOUT_S = 60.0
 """How long the end of a run waits for all trackers together."""
 
@@ -329,8 +329,8 @@ class Tracking(Callback):
 def stored_run_id(folder: Path) -> str:
     """Read or create the run's id. The file covers a restart before the first snapshot."""
     with contextlib.suppress(OSError, ValueError):
-        return uuid.UUID((folder / ID_FILE).read_text(encoding="ascii")).hex
+        return uuid.UUID((folder / TRACKER_ID_FILE).read_text(encoding="ascii")).hex
     run_id = uuid.uuid4().hex
     with contextlib.suppress(OSError):  # a full disk must not stop training
-        write_atomic(folder / ID_FILE, run_id.encode())
+        write_atomic(folder / TRACKER_ID_FILE, run_id.encode())
     return run_id

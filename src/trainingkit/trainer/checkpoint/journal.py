@@ -222,7 +222,7 @@ class RoundCollector:
         self._pending.append((landed.fragment, messages, landed.loaded_age))
 
 
-RUN_ID = "run-id"
+RUN_ID_FILE = "run-id"
 OFF = "off"
 BUFFER_RANKS = 2
 
@@ -421,7 +421,7 @@ def buffer_bytes(buffer: torch.Tensor) -> bytes:
 
 def _run_id(session: Session) -> str:
     """Return the ID that ties the journal to its snapshots, and store it on each disk. All ranks must call this."""
-    path, group, doing = session.run.journal / RUN_ID, session.snapshot_group, "opening the journal"
+    path, group, doing = session.run.journal / RUN_ID_FILE, session.snapshot_group, "opening the journal"
 
     def read() -> tuple[str, str]:
         exists = session.disks.is_leader and path.exists()

@@ -52,7 +52,7 @@ def get_hyperparameters(optimizer: Optimizer) -> tuple[dict[str, Any], ...]:
 
 def find_unencoded_setting(groups: Sequence[Mapping[str, Any]]) -> str | None:
     """Return the name of the first hyperparameter that `get_hyperparameters` could not encode, or None."""
-    return next((name for group in groups for name, value in group.items() if _is(value, "unknown")), None)
+    return next((name for group in groups for name, value in group.items() if _is_equal(value, "unknown")), None)
 
 
 def set_hyperparameters(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> str | None:
@@ -91,7 +91,7 @@ def _encode(value: Any) -> Any:
 def _or_unknown(recorded: list[Any]) -> list[Any]:
     """Return a container's encoding, or the encoding of its first unknown item if it has one."""
     parts = [part[1] for part in recorded[1:]] if recorded[0] == "dict" else recorded[1:]
-    return next((part for part in parts if _is(part, "unknown")), recorded)
+    return next((part for part in parts if _is_equal(part, "unknown")), recorded)
 
 
 def _encode_tensor(tensor: torch.Tensor) -> list[Any]:
@@ -137,7 +137,7 @@ def _decode(current: Any, recorded: Any) -> Any:
     raise _CannotRestore
 
 
-def _is(recorded: Any, kind: str) -> bool:
+def _is_equal(recorded: Any, kind: str) -> bool:
     return isinstance(recorded, list) and recorded[0] == kind
 
 

@@ -162,7 +162,7 @@ def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:
     return {f"rank-{rank}/{name}" if name.startswith(OPTIMIZER) else name: each for name, each in tensors.items()}
 
 
-STEP_STRIDE = 0x9E3779B97F4A7C15
+SEED_STRIDE = 0x9E3779B97F4A7C15
 """An odd number, so that no two steps give a new rank the same seed."""
 BY_LAYOUT = "values"
 """Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
@@ -244,7 +244,7 @@ def describe_lost(snapshot: LocatedSnapshot) -> str:
 
 def seed_new_rank(seed: int, rank: int, step: int) -> None:
     """Seed a rank that the snapshot does not include, with a seed that no rank has used before."""
-    seed_all((seed + 1 + rank + (step + 1) * STEP_STRIDE) % 2**63)
+    seed_all((seed + 1 + rank + (step + 1) * SEED_STRIDE) % 2**63)
 
 
 def describe_resize(old: int, ranks: int) -> str:

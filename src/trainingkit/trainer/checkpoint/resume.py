@@ -31,7 +31,7 @@ from trainingkit.trainer.checkpoint.replay import ReplayResult, ReplayTarget, re
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.data_position import changed_data_warning
 from trainingkit.trainer.state.skipped_batches import read_skips, spans_after_rollback, write_skips
-from trainingkit.trainer.state.spikes import IN_A_ROW
+from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES
 from trainingkit.trainer.state.train_state import TrainState
 
 Notify = Callable[[str, str], None]
@@ -127,7 +127,7 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
     on_all_ranks(session.snapshot_group, record, doing="recording changed settings")
 
 
-EVENT = "spike"
+SPIKE_EVENT = "spike"
 LOOKBACK_STEPS = 100
 """How many steps before the first spike a rollback aims for."""
 ROLLBACK_CHOICE = "gone back to step"
@@ -162,12 +162,12 @@ class RollbackPlanner:
             )[0]
         if state.rollback_step is not None:
             text = f"the run rolls back to step {state.rollback_step} and skips the batches since then."
-            self._notify(EVENT, f"{IN_A_ROW} spikes in a row: {text}")
+            self._notify(SPIKE_EVENT, f"{MAX_CONSECUTIVE_SPIKES} spikes in a row: {text}")
             return True
         by_hand = f"trainingkit recover {shlex.quote(str(self._session.run.root))}"
         text = f"{why_not}If the loss stays high, roll back to a step before it rose: {by_hand}"
         self._notify(
-            EVENT, f"The loss has stayed high for too long to be a spike, so the next update is applied. {text}"
+            SPIKE_EVENT, f"The loss has stayed high for too long to be a spike, so the next update is applied. {text}"
         )
         return False
 
@@ -189,13 +189,13 @@ class RollbackPlanner:
                 None,
                 f"No automatic rollback is possible: step.rollbacks = {self._max_rollbacks} is used up. ",
             )
-        found = step_before(survey(run).reach(), self._state.step + 1 - IN_A_ROW)
+        found = step_before(survey(run).reach(), self._state.step + 1 - MAX_CONSECUTIVE_SPIKES)
         return found, "" if found is not None else "No snapshot is old enough to roll back to. "
 
     def _roll_back(self) -> None:
         run, step, now = self._session.run, self._state.rollback_step, self._state.step
         assert step is not None
-        reason = f"{IN_A_ROW} spikes in a row until step {now}; the batches of steps {step + 1} to {now} are skipped"
+        reason = f"{MAX_CONSECUTIVE_SPIKES} spikes in a row until step {now}; the batches of steps {step + 1} to {now} are skipped"
         before = read_skips(run)
         try:
             decisions.record(run.decisions, step=now, choice=ROLLBACK_CHOICE, value=step, reason=reason, required=True)

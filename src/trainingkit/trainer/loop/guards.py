@@ -28,7 +28,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
-from trainingkit.trainer.state.spikes import IN_A_ROW, SpikeDetector
+from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES, SpikeDetector
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
 
@@ -302,7 +302,7 @@ class Fp32Retry(StepGuard):
 
 
 class RepeatedSpikeGuard(StepGuard):
-    """Rolls the run back after `IN_A_ROW` consecutive spikes. It runs last, so it counts only final skips."""
+    """Rolls the run back after `MAX_CONSECUTIVE_SPIKES` consecutive spikes. It runs last, so it counts only final skips."""
 
     def __init__(self, detector: SpikeDetector, events: Dispatcher, rollback: RollbackPlanner) -> None:
         self._detector = detector
@@ -314,7 +314,9 @@ class RepeatedSpikeGuard(StepGuard):
         if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
             return verdict
         self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
-        if self._detector.count_skip() == IN_A_ROW and self._rollback.plan(is_local_step=attempt.is_local):
+        if self._detector.count_skip() == MAX_CONSECUTIVE_SPIKES and self._rollback.plan(
+            is_local_step=attempt.is_local
+        ):
             return Rollback(verdict.reason)
         return verdict
 

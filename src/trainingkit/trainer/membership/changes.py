@@ -51,12 +51,12 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 from trainingkit.trainer.state.rng import iter_samplers
 
-BLAME_S = 1.0
+LOSS_REPORT_WAIT_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
 
-TOO_FEW = "a lack of workers"
+TOO_FEW_WORKERS = "a lack of workers"
 """The value of `kit.stopped` if no worker has joined in time."""
 
 T = TypeVar("T")
@@ -194,7 +194,7 @@ class MembershipChanges:
     def _check_recoverable(self, error: Exception) -> None:
         """Raise `error` again unless a lost worker has caused it."""
         is_lost = isinstance(error, PeerLost) or (
-            isinstance(error, RuntimeError) and self._membership.wait_for_interruption(BLAME_S)
+            isinstance(error, RuntimeError) and self._membership.wait_for_interruption(LOSS_REPORT_WAIT_S)
         )
         self._failures += 1
         if not is_lost or self._failures > MAX_FAILURES:
@@ -248,7 +248,7 @@ class MembershipChanges:
                 stops, expired, ready = runtime.collectives.sum(*flags)
                 state.admitting = bool(ready and not stops)
                 if stops or (expired and not ready):
-                    state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW)
+                    state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW_WORKERS)
 
     def _views(self) -> tuple[SharedState, dict[str, Any]]:
         shared = SharedState.of(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
@@ -312,7 +312,7 @@ class MembershipChanges:
         return merged
 
     def _check_patience(self, waited_s: float) -> None:
-        if (self._stop.asked() and waited_s > BLAME_S + CONNECT_S) or waited_s > self._section.wait_s:
+        if (self._stop.asked() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
             why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
             raise ClusterError(
                 f"The workers had not agreed on new members when {why}.",

@@ -47,12 +47,11 @@ from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
-from trainingkit.trainer.callbacks.recording import ID_FILE, stored_run_id
+from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE, stored_run_id
 from trainingkit.trainer.checkpoint.backlog import Backlog, tensor_bytes
 from trainingkit.trainer.loop.runtime import Runtime
-from trainingkit.trainer.membership.regroup import CONNECT_S, catch_up
+from trainingkit.trainer.membership.regroup import CONNECT_S, catch_up, send_value
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState
-from trainingkit.trainer.membership.transfer import send_value
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
@@ -245,7 +244,7 @@ def share_tracker_id(runtime: Runtime, *, has_trackers: bool) -> None:
 def read_tracker_id(session: Session) -> str:
     """Return the run's ID in trackers, or "" if it has none."""
     with contextlib.suppress(OSError, ValueError):
-        return (session.run.root / ID_FILE).read_text(encoding="ascii")
+        return (session.run.root / TRACKER_ID_FILE).read_text(encoding="ascii")
     return ""
 
 
@@ -253,7 +252,7 @@ def store_tracker_id(session: Session, run_id: str) -> None:
     """Write the run's ID in trackers, unless it is empty."""
     if run_id and session.disks.is_leader and run_id != read_tracker_id(session):
         with contextlib.suppress(OSError):
-            write_atomic(session.run.root / ID_FILE, run_id.encode())
+            write_atomic(session.run.root / TRACKER_ID_FILE, run_id.encode())
 
 
 def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:

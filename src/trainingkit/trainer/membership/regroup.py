@@ -6,7 +6,8 @@
     report_change    describes the change on the console and in the records
 
 In a merge, members that are at the same step only compare a digest. One that is behind replays the messages that it has
-missed, if the source still has them. Whatever differs after that is sent, so the result never depends on the replay.
+missed, if the source still has them. Whatever differs after that is sent (`send_value`: JSON followed by the raw bytes
+of the tensors), so the result never depends on the replay.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import torch
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster import groups
@@ -28,12 +31,15 @@ from trainingkit.cluster.membership.membership import Membership, describe, host
 from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, connect_store
+from trainingkit.cluster.transfer import send_bytes, send_tensors
 from trainingkit.compat.distributed import PrefixStore
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.logging import LOG, restore_stdout
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
+from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate
+from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
@@ -42,11 +48,46 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
 from trainingkit.trainer.loop.runtime import Handover
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
-from trainingkit.trainer.membership.transfer import send_value
 from trainingkit.trainer.session.session import Session, backend_for, clear_outcomes
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.rng import random_state
 from trainingkit.trainer.state.train_state import PLAIN, TENSORS
+
+
+def send_value(
+    value: Any,
+    group: ProcessGroup,
+    *,
+    source: int,
+    receivers: Collection[int] | None = None,
+    label: str = "Sending",
+    allow_tensors: bool = True,
+) -> Any:
+    """Return the source's `value` on the source and the receivers, and None elsewhere. All ranks must call this.
+
+    Received tensors are new and on the host, so an interrupted transfer changes nothing.
+
+    Raises:
+        PeerLost: If a rank fails or the link stalls.
+        ValueError: If the JSON part is too large, or the value has tensors despite `allow_tensors`.
+    """
+    sends, header = group.rank() == source, None
+    tensors: dict[str, torch.Tensor] = {}
+    if sends:
+        tensors, plain = detach_tensors(value, "")
+        specs = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
+        header = zlib.compress(jsonstate.dumps([specs, plain], where="message").encode())
+    header = send_bytes(header, group, source=source, receivers=receivers, label=label, max_bytes=MAX_RESULT_BYTES)
+    if sends or not header:
+        send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+        return value if sends else None
+    specs, plain = jsonstate.loads(zlib.decompressobj().decompress(header, MAX_RESULT_BYTES), where="message")
+    if specs and not allow_tensors:
+        raise ValueError("a request must not contain tensors")
+    tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
+    send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+    return attach_tensors(plain, tensors)
+
 
 CONNECT_S = 10.0
 """How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
@@ -97,7 +138,7 @@ def reopen_session(old: Session, membership: Membership, *, timeout_s: float) ->
     )
 
 
-LABEL = "Copying the training state"
+COPY_LABEL = "Copying the training state"
 
 
 class _MemberProgress(NamedTuple):
@@ -151,13 +192,13 @@ def merge(
         is_new,
     )
     standings = [_MemberProgress(*each) for each in all_gather_json(own, group)]
-    leader, source = _choose(standings)
+    leader, source = _choose_leader_and_source(standings)
     lead = send_value(progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader)
     for receiver, standing in enumerate(standings):
         if receiver != source and list(standing.cursor) != list(standings[source].cursor):
             state_bytes = tensor_bytes(replica.shared().tensors) if rank == source else 0
             entries = backlog.since(standing.cursor, max_bytes=state_bytes) if rank == source else None
-            entries = send_value(entries, group, source=source, receivers=[receiver], label=LABEL)
+            entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
             if rank == receiver and entries and catch_up(replica, entries) and state.step == lead["step"]:
                 progress.follow(state, lead)  # the source may be lost before the rest is compared
     if not own.is_current or (own.step != lead["step"] and not own.takes_local_steps):
@@ -167,7 +208,7 @@ def merge(
     if own.cursor != replica.cursor():
         backlog.clear()
     for receiver in (each for each, standing in enumerate(standings) if standing.is_new or not standing.is_current):
-        kept = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=LABEL)
+        kept = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
         if rank == receiver:
             state.kept.load({PLAIN: lead["kept"], TENSORS: kept})
     progress.is_current, replica.landed = True, standings[source].landed
@@ -187,7 +228,7 @@ def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
     return True
 
 
-def _choose(standings: Sequence[_MemberProgress]) -> tuple[int, int]:
+def _choose_leader_and_source(standings: Sequence[_MemberProgress]) -> tuple[int, int]:
     """Return the rank whose loop is furthest, and the rank with the newest shared state."""
     current = {rank: each for rank, each in enumerate(standings) if each.is_current}
     if not current:
@@ -211,7 +252,7 @@ def _copy_differences(replica: Replica, group: ProcessGroup, source: int) -> str
     for receiver in (each for each, summary in enumerate(summaries) if summary != summaries[source]):
         wanted = send_value(request, group, source=receiver, receivers=[source])
         missing = shared.missing_from(wanted, request["digests"]) if rank == source else None
-        missing = send_value(missing, group, source=source, receivers=[receiver], label=LABEL)
+        missing = send_value(missing, group, source=source, receivers=[receiver], label=COPY_LABEL)
         received = missing if rank == receiver else received
     replica.load(outline, received)
     replica.received_bytes += tensor_bytes(received)

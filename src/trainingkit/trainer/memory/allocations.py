@@ -28,7 +28,7 @@ from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, keep_freed_mem
 from trainingkit.compat.tensors import TorchDispatchMode, storage_key, tree_leaves
 from trainingkit.models.deferred import DeferredTensor
 
-MIN_CHANNELS = 4
+MIN_COPIED_CHANNELS = 4
 """Tensors with fewer channels, such as RGB images, are not copied."""
 
 
@@ -67,7 +67,7 @@ def _is_copied(image: Tensor) -> bool:
 
 
 def _copies(*tensors: Tensor) -> list[int]:
-    return [tensor.nbytes for tensor in tensors if tensor.shape[1] >= MIN_CHANNELS]
+    return [tensor.nbytes for tensor in tensors if tensor.shape[1] >= MIN_COPIED_CHANNELS]
 
 
 ALIGNMENT = 64

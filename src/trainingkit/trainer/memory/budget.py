@@ -40,7 +40,7 @@ from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.trainer.memory.accounting import MemoryAccounting
 from trainingkit.trainer.state.control import StopRequest
 
-TOLERANCE = 1e-4
+GRADIENT_TOLERANCE = 1e-4
 """Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""
 
 
@@ -140,7 +140,7 @@ def _tolerance(gradients: list[Tensor | None]) -> float:
     dtypes = {each.dtype for each in gradients if each is not None and each.is_cuda}
     if dtypes and torch.is_autocast_enabled("cuda"):
         dtypes.add(torch.get_autocast_dtype("cuda"))
-    return max([TOLERANCE, *(torch.finfo(dtype).eps for dtype in dtypes)])
+    return max([GRADIENT_TOLERANCE, *(torch.finfo(dtype).eps for dtype in dtypes)])
 
 
 def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], tolerance: float) -> bool:
@@ -154,7 +154,7 @@ def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], toler
     return True
 
 
-CELLS = 1000
+KNAPSACK_CELLS = 1000
 """The free memory is divided into this many units. Sizes are rounded up, so the limit is never exceeded."""
 
 
@@ -170,16 +170,16 @@ def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float
         return set(range(len(sizes)))
     if room <= 0:
         return {number for number, size in enumerate(sizes) if size <= 0}
-    cells = [math.ceil(min(size / room, 2.0) * CELLS) for size in sizes]
-    best = [0.0] * (CELLS + 1)
+    cells = [math.ceil(min(size / room, 2.0) * KNAPSACK_CELLS) for size in sizes]
+    best = [0.0] * (KNAPSACK_CELLS + 1)
     taken: list[list[bool]] = []
     for gain, width in zip(seconds, cells, strict=True):
-        row = [False] * (CELLS + 1)
-        for cell in range(CELLS, width - 1, -1):
+        row = [False] * (KNAPSACK_CELLS + 1)
+        for cell in range(KNAPSACK_CELLS, width - 1, -1):
             if best[cell - width] + gain > best[cell]:
                 best[cell], row[cell] = best[cell - width] + gain, True
         taken.append(row)
-    chosen, cell = set(), CELLS
+    chosen, cell = set(), KNAPSACK_CELLS
     for number in reversed(range(len(cells))):
         if taken[number][cell]:
             chosen.add(number)

@@ -51,7 +51,7 @@ from trainingkit.trainer.session.liveness import (
 )
 from trainingkit.tuning import Tuner, Winner, users_cache
 
-MEASURING = "Autotuning for this machine; the results are cached for later runs."
+TUNING_NOTICE = "Autotuning for this machine; the results are cached for later runs."
 
 
 def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False) -> Tuner:
@@ -66,7 +66,7 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
 
     def announce(name: str) -> None:
         if is_rank_zero and shown and not announced:
-            print_notice(MEASURING)
+            print_notice(TUNING_NOTICE)
         announced.append(name)
 
     def note(winner: Winner) -> None:

@@ -55,14 +55,14 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     return opened[key]
 
 
-FOLDER = "preprocessing"
+PREPROCESSING_FOLDER = "preprocessing"
 DATA_INFO = "data_info.json"
 """Written last, so its presence means that the folder is complete."""
 
 
 def save_preprocessing(run: RunFolder, corpus: Corpus) -> None:
     """Write `RUN/preprocessing`. A failure is only logged, because export can fall back to opening the data."""
-    folder = run.root / FOLDER
+    folder = run.root / PREPROCESSING_FOLDER
     try:
         folder.mkdir(exist_ok=True)
         (folder / DATA_INFO).unlink(missing_ok=True)
@@ -77,7 +77,7 @@ def saved_data_info(run: RunFolder) -> DataInfo | None:
     """Return the saved metadata, or None if it is missing or damaged."""
     known = {field.name for field in dataclasses.fields(DataInfo)}
     try:
-        values = json.loads((run.root / FOLDER / DATA_INFO).read_bytes())
+        values = json.loads((run.root / PREPROCESSING_FOLDER / DATA_INFO).read_bytes())
         values.update({key: tuple(value) for key, value in values.items() if isinstance(value, list)})
         return DataInfo(**{key: values[key] for key in known & values.keys()})
     except (OSError, ValueError, TypeError, AttributeError):
@@ -88,7 +88,7 @@ def load_preprocessor(run: RunFolder) -> Any:
     """Return the saved tokenizer or image processor, or None if there is none."""
     import transformers
 
-    folder = run.root / FOLDER
+    folder = run.root / PREPROCESSING_FOLDER
     if (folder / "tokenizer_config.json").is_file():
         return transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     if (folder / "preprocessor_config.json").is_file():

@@ -195,8 +195,8 @@ class Collectives:
         self.sum(0.0)
 
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
-POLL_S = 0.25
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
+STOP_FILE_POLL_S = 0.25
 """Seconds between checks for the stop file, which can be slow on a network file system."""
 BY_FILE = "the file stop"
 
@@ -211,7 +211,7 @@ class StopRequest:
     def __init__(self) -> None:
         self.requested: str | None = None
         self._file: Path | None = None
-        self._looked_s = -POLL_S
+        self._looked_s = -STOP_FILE_POLL_S
         self._before: dict[int, Any] = {}
 
     def install(self, file: Path | None = None) -> None:
@@ -219,7 +219,7 @@ class StopRequest:
         self._file = file
         if self._before or threading.current_thread() is not threading.main_thread():
             return
-        for number in SIGNALS:
+        for number in STOP_SIGNALS:
             self._before[number] = signal.signal(number, self._on_signal)
 
     def request(self, reason: str) -> None:
@@ -228,7 +228,7 @@ class StopRequest:
 
     def asked(self) -> bool:
         """Return whether a stop has been requested."""
-        if self.requested is None and self._file is not None and time.monotonic() - self._looked_s >= POLL_S:
+        if self.requested is None and self._file is not None and time.monotonic() - self._looked_s >= STOP_FILE_POLL_S:
             self._looked_s = time.monotonic()
             if self._file.exists():
                 self.requested = BY_FILE

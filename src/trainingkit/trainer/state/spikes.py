@@ -15,7 +15,7 @@ from trainingkit.core.plainsum import plain_sum
 WINDOW, MIN_STEPS = 128, 32
 SIGMAS = 6.0
 MIN_RATIO = 1.1
-IN_A_ROW = 3
+MAX_CONSECUTIVE_SPIKES = 3
 """After this many consecutive spikes, the run either rolls back or accepts the new level as normal."""
 
 
@@ -29,7 +29,7 @@ class SpikeDetector:
 
     def observe(self, loss: float, norm: float) -> str | None:
         """Return a description of the spike, or add a normal step to the window and return None."""
-        if self._skipped >= IN_A_ROW:
+        if self._skipped >= MAX_CONSECUTIVE_SPIKES:
             self._accepted, self._window = 0, {}
         for index, (name, value) in enumerate((("loss", loss), ("gradient norm", norm))):
             sigmas = sigmas_above([pair[index] for pair in self._window.values()], value)
