@@ -2,8 +2,8 @@
 
 The files are the same as in a snapshot on disk. If a host dies, the next rank's host still has its files. Only ranks
 that share a run folder exchange files: hosts with separate disks each keep their own replica, so nothing is sent.
-After a restart, `restore_from_memory` assembles an in-memory snapshot on disk if it is newer than those there. It is then verified,
-restored and pruned like any other snapshot.
+After a restart, `restore_from_memory` assembles an in-memory snapshot on disk if it is newer than those there. It is
+then verified, restored and pruned like any other snapshot.
 
     BASE/<run>/rank-R/step-00000120/   this rank's files, the previous rank's, and the full manifest
     BASE/<run>/rank-R/.partial/        being written
@@ -13,8 +13,8 @@ inode and file system ID. A renamed run folder therefore keeps its in-memory sna
 folder that was moved to another file system. The file system ID comes from statvfs, because device numbers differ
 between hosts that mount the same network file system.
 
-A rollback assigns a new <run> (see `retire_memory_id`), so that no host can restore the discarded steps from its memory.
-The remaining lines of the file list the earlier IDs.
+A rollback assigns a new <run> (see `retire_memory_id`), so that no host can restore the discarded steps from its
+memory. The remaining lines of the file list the earlier IDs.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ def map_leaves(
         return {key: map_leaves(convert, item, f"{path}/{key}", is_leaf=is_leaf) for key, item in state.items()}
     if type(state) in (list, tuple):
         items = [map_leaves(convert, item, f"{path}/{index}", is_leaf=is_leaf) for index, item in enumerate(state)]
-        return type(state)(items)
+        return items if type(state) is list else tuple(items)
     return convert(state, path)
 
 
