@@ -63,6 +63,6 @@ def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str |
     more = f" and {len(missing) - MAX_NAMED} more" if len(missing) > MAX_NAMED else ""
     return (
         f"Warning: the optimizer does not hold {len(missing)} of {len(trainable)} trainable parameters, so they are "
-        f"not trained: {', '.join(missing[:MAX_NAMED])}{more}. Add them to the optimizer, or call requires_grad_(False) "
-        "on them."
+        f"not trained: {', '.join(missing[:MAX_NAMED])}{more}. Add them to the optimizer, or call "
+        "requires_grad_(False) on them."
     )

@@ -1,8 +1,8 @@
 """Precision policies, which observe finished steps and choose the formats of the following ones.
 
 `compute = "auto"` gives each linear layer the cheapest format that represents its operands accurately enough. The first
-micro-batch of steps 1, 2, 4, 8, ... is sampled, and later one in `MEASURE_EVERY` steps (`precision.operands`). Precision is
-raised immediately and lowered cautiously: a layer moves to the cheapest format that passed its last `wait`
+micro-batch of steps 1, 2, 4, 8, ... is sampled, and later one in `MEASURE_EVERY` steps (`precision.operands`).
+Precision is raised immediately and lowered cautiously: a layer moves to the cheapest format that passed its last `wait`
 measurements. If its current format fails a measurement, it moves to a more precise one at once and `wait` doubles.
 These rules are deterministic and all ranks use the worst statistics of any rank, so they reach the same decision.
 
