@@ -107,7 +107,7 @@ class Pipeline(nn.Module):
         micro_batches: The number of micro-batches per batch.
         weighting: Determines how much each micro-batch counts.
         boundary: The format of activations between stages in training: "none", "bf16", "int8" or "int4".
-        hidden: Names of the full model's hidden matrices (see `optim.hidden_matrices`) and hidden linear layers.
+        hidden: Names of the full model's hidden matrices (see `optim.matrix_layout`) and hidden linear layers.
 
     Attributes:
         timer: Times each pass. It takes "forward" or "backward", and a label such as "forward 3 in stage 0".

@@ -11,7 +11,7 @@ from trainingkit.planner.schedule.registry import TrainerSchedule
 
 
 def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the recipe settings, by section, for a plan from `planfile.plan_table`.
+    """Return the recipe settings, by section, for a plan from `output.plan_table`.
 
     Micro-batches become pipeline micro-batches if there is a pipeline, and gradient accumulation otherwise. ZeRO stages
     1 and 2 run as full sharding. The plan's own `[sync]`, which older plans lack, takes precedence over its layout.

@@ -119,7 +119,7 @@ class Workers(Section):
         """Return the seconds needed to communicate `n_bytes` among `ranks` ranks.
 
         Args:
-            kind: "reduce", "send", "shard" or "split" (see `cluster.probe_training`).
+            kind: "reduce", "send", "shard" or "split" (see `cluster.probe.compute`).
         """
         if ranks == 1 or "reduce" not in self.messages:
             return 0.0

@@ -32,7 +32,7 @@ OVERLAP_SHARE = 0.85
 SHARED_SLOWDOWN = 0.06
 """The fraction of an overlapped collective's time that is lost because it occupies multiprocessors."""
 MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
-"""The trainer's smallest gradient bucket and its usual bucket count; see `sync.bucket_size`."""
+"""The trainer's smallest gradient bucket and its usual bucket count; see `sync.footprint`."""
 
 
 @dataclass(frozen=True)

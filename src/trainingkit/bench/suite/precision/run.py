@@ -28,9 +28,9 @@ NOTES = [
     "useful_steps is the number of fp16 steps that update the model, relative to PyTorch's GradScaler. Some batches "
     "overflow fp16 and some contain NaN. TrainingKit loses only the NaN batches, so the figure cannot be improved; "
     "it shows how many others GradScaler skips.",
-    f"choosing_cost is the relative slowdown of fp32 steps caused by precision selection, with one step in "
-    f"{MEASURE_EVERY} being measured. It is as noisy as whole steps are. choosing_cost_inside counts only the time in the selection "
-    "code. Both use CPU time, which other programs barely affect.",
+    "choosing_cost is the relative slowdown of fp32 steps caused by precision selection, with one step in "
+    f"{MEASURE_EVERY} being measured. It is as noisy as whole steps are. choosing_cost_inside counts only the "
+    "time in the selection code. Both use CPU time, which other programs barely affect.",
 ]
 
 
