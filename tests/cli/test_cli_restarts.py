@@ -15,7 +15,7 @@ from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
-from trainingkit.launch.supervisor import judge_launch
+from trainingkit.launch.verdicts import judge_launch
 
 BATCH = 2
 
@@ -103,11 +103,11 @@ def outcomes(*statuses: str) -> dict[int, Outcome]:
 
 def test_what_is_worth_another_start() -> None:
     killed = judge_launch(outcomes("peer", "", "peer"), 3, {1: "killed by SIGKILL"})
-    assert killed.again and killed.lost == (1,) and killed.step == 7
+    assert killed.should_restart and killed.lost_ranks == (1,) and killed.step == 7
     assert killed.verdict.message == "Rank 1 died: killed by SIGKILL."
     cut = judge_launch(outcomes("peer", "peer"), 2, {})
-    assert cut.again and cut.lost == ()
-    assert not judge_launch(outcomes("peer", "own"), 2, {}).again
-    assert not judge_launch(outcomes("own", ""), 2, {1: "exit code 1"}).again
-    assert not judge_launch(outcomes("done", "done"), 2, {0: "killed by SIGTERM"}).again
-    assert not judge_launch(outcomes("preempted", "preempted"), 2, {}).again
+    assert cut.should_restart and cut.lost_ranks == ()
+    assert not judge_launch(outcomes("peer", "own"), 2, {}).should_restart
+    assert not judge_launch(outcomes("own", ""), 2, {1: "exit code 1"}).should_restart
+    assert not judge_launch(outcomes("done", "done"), 2, {0: "killed by SIGTERM"}).should_restart
+    assert not judge_launch(outcomes("preempted", "preempted"), 2, {}).should_restart

@@ -13,6 +13,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from trainingkit.cli.output import print_table, write_json_file
+from trainingkit.cli.recipe_options import (
+    Flag,
+    OtherData,
+    OtherModel,
+    Settings,
+    recipe_overrides,
+    workers_overrides,
+)
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
 
@@ -36,8 +44,8 @@ FORMAT = 1
 def advise(
     recipe: str | None = None,
     *,
-    model: str | None = None,
-    data: str | None = None,
+    model: OtherModel = None,
+    data: OtherData = None,
     workers: int | None = None,
     ranks: int | None = None,
     link: str | None = None,
@@ -46,8 +54,8 @@ def advise(
     params: float | None = None,
     step: str | None = None,
     backward_share: float = 2 / 3,
-    time_codecs: Annotated[bool, Parameter(negative="")] = False,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    time_codecs: Flag = False,
+    set_: Settings = None,
     json_: Annotated[Path | None, Parameter(name="--json")] = None,
 ) -> int:
     """Recommend a gradient compression for this network before you train, with the step time that each would give.
@@ -73,10 +81,6 @@ def advise(
     ----------
     recipe
         A TOML file, or the name of a bundled recipe. Default: "default".
-    model
-        A pretrained model to use instead of the recipe's: a folder or a Hub name.
-    data
-        The data to use instead of the recipe's: a file, a folder or a Hub dataset.
     workers
         Number of worker processes on this host. Default: that of the recipe.
     ranks
@@ -109,11 +113,11 @@ def advise(
         from trainingkit.advise.facts import estimate_inputs
 
         return _report_advice(estimate_inputs(options.numbers()), None, json_)
-    from trainingkit.config.recipe import load_recipe, source_overrides
+    from trainingkit.config.recipe import load_recipe
 
-    overrides = [*(set_ or []), *([f"workers={workers}"] if workers is not None else [])]
+    settings = [*(set_ or []), *workers_overrides(workers)]  # here --workers takes precedence over --set
     name = recipe or "default"
-    loaded = load_recipe(name, [*source_overrides(name, model=model, data=data), *overrides])
+    loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=settings))
     loaded.model_section().download()
     facts = _run_measurements(loaded, options)
     return 0 if facts is None else _report_advice(facts, loaded, json_)

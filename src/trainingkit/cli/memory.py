@@ -9,6 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter, validators
 
+from trainingkit.cli.recipe_options import (
+    OtherData,
+    OtherModel,
+    Settings,
+    recipe_overrides,
+)
+
 if TYPE_CHECKING:
     from trainingkit.trainer.memory.check import MemoryFit
     from trainingkit.trainer.memory.footprint import Phases
@@ -17,11 +24,11 @@ if TYPE_CHECKING:
 def memory(
     recipe: str = "default",
     *,
-    model: str | None = None,
-    data: str | None = None,
+    model: OtherModel = None,
+    data: OtherData = None,
     workers: str | None = None,
     hosts: Annotated[int, Parameter(validator=validators.Number(gte=1, lte=4096))] = 1,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    set_: Settings = None,
     json_: Annotated[Path | None, Parameter(name="--json")] = None,
 ) -> int:
     """Predict a worker's peak memory and whether it fits, without starting a run.
@@ -42,10 +49,6 @@ def memory(
     ----------
     recipe
         A TOML file, or the name of a bundled recipe, as for `train`.
-    model
-        A pretrained model to use instead of the recipe's: a folder or a Hub name.
-    data
-        The data to use instead of the recipe's: a file, a folder or a Hub dataset.
     workers
         Worker processes, as for `train`.
     hosts
@@ -58,18 +61,14 @@ def memory(
     import torch
 
     from trainingkit.cli.progress import shown
-    from trainingkit.cli.recipe_options import workers_overrides
     from trainingkit.cluster.machine import threads_per_worker
-    from trainingkit.config.recipe import source_overrides
     from trainingkit.core.status import Status
     from trainingkit.device import find_cuda
     from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
     from trainingkit.trainer.memory.check import check_fit
 
-    overrides = [*workers_overrides(workers), *(set_ or [])]
-    overrides = [*source_overrides(recipe, model=model, data=data), *overrides]
-    loaded = load_for_devices(recipe, overrides)
+    loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
     on_gpu = loaded.run.device != "cpu" and find_cuda().count >= loaded.workers
     torch.set_num_threads(threads_per_worker(loaded.workers, wanted=loaded.run.threads))
     with shown(patience_s=0.0) as show:

@@ -1,83 +1,71 @@
-"""Validate the options of `train`, `join` and `resume`, and translate them into recipe overrides."""
+"""The options with which `train`, `join`, `resume`, `advise`, `tune`, `verify` and `memory` change a recipe.
+
+A command declares its options with the types here, and `recipe_overrides` translates their values into overrides of
+the form section.key=value. Imports are lazy, so that --help is fast.
+"""
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
-from trainingkit.cluster.network import Address, parse_address
-from trainingkit.cluster.rank import find_place
-from trainingkit.config.local_settings import as_overrides
-from trainingkit.core import toml
+from cyclopts import Parameter
+
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
-from trainingkit.core.units import parse_seconds
 
-MAX_HOSTS = 64
-_HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
 _RANGE = re.compile(r"(\d+):(\d+)")
 
 
-@dataclass(frozen=True)
-class HostOptions:
-    """The values of `--hosts` and `--listen`. For a range, `count` is MAX and `fewest` is MIN; otherwise that is 0."""
-
-    count: int
-    listen: Address
-    fewest: int = 0
-
-
-def host_options(given: int | str, listen: str | None) -> HostOptions | None:
-    """Validate `--hosts N` or `--hosts MIN:MAX`, and `--listen`. Return None for a run on one host."""
-    match = _HOSTS.fullmatch(str(given).strip())
-    if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
-        raise ConfigError(
-            "`--hosts` must be a whole number or a range such as 2:4.",
-            field="--hosts",
-            found=repr(given),
-            expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
-            next_step="For example: --hosts 2",
-        )
-    fewest, hosts = int(match[1] or 0), int(match[2])
-    if not (1 if listen is None else 2) <= hosts <= MAX_HOSTS:
-        raise ConfigError(
-            "`--listen` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
-            field="--hosts",
-            found=hosts,
-            expected=f"the number of machines including this one, up to {MAX_HOSTS}",
-            next_step="For two machines, pass --hosts 2.",
-        )
-    if hosts == 1:
-        if find_place().world_size > 1:
-            _quiet_native_warnings()
-        return None
-    prepare_multi_host("--hosts")
-    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), fewest)
+Flag = Annotated[bool, Parameter(negative="")]
+"""An option without a value, and without a --no- form."""
+Settings = Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)]
+DataPaths = Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)]
+"""A `--data` that may be repeated."""
+OtherModel = Annotated[
+    str | None, Parameter(help="A pretrained model to use instead of the recipe's: a folder or a Hub name.")
+]
+OtherData = Annotated[
+    str | None, Parameter(help="The data to use instead of the recipe's: a file, a folder or a Hub dataset.")
+]
 
 
-def prepare_multi_host(option: str) -> None:
-    """Refuse to launch from inside another launcher's job, and quiet PyTorch. Call this before importing it."""
-    place = find_place()
-    if place.world_size > 1:
-        raise ConfigError(
-            f"`{option}` starts its own workers, but this process is already a rank of a job.",
-            field=option,
-            found=f"rank {place.rank} of {place.world_size} in the environment",
-            next_step="Run plain `trainingkit train` on every rank, or start outside the launcher, with RANK unset.",
-        )
-    _quiet_native_warnings()
+def recipe_overrides(
+    recipe: str,
+    *,
+    model: str | None = None,
+    data: str | Sequence[str] | None = None,
+    validation_data: str | None = None,
+    task: str | None = None,
+    plan: str | None = None,
+    hosts: int = 1,
+    workers: int | str | None = None,
+    grace: str | None = None,
+    tune: bool = True,
+    settings: Sequence[str] | None = None,
+) -> list[str]:
+    """Translate the options into overrides of the named recipe. Later ones take precedence, so `settings` always do."""
+    from trainingkit.config.recipe import source_overrides
+    from trainingkit.core.units import parse_seconds
 
-
-def _quiet_native_warnings() -> None:
-    """Hide the store's warnings: one per connection without reverse DNS, and a C++ stack trace if its host dies."""
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    return [
+        *source_overrides(recipe, model=model, data=data),
+        *path_overrides({"data.validation_path": validation_data}),
+        *([] if task is None else [f"data.task={task}"]),
+        *plan_overrides(plan, hosts),
+        *workers_overrides(workers),
+        *([] if grace is None else [f"run.grace_s={parse_seconds(grace, field='--grace')}"]),
+        *([] if tune else ["run.tune=false"]),
+        *(settings or []),
+    ]
 
 
 def path_overrides(paths: Mapping[str, str | Sequence[str] | None]) -> list[str]:
     """Return overrides for the paths that are not None. `./name` becomes absolute, so that it is not a Hub name."""
+    from trainingkit.config.local_settings import as_overrides
+
     settings = {}
     for key, given in paths.items():
         names = [given] if isinstance(given, str) else given or []
@@ -86,11 +74,11 @@ def path_overrides(paths: Mapping[str, str | Sequence[str] | None]) -> list[str]
     return as_overrides(settings)
 
 
-def workers_overrides(workers: str | None) -> list[str]:
+def workers_overrides(workers: int | str | None) -> list[str]:
     """Translate `--workers N` or `--workers MIN:MAX`. A range allows MAX - MIN restarts."""
     if workers is None:
         return []
-    if workers.isdecimal():
+    if isinstance(workers, int) or workers.isdecimal():
         return [f"workers={workers}"]
     match = _RANGE.fullmatch(workers)
     if match is None or not 1 <= int(match[1]) <= int(match[2]):
@@ -105,15 +93,11 @@ def workers_overrides(workers: str | None) -> list[str]:
     return [f"workers={most}", f"run.min_workers={least}", f"run.restarts={most - least}"]
 
 
-def grace_override(grace: str | None) -> list[str]:
-    """Translate `--grace`, or raise `ConfigError` if it is not a duration."""
-    return [] if grace is None else [f"run.grace_s={parse_seconds(grace, field='--grace')}"]
-
-
 def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
     """Translate `--plan`, or raise `ConfigError` if the file is not a plan that `train` can run."""
     if path is None:
         return []
+    from trainingkit.core import toml
     from trainingkit.planner import launch
 
     table = toml.read(user_path(path), field="--plan")

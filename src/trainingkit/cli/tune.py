@@ -5,9 +5,15 @@ from __future__ import annotations
 import json as json_module
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-from cyclopts import Parameter
+from trainingkit.cli.recipe_options import (
+    Flag,
+    OtherData,
+    OtherModel,
+    Settings,
+    recipe_overrides,
+)
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
@@ -20,12 +26,12 @@ COMPILER_S = 5.0
 def tune(
     recipe: str = "default",
     *,
-    model: str | None = None,
-    data: str | None = None,
+    model: OtherModel = None,
+    data: OtherData = None,
     workers: int | None = None,
-    again: Annotated[bool, Parameter(negative="")] = False,
+    again: Flag = False,
     json: Path | None = None,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    set_: Settings = None,
 ) -> int:
     """Autotune kernels, threads and torch.compile for a recipe on this machine, and cache the results.
 
@@ -42,10 +48,6 @@ def tune(
     ----------
     recipe
         A TOML file, or the name of a bundled recipe.
-    model
-        A pretrained model to use instead of the recipe's: a folder or a Hub name.
-    data
-        The data to use instead of the recipe's: a file, a folder or a Hub dataset.
     workers
         Number of worker processes that training will use on this host. Default: as for `train`.
     again
@@ -58,15 +60,12 @@ def tune(
     import tempfile
 
     from trainingkit.cli.output import print_table
-    from trainingkit.config.recipe import source_overrides
     from trainingkit.core import decisions
     from trainingkit.core.runfolder import RunFolder
     from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.report.tables import tuning_table
 
-    overrides = [*([f"workers={workers}"] if workers is not None else []), *(set_ or [])]
-    overrides = [*source_overrides(recipe, model=model, data=data), *overrides]
-    loaded = load_for_devices(recipe, overrides)
+    loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
     _check(loaded)
     with tempfile.TemporaryDirectory(prefix="trainingkit-tune-") as folder:
         run = RunFolder(Path(folder) / "run")

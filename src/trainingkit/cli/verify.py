@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated
-
-from cyclopts import Parameter
 
 from trainingkit.cli.output import print_text, write_json_file
+from trainingkit.cli.recipe_options import Settings, recipe_overrides
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path
@@ -27,7 +25,7 @@ def verify(
     workers: str | None = None,
     steps: int = 3,
     json: Path | None = None,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    set_: Settings = None,
 ) -> int:
     """Check that a recipe trains like one plain PyTorch process, and name the first parameter that differs.
 
@@ -64,19 +62,12 @@ def verify(
     """
     _check_options(steps, json)
     from trainingkit.cli.progress import progress
-    from trainingkit.cli.recipe_options import workers_overrides
     from trainingkit.config.compatibility import check_compatibility
-    from trainingkit.config.recipe import source_overrides
     from trainingkit.launch.checks import check_start, show_warnings
     from trainingkit.launch.start import load_for_host
     from trainingkit.verify.run import Verification
 
-    overrides = [
-        *source_overrides(recipe, model=model, data=data),
-        *([] if task is None else [f"data.task={task}"]),
-        *workers_overrides(workers),
-        *(set_ or []),
-    ]
+    overrides = recipe_overrides(recipe, model=model, data=data, task=task, workers=workers, settings=set_)
     loaded = load_for_host(recipe, overrides, None)
     check_compatibility(loaded, world_size=loaded.workers)
     with progress():  # SIGTERM acts like Ctrl-C here, so the temporary folder is removed

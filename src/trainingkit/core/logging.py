@@ -60,3 +60,9 @@ def restore_stdout() -> None:
     if _CONSOLE:
         sys.stdout.flush()
         os.dup2(_CONSOLE[0], 1)
+
+
+def print_line(text: str) -> None:
+    """Print a line and flush it, so that it also appears promptly in a pipe."""
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()

@@ -1,26 +1,30 @@
-"""Checks that run before any worker starts, so that bad input fails quickly and with one message."""
+"""Check a run before any worker starts, so that bad input fails quickly and with one message.
+
+The findings that are not errors are printed: an overview of the data, warnings, and the settings that a resume changes.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
+from trainingkit.cluster.channel import printable
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import joined_before
+from trainingkit.config.changed_settings import SettingChange, note
 from trainingkit.config.compatibility import check_compatibility
+from trainingkit.config.recipe import Recipe
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
+from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.in_memory import has_snapshot_in_memory
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
-
-if TYPE_CHECKING:
-    from trainingkit.config.recipe import Recipe
-    from trainingkit.core.datainfo import DataInfo
 
 
 def check_start(recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: bool = False) -> DataInfo:
@@ -73,8 +77,7 @@ def has_snapshots(run: RunFolder) -> bool:
 def announce_checks() -> None:
     """Print a notice once per host, because checking the data and downloading the model can be slow."""
     if find_place().local_rank == 0:
-        sys.stdout.write("Checking the data and the model, and downloading what is missing.\n")
-        sys.stdout.flush()
+        print_line("Checking the data and the model, and downloading what is missing.")
 
 
 def show_warnings(info: DataInfo) -> None:
@@ -83,6 +86,15 @@ def show_warnings(info: DataInfo) -> None:
         sys.stdout.writelines(f"{line}\n" for line in info.overview)
         sys.stdout.writelines(f"Note: {warning}\n" for warning in info.warnings)
         sys.stdout.flush()
+
+
+def report_changes(run: RunFolder, changes: Sequence[SettingChange], *, record: bool = True) -> None:
+    """Print the settings that changed on resume, and `record` them among the run's decisions."""
+    if changes and record:
+        latest, _ = newest_good(run.snapshots)
+        note(run, changes, step=latest.step if latest else 0)
+    for change in changes:
+        print_line(printable(f"Changed: {change}"))
 
 
 def folder_taken(run: RunFolder, *, option: str = "run.folder") -> RunFolderError:

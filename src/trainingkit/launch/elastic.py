@@ -6,44 +6,37 @@ and tells joining hosts where they are.
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address
-from trainingkit.cluster.rank import HostSlot
+from trainingkit.core.errors import RunFolderError
+from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome
-from trainingkit.launch.pool import Worker, WorkerPool, open_pool
-
-if TYPE_CHECKING:
-    from trainingkit.config.recipe import Recipe
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.lobby import JoinServer
+from trainingkit.launch.offer import Offer
+from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
 
 POLL_S = 0.1
-WORKER_MODULE = "trainingkit.trainer.worker"
-INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 
 @dataclass
-class ElasticResult:
-    """How this host's workers ended, by the ranks with which they started.
-
-    Args:
-        outcomes, crashed: Only of the workers that decide the result. The run has continued without the others.
-        signal: The name of the signal that stopped the launcher, if any.
-    """
+class WorkerEnds:
+    """The outcomes and crashes of some workers, by the ranks with which they started."""
 
     outcomes: dict[int, Outcome] = field(default_factory=dict)
     crashed: dict[int, str] = field(default_factory=dict)
-    signal: str | None = None
 
 
 class ElasticJob:
@@ -51,18 +44,17 @@ class ElasticJob:
 
     Args:
         elastic: The limits of the run. With `join`, the workers join running members.
-        notify: Prints a message.
+        max_replacements: How many dead workers may be started again.
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
     """
 
-    def __init__(self, recipe: Recipe, elastic: Elastic, notify: Callable[[str], None]) -> None:
+    def __init__(self, elastic: Elastic, max_replacements: int) -> None:
         self.members: list[Member] = []
         self.host_id = uuid.uuid4().hex[:12]
-        self._recipe = recipe
         self._elastic = replace(elastic, host_id=self.host_id)
-        self._notify = notify
+        self._max_replacements = max_replacements
         self._replacements = 0
 
     @property
@@ -70,88 +62,102 @@ class ElasticJob:
         """Where a new worker can reach the members."""
         return [Address(member.ip, member.port) for member in self.members]
 
-    def run(
-        self,
-        paths: Sequence[Path],
-        workers: int,
-        slot: HostSlot,
-        *,
-        should_kill: Callable[[], bool] = bool,
-        on_change: Callable[[], None] = lambda: None,
-    ) -> ElasticResult:
-        """Start the workers and wait for them.
+    def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerEnds:
+        """Start the workers, wait for them, and return the ends that decide the result.
+
+        The run has continued without the other workers.
 
         Args:
-            paths: The worker's arguments.
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
         """
-        run, result, fatal = self._recipe.run, ElasticResult(), None
-        with (
-            tempfile.TemporaryDirectory() as reports,
-            open_pool(
-                ("-m", WORKER_MODULE, *map(str, paths)),
-                slot,
-                size=workers,
-                threads=threads_per_worker(workers, wanted=run.threads),
-                grace_s=run.grace_s,
-                on_interrupt=lambda: self._notify(INTERRUPT_NOTICE),
-            ) as pool,
-        ):
+        ends, fatal = WorkerEnds(), None
+        with tempfile.TemporaryDirectory() as reports:
             self._elastic = replace(self._elastic, reports=reports)
-            for index in range(workers):
-                pool.start(index, self._elastic.environment())
+            for local_rank in range(pool.size):
+                pool.start(local_rank, self._elastic.environment())
             while pool.running:
                 time.sleep(POLL_S)
                 if self._read_members(pool.running):
                     on_change()
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
-                    fatal = fatal or ElasticResult()
+                    fatal = fatal or WorkerEnds()
                 for worker in pool.poll():
-                    ended = self._result_of(worker, slot.first_rank + worker.slot)
-                    if fatal is None and not self._continues_without(worker, ended, pool):
-                        fatal = ended
+                    end = self._read_end(worker, pool.first_rank + worker.local_rank)
+                    if fatal is None and not self._continues_without(worker, end, pool):
+                        fatal = end
                         pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
-                    if any(each.status != "failed" for each in ended.outcomes.values()):
+                    if any(each.status != "failed" for each in end.outcomes.values()):
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
-                    result.outcomes |= ended.outcomes
-                    result.crashed |= ended.crashed
-        finished = {rank: each for rank, each in result.outcomes.items() if each.status != "failed"}
-        result = fatal or (ElasticResult(finished) if finished else result)
-        return replace(result, signal=pool.signal.name if pool.signal else None)
+                    ends.outcomes |= end.outcomes
+                    ends.crashed |= end.crashed
+        finished = {rank: each for rank, each in ends.outcomes.items() if each.status != "failed"}
+        return fatal or (WorkerEnds(finished) if finished else ends)
 
     def _read_members(self, workers: Sequence[Worker]) -> bool:
+        """Update `members` from the workers' newest report, and return whether they have changed."""
         reports = filter(None, (self._elastic.read_report(worker.process.pid, "members") for worker in workers))
         _, newest = max(reports, key=lambda report: report[0], default=(0, None))
         before, self.members = self.members, parse_body(list[Member], newest) if newest else self.members
         return self.members != before
 
-    def _result_of(self, worker: Worker, rank: int) -> ElasticResult:
-        report = self._elastic.read_report(worker.process.pid, "outcome")
-        return (
-            ElasticResult({rank: Outcome(**report)}) if report else ElasticResult(crashed={rank: worker.how_it_ended})
-        )
+    def _read_end(self, worker: Worker, rank: int) -> WorkerEnds:
+        if report := self._elastic.read_report(worker.process.pid, "outcome"):
+            return WorkerEnds({rank: Outcome(**report)})
+        return WorkerEnds(crashed={rank: describe_exit(worker.process.poll())})
 
-    def _continues_without(self, worker: Worker, ended: ElasticResult, pool: WorkerPool) -> bool:
+    def _continues_without(self, worker: Worker, end: WorkerEnds, pool: WorkerPool) -> bool:
         """Handle a worker's end, and return False if this host's other workers must stop too."""
-        failure = next((each for each in ended.outcomes.values() if each.status == "failed"), None)
-        if pool.signal is not None or not (failure or ended.crashed):
+        failure = next((each for each in end.outcomes.values() if each.status == "failed"), None)
+        if pool.signal is not None or not (failure or end.crashed):
             return True
         is_only_host = self._elastic.max_hosts == 1
         if not self.members or (is_only_host and failure and not failure.secondary):  # the error would only recur
             return False
         if failure is not None:
             if pool.running and not failure.secondary:
-                self._notify(f"A worker on this host has failed: {failure.message}")
+                print_line(f"A worker on this host has failed: {failure.message}")
             return True
         is_needed = not is_only_host or len(pool.running) < self._elastic.min_workers
-        text, most = f"Worker {worker.slot} of this host died: {worker.how_it_ended}.", self._recipe.run.restarts
-        if is_needed and self._replacements < most and (pool.running or not is_only_host):
+        text = f"Worker {worker.local_rank} of this host died: {describe_exit(worker.process.poll())}."
+        if is_needed and self._replacements < self._max_replacements and (pool.running or not is_only_host):
             self._replacements += 1
-            self._notify(f"{text} Starting replacement {self._replacements} of at most {most}.")
-            pool.start(worker.slot, replace(self._elastic, join=tuple(self.addresses)).environment())
+            print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
+            pool.start(worker.local_rank, replace(self._elastic, join=tuple(self.addresses)).environment())
             return True
         if pool.running:
-            self._notify(text)
+            print_line(text)
         return not (is_only_host and is_needed)
+
+
+@contextlib.contextmanager
+def accepting_joins(
+    job: ElasticJob, address: Address, offer: Offer, owned_folder: RunFolder | None
+) -> Iterator[Callable[[], None]]:
+    """Answer `trainingkit join` with the offer and the job's members. Yield the `on_change` of `ElasticJob.run`.
+
+    Args:
+        owned_folder: Where to record this host's position, unless another host maintains the run folder.
+    """
+    announced: set[str] = set()
+
+    def current_offer() -> dict[str, Any] | None:
+        return asdict(replace(offer, members=job.addresses)) if job.members else None
+
+    def announce_joiner(ip: str) -> None:
+        if ip not in announced:  # a joiner asks twice
+            announced.add(ip)
+            print_line(f"A host at {ip} is preparing to join. Training continues meanwhile.")
+
+    def on_change() -> None:
+        announced.clear()
+        hosts = list(dict.fromkeys(member.host_id for member in job.members))
+        if owned_folder is not None and job.host_id in hosts:
+            record = replace(HostRecord.read(owned_folder), min_hosts=offer.min_hosts, hosts=offer.max_hosts)
+            with contextlib.suppress(RunFolderError):  # a full disk must not stop training
+                replace(record, position=hosts.index(job.host_id)).write(owned_folder)
+
+    with contextlib.closing(JoinServer(address, current_offer, announce_joiner)) as server:
+        print_line(f"Hosts can join with: trainingkit join {server.address}")
+        yield on_change

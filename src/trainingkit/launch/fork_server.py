@@ -27,13 +27,18 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
+from trainingkit.cluster.garbage_collection import freeze_imports
+from trainingkit.cluster.rank import find_place
 from trainingkit.compat.distributed import cuda_lost_in_fork, replace_worker_popen
 from trainingkit.core.logging import LOG
 from trainingkit.device import find_cuda
+
+if TYPE_CHECKING:
+    from trainingkit.config.recipe import Recipe
 
 DISABLE = "TRAININGKIT_NO_FORK"
 """If this environment variable is set, every worker starts as a new interpreter."""
@@ -41,6 +46,14 @@ PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Importing pyarrow starts this thread, and its allocator handles forks."""
 POLL_S = 0.01
+WORKER_MODULE = "trainingkit.trainer.worker"
+LAUNCHING_COMMANDS = ("train", "resume", "join")
+TRANSFORMERS_MODULES = (
+    "transformers.modeling_utils",
+    "transformers.modeling_layers",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.auto.tokenization_auto",
+)
 
 
 class ForkedWorker:
@@ -96,6 +109,26 @@ class _Server:
 
 _servers: list[_Server] = []
 """This process's server, if it has one."""
+
+
+def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -> None:
+    """Import the large libraries once for this process and its workers, and start the fork server if it may need any.
+
+    Call this before anything starts a thread or CUDA, which resolving a Hub name and counting GPUs do. A program that
+    calls the commands as functions is never forked, because its state is unknown.
+
+    Args:
+        recipe: The recipe, which need not be resolved, or None if it is not known yet.
+    """
+    if not set(sys.argv[1:2]) & set(LAUNCHING_COMMANDS):
+        return
+    if recipe is None or recipe.model.get("kind") in ("hf", "llama"):
+        import_without_cuda(TRANSFORMERS_MODULES)
+    freeze_imports()
+    may_use_gpus = bool(torch.version.cuda or torch.version.hip) and recipe is not None and recipe.run.device != "cpu"
+    may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
+    if may_launch and find_place().alone and "--dry-run" not in sys.argv:
+        start_fork_server(WORKER_MODULE, preload=("peft",) if recipe is None or recipe.lora.rank else ())
 
 
 def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from trainingkit.cluster.channel import CLOSED, Channel, Message, parse_body
-from trainingkit.cluster.interface import GLOO_VARIABLE, interface_address
+from trainingkit.cluster.interface import GLOO_VARIABLE, LOOPBACK, interface_address
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.probe.tcp import LinkServer, translated_address
 from trainingkit.core.errors import ClusterError
@@ -61,6 +61,11 @@ class HostGroup:
         self._disconnected_at: dict[Channel, float] = {}
         self._aborted_at = math.inf
 
+    @staticmethod
+    def alone(ip: str = LOOPBACK) -> HostGroup:
+        """Return the group of a launcher that has no others. Messages do not name its host."""
+        return HostGroup(0, [""], [], queue.Queue(), ip)
+
     def all_gather(self, value: Any, *, timeout_s: float) -> list[Any]:
         """Return every host's value, with None for hosts that disconnected or did not answer in time."""
         if self.index == 0:
@@ -69,8 +74,8 @@ class HostGroup:
         else:
             self._send("gather", value)
             (answer,) = self._collect(2 * timeout_s)  # the coordinator may itself be waiting for a lost host
-            alone = [value if index == self.index else None for index in range(len(self.names))]
-            values = parse_body(list[Any], answer or alone)
+            only_own = [value if index == self.index else None for index in range(len(self.names))]
+            values = parse_body(list[Any], answer or only_own)
         self._aborted_at = math.inf
         return values
 

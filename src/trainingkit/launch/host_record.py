@@ -1,4 +1,4 @@
-"""`hosts.json`: what a run folder remembers about its latest multi-host launch."""
+"""The hosts that a command asks for, and what a run folder remembers about its latest launch (`hosts.json`)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,18 @@ from dataclasses import asdict, dataclass
 
 from pydantic import TypeAdapter
 
+from trainingkit.cluster.network import Address
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+
+
+@dataclass(frozen=True)
+class HostOptions:
+    """The values of `--hosts` and `--listen`. For a range, `count` is MAX and `fewest` is MIN; otherwise that is 0."""
+
+    count: int
+    listen: Address
+    fewest: int = 0
 
 
 @dataclass(frozen=True)

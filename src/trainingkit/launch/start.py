@@ -1,26 +1,41 @@
-"""What `train` and `resume` do after parsing their options: start a new run or continue one, on one host or several."""
+"""Start a new run or continue one: what `train` and `resume` do after parsing their options.
+
+A run with `--hosts` goes on in `hosts`. Otherwise it trains in one of three ways: a single worker in this process,
+several under a `Supervisor`, or this process as one rank of an external launcher's job.
+"""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import signal
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from trainingkit.cli.recipe_options import HostOptions
-from trainingkit.cli.train.output import print_line, report_changes, run_interruptibly, run_recipe
-from trainingkit.cluster.rank import find_place
+from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
-from trainingkit.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe
-from trainingkit.core import toml
+from trainingkit.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe, save_recipe
+from trainingkit.core import exitcodes, outcome, toml
+from trainingkit.core.folderlock import RELEASE_WAIT_S
+from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
-from trainingkit.launch.checks import announce_checks, check_resume, check_start, has_snapshots, show_warnings
-from trainingkit.launch.fork_server import stop_fork_server
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.checks import (
+    announce_checks,
+    check_resume,
+    check_start,
+    has_snapshots,
+    report_changes,
+    show_warnings,
+)
+from trainingkit.launch.fork_server import preload_workers, stop_fork_server
+from trainingkit.launch.host_group import HostGroup
+from trainingkit.launch.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts import coordinate_run
-from trainingkit.launch.supervisor import preload_workers
+from trainingkit.launch.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
 from trainingkit.launch.worker_count import (
     file_sets_workers,
     fit_workers_to_devices,
@@ -45,13 +60,13 @@ def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None
     return recipe
 
 
-def start_run(recipe: Recipe, hosts: HostOptions | None) -> int:
+def start_run(recipe: Recipe, hosts: HostOptions | None, conclude: Conclude) -> int:
     """Start a new run and return its exit code."""
     run = RunFolder((recipe.run.folder or new_run_path(RUNS, recipe.name)).absolute())
-    return _check_and_run(recipe, run, hosts, resuming=False)
+    return _check_and_run(recipe, run, hosts, conclude, resuming=False)
 
 
-def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> int:
+def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | None, conclude: Conclude) -> int:
     """Continue the run in `run.folder` or runs/NAME if it has a snapshot, and start it there otherwise."""
     # Not resolved, so that a Hub name keeps the commit that the run recorded.
     table = toml.apply_overrides(toml.load(find_recipe(name), named=bundled_recipes()), overrides)
@@ -59,7 +74,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
         chosen = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
-        stored = (
+        unchanged = (
             "name",
             "run.folder",
             "workers",
@@ -70,14 +85,14 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             *chosen,
         )
         settings = flatten(given.model_dump(mode="json", exclude_none=True))
-        changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, stored)})
+        changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
         _note_kept_settings(given, run, ignore=(*chosen, *(["workers"] if hosts or workers_given(overrides) else [])))
-        return resume_run(run, [*changes, *workers_given(overrides)], hosts)
+        return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
     recipe = load_for_host(name, overrides, hosts)
-    return _check_and_run(recipe, run, hosts, resuming=True)  # another host may have a snapshot
+    return _check_and_run(recipe, run, hosts, conclude, resuming=True)  # another host may have a snapshot
 
 
-def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None) -> int:
+def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None, conclude: Conclude) -> int:
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
     recipe, changes = resumed_recipe(run, overrides)
     preload_workers(recipe, multi_host=hosts is not None)
@@ -89,45 +104,110 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
 
-    return _run(recipe, run, hosts, resuming=True, changes=changes)
+    return _run(recipe, run, hosts, conclude, resuming=True, changes=changes)
 
 
 def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str]) -> None:
     """Name the stored settings that `train --resume` keeps although the recipe now omits or changes them."""
     place, stored = find_place(), flatten(toml.load(run.recipe))
     for key, value in flatten(given.model_dump(mode="json")).items():
-        kept = value is None or key.endswith("revision") or (key == "workers" and place.alone)
+        is_kept = value is None or key.endswith("revision") or (key == "workers" and place.alone)
         relevant = place.local_rank == 0 and not covered_by(key, ("run.folder", "run.steps", "run.epochs", *ignore))
-        if kept and relevant and stored.get(key, value) != value:
+        if is_kept and relevant and stored.get(key, value) != value:
             print_line(f"Note: The resumed run keeps its stored {key} = {stored[key]!r}.")
 
 
-def _check_and_run(recipe: Recipe, run: RunFolder, hosts: HostOptions | None, *, resuming: bool) -> int:
+def _check_and_run(
+    recipe: Recipe, run: RunFolder, hosts: HostOptions | None, conclude: Conclude, *, resuming: bool
+) -> int:
     trains_here = hosts is None and recipe.workers == 1
     with open_data_once() if trains_here else contextlib.nullcontext():
         if hosts is None:
             announce_checks()
             show_warnings(check_start(recipe, run, resuming=resuming))
             recipe.model_section().download()
-        return _run(recipe, run, hosts, resuming=resuming)
+        return _run(recipe, run, hosts, conclude, resuming=resuming)
 
 
 def _run(
-    recipe: Recipe, run: RunFolder, hosts: HostOptions | None, *, resuming: bool, changes: Sequence[SettingChange] = ()
+    recipe: Recipe,
+    run: RunFolder,
+    hosts: HostOptions | None,
+    conclude: Conclude,
+    *,
+    resuming: bool,
+    changes: Sequence[SettingChange] = (),
 ) -> int:
-    def begin() -> None:
-        report_changes(run, changes)
-        record = HostRecord.read(run)
-        if record.hosts > 1 and find_place().world_size == 1:
-            if resuming:
-                print_line(f"Note: Continuing on this host alone. To use all hosts again, add --hosts {record.option}.")
-            replace(record, hosts=1, min_hosts=0).write(run)
+    with interruptible(run):
+        if hosts is not None:
+            return coordinate_run(recipe, run, hosts, conclude, resuming=resuming, changes=changes)
+        if recipe.workers == 1:  # it trains in this process
+            stop_fork_server()
+        return run_recipe(recipe, run, conclude, resuming=resuming, changes=changes)
 
-    def train() -> int:
-        if hosts is None:
-            if recipe.workers == 1:  # it trains in this process
-                stop_fork_server()
-            return run_recipe(recipe, run, resuming=resuming, on_begin=begin)
-        return coordinate_run(recipe, run, hosts, resuming=resuming, changes=changes)
 
-    return run_interruptibly(run, train, otherwise="train again")
+def run_recipe(
+    recipe: Recipe, run: RunFolder, conclude: Conclude, *, resuming: bool, changes: Sequence[SettingChange]
+) -> int:
+    """Train without `--hosts`, and return the exit code.
+
+    Args:
+        run: The run folder. Under an external launcher, the ranks of a new run choose theirs together instead.
+        resuming: Use exactly this folder.
+        changes: The settings that this resume changes.
+    """
+    place = find_place()
+    if place.launcher not in ("none", "trainingkit"):
+        if resuming and place.rank == 0:
+            run.create()
+            _record_start(recipe, run, resuming=resuming, changes=changes)
+        return _train_as_rank(recipe, run if resuming else None, place, conclude)
+    run.create()
+    with run.locked(wait_s=RELEASE_WAIT_S, shared=True):
+        outcome.clear(run)
+        _record_start(recipe, run, resuming=resuming, changes=changes)
+        if recipe.workers == 1:
+            return conclude(run, _train_in_process(recipe, run))
+        supervisor = Supervisor(recipe, run, HostGroup.alone())
+        return conclude(run, supervisor.train([0] * recipe.workers, recipe.run.restarts))
+
+
+def _record_start(recipe: Recipe, run: RunFolder, *, resuming: bool, changes: Sequence[SettingChange]) -> None:
+    """Store the recipe and its changes, and that the run is no longer on several hosts. Call this once per job."""
+    save_recipe(run, recipe)
+    report_changes(run, changes)
+    record = HostRecord.read(run)
+    if record.hosts > 1 and find_place().world_size == 1:
+        if resuming:
+            print_line(f"Note: Continuing on this host alone. To use all hosts again, add --hosts {record.option}.")
+        replace(record, hosts=1, min_hosts=0).write(run)
+
+
+def _train_in_process(recipe: Recipe, run: RunFolder) -> Verdict:
+    from trainingkit.trainer.trainer import Trainer
+
+    try:
+        Trainer(recipe, run=run).fit(joins=True)
+    except Exception as error:
+        outcomes = outcome.read(run) or {0: outcome.leave_failure(run, 0, 0, error)}
+        return outcome.verdict(outcomes, 1, {})
+    return outcome.verdict(outcome.read(run), 1, {})
+
+
+def _train_as_rank(recipe: Recipe, run: RunFolder | None, place: Place, conclude: Conclude) -> int:
+    """Train as one rank of an external launcher's job. Errors propagate, so that the launcher sees them.
+
+    Each disk's leader also reports the outcomes that it can see. A missing outcome is not a failure here, because a
+    shared file system may show the file late.
+    """
+    from trainingkit.trainer.trainer import Trainer
+
+    result = Trainer(recipe, run=run).fit()
+    # When the first rank exits with 75, `srun --kill-on-bad-exit` sends SIGTERM to those that are still exiting.
+    atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
+    if place.rank != 0 and not result.leads_disk:
+        return result.exit_code
+    with ignore_stop_signals():
+        here = {rank: each for rank, each in outcome.read(result.run).items() if rank < place.world_size}
+        code = conclude(result.run, outcome.verdict(here, 0, {}))
+    return result.exit_code if code == exitcodes.PREEMPTED else code

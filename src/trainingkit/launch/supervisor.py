@@ -1,192 +1,270 @@
-"""Launch workers, and restart them when one dies.
+"""Launch this host's workers together with those of the other hosts, and restart them after a failure.
 
-Each attempt has a new elastic agent and store, so no worker can read a dead worker's address. Restarted workers resume
-from the latest complete snapshot. With `run.min_workers`, whole replicas continue without a restart (`elastic_job`),
-and are restarted only if all of them are lost.
+A single host is a group of one. Every launcher sees the outcomes of all ranks, so all of them make the same decision
+about a restart, print the same message and exit with the same code.
 
-Workers are restarted after a crash, a kill, a hang or a failed collective. They are not restarted after a stop request,
-or after an exception, which would only recur.
+Each attempt has a new pool and store, so no worker can read a dead worker's address. Restarted workers resume from the
+latest complete snapshot. With a range of workers or hosts, whole replicas continue without a restart (`elastic`). The
+workers of a single host are then restarted only if all of them are lost.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+import contextlib
+import signal
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from trainingkit.cluster.garbage_collection import freeze_imports
-from trainingkit.cluster.interface import LOOPBACK
+from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
-from trainingkit.cluster.network import serve_store
+from trainingkit.cluster.network import DEFAULT_PORT, Address, serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
-from trainingkit.config.compatibility import continues_in_process, restart_world_size
+from trainingkit.config.compatibility import (
+    continues_in_process,
+    restart_hosts,
+    restart_world_size,
+)
+from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import decisions, exitcodes, outcome
+from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.elastic import INTERRUPT_NOTICE, WORKER_MODULE, ElasticJob, ElasticResult
-from trainingkit.launch.fork_server import import_without_cuda, start_fork_server
-from trainingkit.launch.pool import LaunchResult, launch
-from trainingkit.launch.verdicts import MemoryKills
+from trainingkit.launch.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.fork_server import WORKER_MODULE
+from trainingkit.launch.host_group import GATHER_S, HostGroup
+from trainingkit.launch.offer import Offer, shared_table
+from trainingkit.launch.pool import WorkerPool
+from trainingkit.launch.verdicts import Attempt, MemoryKills, judge_launch
 
-if TYPE_CHECKING:
-    from trainingkit.config.recipe import Recipe
+INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
-LAUNCHING_COMMANDS = ("train", "resume", "join")
-TRANSFORMERS_MODULES = (
-    "transformers.modeling_utils",
-    "transformers.modeling_layers",
-    "transformers.models.auto.modeling_auto",
-    "transformers.models.auto.tokenization_auto",
-)
+Conclude = Callable[[RunFolder, Verdict], int]
+"""Reports the end of a run to the user, while its folder is still locked, and returns the exit code."""
 
 
 @dataclass(frozen=True)
-class Attempt:
-    """The result of one launch.
+class _HostResult:
+    """How a host's workers ended. `crashed` and `signal` are those of `LaunchResult`."""
+
+    outcomes: list[Outcome]
+    crashed: dict[int, str]
+    signal: str | None
+
+
+class Supervisor:
+    """Runs this host's workers until the run is over.
 
     Args:
-        lost: The ranks that died without writing an outcome.
-        again: Whether a restart could help.
-        step: The last step that any rank reported, or 0.
+        offer: What the hosts of a run with `--hosts` have agreed on. None for a run on this host only.
+        owns_folder: False if another host maintains the run folder on a shared disk.
+        port: Where this host prefers to accept further hosts in an elastic run.
     """
 
-    verdict: Verdict
-    lost: tuple[int, ...] = ()
-    again: bool = False
-    step: int = 0
+    def __init__(
+        self,
+        recipe: Recipe,
+        run: RunFolder,
+        group: HostGroup,
+        offer: Offer | None = None,
+        *,
+        owns_folder: bool = True,
+        port: int = DEFAULT_PORT,
+    ) -> None:
+        self._recipe = recipe
+        self._run = run
+        self._group = group
+        self._offer = offer
+        self._owns_folder = owns_folder
+        self._port = port
+        self._store: object = None  # referenced here, because other hosts' workers may outlive this host's pool
+
+    def train(self, host_of_rank: list[int], restarts: int) -> Verdict:
+        """Launch the workers, and restart all of them up to `restarts` times.
+
+        Args:
+            host_of_rank: For each rank, the index of its host in the group.
+        """
+        index, attempt = self._group.index, self._launch(host_of_rank)
+        for number in range(1, restarts + 1):
+            if not (remaining := self._ranks_of_restart(attempt, host_of_rank)):
+                break
+            reason = f"{attempt.verdict.message.splitlines()[0]} Restart {number} of at most {restarts}."
+            if len(remaining) < len(host_of_rank):
+                reason += f" {len(remaining)} of {len(host_of_rank)} workers continue."
+            if remaining[0] == index:
+                value = {"workers": len(remaining)}
+                decisions.record(self._run.decisions, step=attempt.step, choice="restart", value=value, reason=reason)
+            print_line(reason)
+            if index not in remaining:
+                return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
+            host_of_rank, attempt = remaining, self._launch(remaining)
+        return attempt.verdict
+
+    def _ranks_of_restart(self, attempt: Attempt, host_of_rank: list[int]) -> list[int]:
+        """Return each rank's host in the next attempt, or nothing if a restart cannot help."""
+        if self._offer is not None and attempt.lost_hosts:
+            return restart_hosts(self._recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
+        if not attempt.should_restart:
+            return []
+        if self._offer is not None:
+            return host_of_rank
+        return [0] * restart_world_size(self._recipe, len(host_of_rank), len(attempt.lost_ranks))
+
+    def _launch(self, host_of_rank: list[int]) -> Attempt:
+        """Run the workers once."""
+        workers = host_of_rank.count(self._group.index)
+        kills = MemoryKills(self._recipe, self._run)
+        if (elastic := self._elastic_limits(workers)) is None:
+            attempt, crashed = self._run_together(host_of_rank)
+        else:
+            attempt, crashed = self._run_elastic(host_of_rank, elastic)
+        verdict = kills.explain_verdict(attempt.verdict, crashed)
+        if self._offer is not None:  # the message may come from another host
+            verdict = replace(verdict, message=printable(verdict.message))
+        return replace(attempt, verdict=verdict)
+
+    def _elastic_limits(self, workers: int) -> Elastic | None:
+        """Return the limits within which the workers continue without a restart, or None if they cannot."""
+        recipe, offer = self._recipe, self._offer
+        if offer is None:
+            fewest = recipe.run.min_workers or workers
+            is_elastic = fewest < workers and continues_in_process(recipe)
+            return Elastic(max_hosts=1, min_workers=fewest) if is_elastic else None
+        is_elastic = offer.members or (offer.min_hosts and continues_in_process(recipe))
+        return Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
+
+    def _run_together(self, host_of_rank: list[int]) -> tuple[Attempt, dict[int, str]]:
+        """Run workers that all end when one dies. Return the result of all hosts, and this host's crashes."""
+        with self._open_pool(host_of_rank, needs_store=self._offer is not None) as pool:
+            result = pool.run_together(self._should_kill)
+        ranks = range(pool.first_rank, pool.first_rank + pool.size)
+        outcomes = [each for each in outcome.read(self._run).values() if each.rank in ranks]
+        if sum(each.status != "failed" for each in outcomes) < pool.size:
+            self._group.abort()
+        own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
+        with ignore_stop_signals():
+            results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
+        return self._judge(results, host_of_rank), result.crashed
+
+    def _run_elastic(self, host_of_rank: list[int], elastic: Elastic) -> tuple[Attempt, dict[int, str]]:
+        """Run workers that continue without each other. Return this host's result and crashes."""
+        job = ElasticJob(elastic, self._recipe.run.restarts)
+        with (
+            self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
+            self._accepting_joins(job) as on_change,
+        ):
+            ends = job.run(pool, self._should_kill, on_change)
+        attempt = judge_launch(ends.outcomes, 0, ends.crashed, pool.signal.name if pool.signal else None)
+        if self._offer is None:
+            return attempt, ends.crashed
+        self._group.abort()  # only hosts whose workers have not met yet act on this
+        if not (ends.outcomes or ends.crashed):
+            message = "Another host failed before training began. See its output."
+            return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
+        if attempt.verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
+            other = next(member for member in job.members if member.host_id != job.host_id)
+            print_line(f"The other hosts may still be training. To return: trainingkit join {other.ip}")
+        return Attempt(attempt.verdict), ends.crashed  # a host returns by joining, not by a restart
+
+    def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
+        if self._offer is None:
+            return contextlib.nullcontext(lambda: None)
+        offer = replace(self._offer, recipe=shared_table(self._recipe), resuming=True)
+        address = Address(self._group.local_ip, self._port)
+        return accepting_joins(job, address, offer, self._run if self._owns_folder else None)
+
+    @contextlib.contextmanager
+    def _open_pool(self, host_of_rank: list[int], *, needs_store: bool) -> Iterator[WorkerPool]:
+        """Yield the pool of one attempt. All its hosts must call this.
+
+        Args:
+            needs_store: Whether the coordinator serves the store at which the workers meet. Otherwise they meet at the
+                store of their agent, or join a run that is already training.
+        """
+        recipe, group, workers = self._recipe, self._group, host_of_rank.count(self._group.index)
+        joins_late = self._offer is not None and bool(self._offer.members)
+        if self._owns_folder and not joins_late:
+            outcome.clear(self._run)
+        slot = HostSlot(0, workers, group.local_ip, DEFAULT_PORT, group.local_ip) if joins_late else None
+        if needs_store:
+            store = self._store = serve_store(group.local_ip) if group.index == 0 else None
+            port = parse_body(int, group.gather_from_all(store.port if store else 0, among=host_of_rank)[0])
+            first_rank = host_of_rank.index(group.index)
+            slot = HostSlot(first_rank, len(host_of_rank), group.coordinator_ip, port, group.local_ip)
+        with contextlib.ExitStack() as stack:
+            arguments = ["-m", WORKER_MODULE, str(self._run.root)]
+            if self._offer is not None:  # on a shared disk, the stored recipe has another host's paths
+                recipe_file = Path(stack.enter_context(tempfile.TemporaryDirectory()), "recipe.toml")
+                recipe_file.write_text(resolved_text(recipe), encoding="utf-8")
+                arguments.append(str(recipe_file))
+            pool = WorkerPool(
+                arguments,
+                workers,
+                threads=threads_per_worker(workers, wanted=recipe.run.threads),
+                grace_s=recipe.run.grace_s,
+                slot=slot,
+                on_interrupt=lambda: print_line(INTERRUPT_NOTICE),
+            )
+            yield stack.enter_context(pool)
+
+    def _should_kill(self) -> bool:
+        return self._group.should_kill_workers(self._recipe.run.grace_s)
+
+    def _judge(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
+        """Store the other hosts' outcomes on this disk, and derive one result from those of all ranks."""
+        names, own = self._group.names, results[self._group.index]
+        answered = [(name and f" on {name}", result) for name, result in zip(names, results, strict=True) if result]
+        outcomes = {each.rank: each for _, result in answered for each in result.outcomes}
+        signals = [result.signal + where for where, result in answered if result.signal]
+        if self._owns_folder:
+            with contextlib.suppress(OSError):  # a full disk must not hide the verdict
+                for each in outcomes.values():
+                    if own is None or each not in own.outcomes:
+                        each.write(self._run)
+        if not (lost := sorted({host for host in host_of_rank if results[host] is None})):
+            crashed = {rank: how + where for where, result in answered for rank, how in result.crashed.items()}
+            return judge_launch(outcomes, len(host_of_rank), crashed, signals[0] if signals else None)
+        verdict = outcome.verdict(outcomes, 0, {})
+        if not all(each.secondary for each in outcomes.values()):
+            return Attempt(verdict)
+        message = f"Lost the connection to {names[lost[0]]}. Check that host and the network."
+        verdict = Verdict(exitcodes.FAILED, "failed", message, step=verdict.step)
+        return Attempt(verdict, lost_hosts=() if signals else tuple(lost))
 
 
-def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -> None:
-    """Import the large libraries once for this process and its workers, and start the fork server if it may need any.
+class RunInterrupted(KeyboardInterrupt):
+    """Ctrl-C has ended a run without saving. `advice` says what to do if the run has no snapshot."""
 
-    Call this before anything starts a thread or CUDA, which resolving a Hub name and counting GPUs do. A program that
-    calls the commands as functions is never forked, because its state is unknown.
+    def __init__(self, run: RunFolder, advice: str) -> None:
+        super().__init__()
+        self.run = run
+        self.advice = advice
 
-    Args:
-        recipe: The recipe, which need not be resolved, or None if it is not known yet.
-    """
-    import torch
 
-    if not set(sys.argv[1:2]) & set(LAUNCHING_COMMANDS):
+@contextlib.contextmanager
+def interruptible(run: RunFolder, advice: str = "train again") -> Iterator[None]:
+    """Turn Ctrl-C into `RunInterrupted`, except under an external launcher, whose ranks may choose another folder."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        if not find_place().alone:
+            raise
+        raise RunInterrupted(run, advice) from None
+
+
+@contextlib.contextmanager
+def ignore_stop_signals() -> Iterator[None]:
+    """Ignore SIGTERM and SIGUSR1 while finishing, so that a late signal cannot change the exit code."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
         return
-    if recipe is None or recipe.model.get("kind") in ("hf", "llama"):
-        import_without_cuda(TRANSFORMERS_MODULES)
-    freeze_imports()
-    may_use_gpus = bool(torch.version.cuda or torch.version.hip) and recipe is not None and recipe.run.device != "cpu"
-    may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
-    if may_launch and find_place().alone and "--dry-run" not in sys.argv:
-        start_fork_server(WORKER_MODULE, preload=("peft",) if recipe is None or recipe.lora.rank else ())
-
-
-def train_on_workers(recipe: Recipe, run: RunFolder, *, notify: Callable[[str], None]) -> Verdict:
-    """Train on this host's workers, with up to `run.restarts` restarts.
-
-    Args:
-        notify: Receives a message at each restart and when Ctrl-C is forwarded.
-    """
-    workers = recipe.workers
-    attempt = _launch_once(recipe, run, workers, notify)
-    for number in range(1, recipe.run.restarts + 1):
-        if not attempt.again:
-            break
-        remaining = restart_world_size(recipe, workers, len(attempt.lost))
-        report_restart(run, attempt, number, recipe.run.restarts, (workers, remaining), notify)
-        workers = remaining
-        outcome.clear(run)
-        attempt = _launch_once(recipe, run, workers, notify)
-    return attempt.verdict
-
-
-def judge_launch(outcomes: dict[int, Outcome], workers: int, crashed: dict[int, str]) -> Attempt:
-    """Derive the result of a launch that no signal has stopped.
-
-    Args:
-        crashed: The ranks that exited abnormally and how, including those that wrote an outcome first.
-    """
-    silent = {rank: how for rank, how in crashed.items() if rank not in outcomes}
-    verdict = outcome.verdict(outcomes, workers, silent)
-    failures = [found for found in outcomes.values() if found.status == "failed"]
-    first_hand = any(not found.secondary for found in failures)
-    failed = verdict.exit_code not in (exitcodes.DONE, exitcodes.PREEMPTED)
-    return Attempt(
-        verdict, tuple(sorted(silent)), failed and not first_hand, max((found.step for found in failures), default=0)
-    )
-
-
-def judge_elastic(result: ElasticResult) -> Attempt:
-    """Derive the result of an elastic launch."""
-    attempt = judge_launch(result.outcomes, 0, result.crashed)
-    return attempt if result.signal is None else stopped_by_signal(attempt, result.outcomes, 1, result.signal)
-
-
-def launch_workers(
-    recipe: Recipe,
-    paths: Sequence[Path],
-    workers: int,
-    notify: Callable[[str], None],
-    *,
-    slot: HostSlot | None = None,
-    should_kill: Callable[[], bool] | None = None,
-) -> LaunchResult:
-    """Run this host's workers once. `paths` are the worker's arguments; `launch` describes the keywords."""
-    return launch(
-        ("-m", WORKER_MODULE, *map(str, paths)),
-        workers=workers,
-        threads=threads_per_worker(workers, wanted=recipe.run.threads),
-        grace_s=recipe.run.grace_s,
-        on_interrupt=lambda: notify(INTERRUPT_NOTICE),
-        slot=slot,
-        should_kill=should_kill,
-    )
-
-
-def stopped_by_signal(attempt: Attempt, outcomes: dict[int, Outcome], workers: int, signal: str) -> Attempt:
-    """Adjust the result of a launch that a signal stopped. Such a launch is never restarted."""
-    if _was_stopped_before_saving(outcomes, workers):
-        text = f"Stopped by {signal} before every rank could finish a step and save."
-        return Attempt(Verdict(exitcodes.PREEMPTED, "preempted", text))
-    return Attempt(attempt.verdict)
-
-
-def _launch_once(recipe: Recipe, run: RunFolder, workers: int, notify: Callable[[str], None]) -> Attempt:
-    kills, fewest = MemoryKills(recipe, run), recipe.run.min_workers or workers
-    if fewest < workers and continues_in_process(recipe):
-        store = serve_store(LOOPBACK)
-        job = ElasticJob(recipe, Elastic(max_hosts=1, min_workers=fewest), notify)
-        ended = job.run((run.root,), workers, HostSlot(0, workers, LOOPBACK, store.port, LOOPBACK))
-        attempt = judge_elastic(ended)
-        return replace(attempt, verdict=kills.explain_verdict(attempt.verdict, ended.crashed))
-    result = launch_workers(recipe, (run.root,), workers, notify)
-    outcomes = outcome.read(run)
-    attempt = judge_launch(outcomes, workers, result.crashed)
-    if result.signal is None:
-        return replace(attempt, verdict=kills.explain_verdict(attempt.verdict, result.crashed))
-    return stopped_by_signal(attempt, outcomes, workers, result.signal.name)
-
-
-def _was_stopped_before_saving(outcomes: dict[int, Outcome], workers: int) -> bool:
-    """Return whether some ranks were stopped before saving, although none failed on its own."""
-    failures = [found for found in outcomes.values() if found.status == "failed"]
-    return all(found.secondary for found in failures) and len(outcomes) - len(failures) < workers
-
-
-def report_restart(
-    run: RunFolder | None,
-    attempt: Attempt,
-    number: int,
-    most: int,
-    workers: tuple[int, int],
-    notify: Callable[[str], None],
-) -> None:
-    """Announce a restart, and record it in `run` if given. `workers` holds the counts before and after it."""
-    before, after = workers
-    first = attempt.verdict.message.splitlines()[0]
-    reason = f"{first} Restart {number} of at most {most}."
-    if after < before:
-        reason += f" {after} of {before} workers continue."
-    if run is not None:
-        decisions.record(run.decisions, step=attempt.step, choice="restart", value={"workers": after}, reason=reason)
-    notify(reason)
+    before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGTERM, signal.SIGUSR1)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler or signal.SIG_DFL)

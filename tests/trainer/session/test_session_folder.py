@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from support.small_runs import config
-from trainingkit.cli.train import output as running
+from trainingkit.cli.train.output import conclude
 from trainingkit.cluster.rank import Place
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import outcome
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.start import _train_as_rank
 from trainingkit.trainer import trainer
 from trainingkit.trainer.session.session import open_session
 from trainingkit.trainer.trainer import FitResult
@@ -54,4 +55,4 @@ def test_rank_0_ends_as_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
             return FitResult(run, 9, {}, 0)
 
     monkeypatch.setattr(trainer, "Trainer", Ended)
-    assert running._join(load_recipe(str(TINY)), run, Place(0, 2, 0, 2, "torchrun")) == code
+    assert _train_as_rank(load_recipe(str(TINY)), run, Place(0, 2, 0, 2, "torchrun"), conclude) == code

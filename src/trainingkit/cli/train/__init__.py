@@ -1,1 +1,1 @@
-"""The `train`, `join` and `resume` commands: input checks, worker launch, restarts and the final message."""
+"""The `train`, `join` and `resume` commands: their options, and what they print at the end."""

@@ -2,27 +2,49 @@
 
 from __future__ import annotations
 
+import os
+import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
+
+from trainingkit.cli.recipe_options import (
+    DataPaths,
+    Flag,
+    Settings,
+    path_overrides,
+    recipe_overrides,
+    workers_overrides,
+)
+from trainingkit.cluster.rank import find_place
+from trainingkit.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from trainingkit.launch.host_record import HostOptions
+    from trainingkit.launch.supervisor import Conclude
+
+MAX_HOSTS = 64
+_HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
 
 
 def train(
     recipe: str = "default",
     *,
     model: str | None = None,
-    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
+    data: DataPaths = None,
     validation_data: str | None = None,
     task: str | None = None,
     hosts: int | str = 1,
     listen: str | None = None,
-    resume: Annotated[bool, Parameter(negative="")] = False,
+    resume: Flag = False,
     workers: str | None = None,
     grace: str | None = None,
     plan: str | None = None,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
-    dry_run: Annotated[bool, Parameter(negative="")] = False,
+    set_: Settings = None,
+    dry_run: Flag = False,
     tune: Annotated[bool, Parameter(name="--tune", negative="--no-tune")] = True,
 ) -> int:
     """Train or fine-tune a model from a recipe, on one machine or several, and write an HTML report.
@@ -83,49 +105,43 @@ def train(
         Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
         --no-tune uses fixed defaults.
     """
-    from trainingkit.cli.recipe_options import (
-        grace_override,
-        host_options,
-        path_overrides,
-        plan_overrides,
-        workers_overrides,
-    )
-
-    multi_host = host_options(hosts, listen)
+    multi_host = _host_options(hosts, listen)
     count = multi_host.count if multi_host else 1
-    from trainingkit.config.recipe import source_overrides
     from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
-    overrides = [
-        *source_overrides(recipe, model=model, data=data),
-        *path_overrides({"data.validation_path": validation_data}),
-        *([] if task is None else [f"data.task={task}"]),
-        *plan_overrides(plan, count),
-        *workers_overrides(workers),
-        *grace_override(grace),
-        *([] if tune else ["run.tune=false"]),
-        *(set_ or []),
-    ]
+    overrides = recipe_overrides(
+        recipe,
+        model=model,
+        data=data,
+        validation_data=validation_data,
+        task=task,
+        plan=plan,
+        hosts=count,
+        workers=workers,
+        grace=grace,
+        tune=tune,
+        settings=set_,
+    )
     if resume and not dry_run:
-        return start_or_resume(recipe, overrides, multi_host)
+        return _run(partial(start_or_resume, recipe, overrides, multi_host))
     loaded = load_for_host(recipe, overrides, multi_host)
     if dry_run:
         from trainingkit.cli.train.dry_run import show
 
         return show(loaded, hosts=count, resuming=resume)
-    return start_run(loaded, multi_host)
+    return _run(partial(start_run, loaded, multi_host))
 
 
 def join(
     address: str,
     *,
     model: str | None = None,
-    data: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)] = None,
+    data: DataPaths = None,
     validation_data: str | None = None,
     folder: Path | None = None,
     workers: int | None = None,
-    allow_code: Annotated[bool, Parameter(negative="")] = False,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    allow_code: Flag = False,
+    set_: Settings = None,
 ) -> int:
     """Join a run that another machine started with `train --hosts N` or `resume --hosts N`.
 
@@ -159,16 +175,15 @@ def join(
     set_
         Override a setting that may differ between machines, such as run.threads=8. May be repeated.
     """
-    from trainingkit.cli.recipe_options import path_overrides, prepare_multi_host
     from trainingkit.cluster.network import parse_address
 
     parsed = parse_address(address, field="ADDRESS")
-    prepare_multi_host("join")
+    _prepare_multi_host("join")
     from trainingkit.launch.hosts import join_run
 
-    overrides = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
-    overrides += [] if workers is None else [f"workers={workers}"]
-    return join_run(parsed, [*overrides, *(set_ or [])], folder=folder, allow_code=allow_code)
+    paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
+    overrides = [*paths, *workers_overrides(workers), *(set_ or [])]
+    return _run(partial(join_run, parsed, overrides, folder=folder, allow_code=allow_code))
 
 
 def resume(
@@ -177,7 +192,7 @@ def resume(
     hosts: int | str = 1,
     listen: str | None = None,
     workers: str | None = None,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    set_: Settings = None,
 ) -> int:
     """Continue a run from its latest complete snapshot (checkpoint), at the same position in the data.
 
@@ -207,9 +222,68 @@ def resume(
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
     from trainingkit.cli.options import run_folder
-    from trainingkit.cli.recipe_options import host_options, workers_overrides
 
-    folder, multi_host = run_folder(run), host_options(hosts, listen)
+    folder, multi_host = run_folder(run), _host_options(hosts, listen)
     from trainingkit.launch.start import resume_run
 
-    return resume_run(folder, [*workers_overrides(workers), *(set_ or [])], multi_host)
+    return _run(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))
+
+
+def _run(launcher: Callable[[Conclude], int]) -> int:
+    """Call a function of `launch` with the means to print how the run has ended, and return the exit code."""
+    from trainingkit.cli.train.output import conclude, conclude_interrupted
+    from trainingkit.launch.supervisor import RunInterrupted
+
+    try:
+        return launcher(conclude)
+    except RunInterrupted as interrupt:
+        return conclude_interrupted(interrupt)
+
+
+def _host_options(given: int | str, listen: str | None) -> HostOptions | None:
+    """Validate `--hosts N` or `--hosts MIN:MAX`, and `--listen`. Return None for a run on one host."""
+    from trainingkit.cluster.network import parse_address
+    from trainingkit.launch.host_record import HostOptions
+
+    match = _HOSTS.fullmatch(str(given).strip())
+    if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
+        raise ConfigError(
+            "`--hosts` must be a whole number or a range such as 2:4.",
+            field="--hosts",
+            found=repr(given),
+            expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
+            next_step="For example: --hosts 2",
+        )
+    fewest, hosts = int(match[1] or 0), int(match[2])
+    if not (1 if listen is None else 2) <= hosts <= MAX_HOSTS:
+        raise ConfigError(
+            "`--listen` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
+            field="--hosts",
+            found=hosts,
+            expected=f"the number of machines including this one, up to {MAX_HOSTS}",
+            next_step="For two machines, pass --hosts 2.",
+        )
+    if hosts == 1:
+        if find_place().world_size > 1:
+            _quiet_native_warnings()
+        return None
+    _prepare_multi_host("--hosts")
+    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), fewest)
+
+
+def _prepare_multi_host(option: str) -> None:
+    """Refuse to launch from inside another launcher's job, and quiet PyTorch. Call this before importing it."""
+    place = find_place()
+    if place.world_size > 1:
+        raise ConfigError(
+            f"`{option}` starts its own workers, but this process is already a rank of a job.",
+            field=option,
+            found=f"rank {place.rank} of {place.world_size} in the environment",
+            next_step="Run plain `trainingkit train` on every rank, or start outside the launcher, with RANK unset.",
+        )
+    _quiet_native_warnings()
+
+
+def _quiet_native_warnings() -> None:
+    """Hide the store's warnings: one per connection without reverse DNS, and a C++ stack trace if its host dies."""
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
