@@ -126,7 +126,7 @@ def test_suggested_commands_survive_a_shell(tmp_path: Path) -> None:
         resumed_recipe(folder, ["run.seed=1"])
     anew = str(caught.value.next_step).partition("start a new run: ")[2]
     assert shlex.split(anew)[:3] == ["trainingkit", "train", str(folder.recipe)]
-    again = restart_advice(folder, taken=True).partition(": ")[2]
+    again = restart_advice(folder, has_snapshots=True).partition(": ")[2]
     assert shlex.split(again) == ["trainingkit", "train", str(folder.recipe), "--set", "run.folder=NEW"]
     resume = describe_how_to_resume(folder).partition("`")[2].removesuffix("`")
     assert shlex.split(resume) == ["trainingkit", "resume", str(folder.root)]

@@ -133,8 +133,8 @@ def test_a_pipeline_with_copies_is_walked_over_twice(tmp_path: Path) -> None:
     balance = StageBalancer(session, EVEN, places=[("a", "cpu")] * 4, notify=lambda event, text: None)
     loader = [1, 2]
     for _ in range(2):
-        assert balance.serve(loader) == (loader, None)
-        assert balance.record_step(1, {}, balance.figures(), left=None) is None
+        assert balance.wrap_loader(loader) == (loader, None)
+        assert balance.record_step(1, {}, balance.control_values(), left=None) is None
     assert not balance.can_repeat
 
 

@@ -149,7 +149,7 @@ class Skips:
     Args:
         kept: Earlier ranges that start at or before the rollback step.
         asked: The new ranges, numbered as the user typed them.
-        listed: The new ranges, numbered as in `skips.json` (see `trainer.loop.skipped_batches`).
+        listed: The new ranges, numbered as in `skips.json` (see `trainer.state.skipped_batches`).
         dropped: Earlier ranges that start after the rollback step and were not requested again, as typed.
     """
 
@@ -223,7 +223,7 @@ def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
     from trainingkit.trainer.resume_advice import restart_advice
 
     taken = any(not point.found.unfinished for point in survey.leads)
-    return f"{restart_advice(run, taken=taken)}{', or restore the folder from a backup' if taken else ''}."
+    return f"{restart_advice(run, has_snapshots=taken)}{', or restore the folder from a backup' if taken else ''}."
 
 
 def format_step_ranges(ranges: Sequence[Span]) -> str:

@@ -156,8 +156,8 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
         del before[name]
     for name in FOLDER_SETTINGS:
         before[name] = after.get(name)
-    found = _check_changes(before, after, lambda setting: f"name another run.folder, and set {setting} there.")
-    return [replace(each, reason=SCRIPT_REASONS.get(each.setting, each.reason)) for each in found]
+    changes = _check_changes(before, after, lambda setting: f"name another run.folder, and set {setting} there.")
+    return [replace(each, reason=SCRIPT_REASONS.get(each.setting, each.reason)) for each in changes]
 
 
 def note(run: RunFolder, changes: Iterable[SettingChange], *, step: int) -> None:
@@ -192,8 +192,10 @@ def _check_changes(
     if after.get("optimizer.ns_form") == "auto":  # keeps whichever form the snapshot has
         differing = [name for name in differing if name != "optimizer.ns_form"]
     # A run that stored the limits of version 0.1 keeps them, although they are no longer the defaults.
-    kept = {"sync.max_ratio": RELEASED_MAX_RATIO, "sync.min_density": RELEASED_MIN_DENSITY}
-    differing = [name for name in differing if after.get(name) is not None or before.get(name) != kept.get(name)]
+    released_limits = {"sync.max_ratio": RELEASED_MAX_RATIO, "sync.min_density": RELEASED_MIN_DENSITY}
+    differing = [
+        name for name in differing if after.get(name) is not None or before.get(name) != released_limits.get(name)
+    ]
     return [_check_change(name, before.get(name), after.get(name), anew(name)) for name in differing]
 
 

@@ -62,27 +62,6 @@ def is_fixed_layout(parallel: ParallelSection) -> bool:
     return bool(parallel.auto) or parallel.replicate is not None
 
 
-def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
-    parallel = recipe.parallel
-    return {
-        Feature.SHARD: parallel.shard > 1,
-        Feature.TENSOR: parallel.tensor > 1,
-        Feature.PIPELINE: parallel.pipeline > 1,
-        Feature.EXPERT: parallel.expert > 1,
-        Feature.FIXED_LAYOUT: is_fixed_layout(parallel) and not parallel.spreads,
-        Feature.ZBV: parallel.pipeline > 1 and parallel.schedule == "zbv",
-        Feature.BOUNDARY: parallel.boundary != "none",
-        Feature.RECOMPUTE: parallel.recompute != "none",
-        Feature.SELECTIVE: parallel.recompute == "selective",
-        Feature.SMALL_STATES: getattr(recipe.optimizer_section(), "states", None) == "8bit",
-        Feature.MUON: recipe.optimizer.get("kind") == "muon",
-        Feature.PER_HOST_DATA: recipe.data_section().per_host,
-        Feature.PACKING: recipe.batch.packing != "off",
-        Feature.LORA: recipe.lora.rank > 0,
-        Feature.QUANTIZED: recipe.quantization is not None,
-    }
-
-
 def check_compatibility(config: KitConfig, *, world_size: int, observed: Collection[Feature] = ()) -> list[str]:
     """Check a configuration and return a notice for each degraded combination in it.
 
@@ -160,3 +139,24 @@ def restart_world_size(recipe: Recipe, workers: int, lost: int) -> int:
             continue
         return count
     return workers
+
+
+def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
+    parallel = recipe.parallel
+    return {
+        Feature.SHARD: parallel.shard > 1,
+        Feature.TENSOR: parallel.tensor > 1,
+        Feature.PIPELINE: parallel.pipeline > 1,
+        Feature.EXPERT: parallel.expert > 1,
+        Feature.FIXED_LAYOUT: is_fixed_layout(parallel) and not parallel.spreads,
+        Feature.ZBV: parallel.pipeline > 1 and parallel.schedule == "zbv",
+        Feature.BOUNDARY: parallel.boundary != "none",
+        Feature.RECOMPUTE: parallel.recompute != "none",
+        Feature.SELECTIVE: parallel.recompute == "selective",
+        Feature.SMALL_STATES: getattr(recipe.optimizer_section(), "states", None) == "8bit",
+        Feature.MUON: recipe.optimizer.get("kind") == "muon",
+        Feature.PER_HOST_DATA: recipe.data_section().per_host,
+        Feature.PACKING: recipe.batch.packing != "off",
+        Feature.LORA: recipe.lora.rank > 0,
+        Feature.QUANTIZED: recipe.quantization is not None,
+    }

@@ -145,6 +145,6 @@ def moved_inputs(table: Mapping[str, Any], run_root: Path) -> dict[str, Path]:
     for key, path in input_paths(table).items():
         # A folder that also contained the old path has not moved, so a file of the same name in it is another file.
         folders = [each for each in run_root.absolute().parents[:PROJECT_DEPTH] if not path.is_relative_to(each)]
-        if not input_exists(path) and (found := find_moved(path, folders)) is not None:
-            moved[key] = found
+        if not input_exists(path) and (new_path := find_moved(path, folders)) is not None:
+            moved[key] = new_path
     return moved

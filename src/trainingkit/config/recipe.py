@@ -246,11 +246,11 @@ ONLY_RECIPES = Recipe.model_fields.keys() - KitConfig.model_fields.keys()
 
 def bundled_recipes() -> dict[str, Path]:
     """Return the path of each bundled recipe, by name."""
-    found: dict[str, Path] = {}
+    recipes: dict[str, Path] = {}
     for folder in BUNDLED:
         for path in sorted(folder.glob("*.toml")):
-            found.setdefault(path.stem, path)
-    return found
+            recipes.setdefault(path.stem, path)
+    return recipes
 
 
 def find_recipe(name: str) -> Path:
@@ -517,12 +517,12 @@ def check_recipe_file(path: Path) -> None:
     match = _CHECKSUM.match(raw)
     if match is None:
         return
-    found = f"{zlib.crc32(raw[match.end() :]):08x}"
-    if found != match[1].decode():
+    checksum = f"{zlib.crc32(raw[match.end() :]):08x}"
+    if checksum != match[1].decode():
         raise ConfigError(
             "This run's recipe.toml was modified or corrupted.",
             field=str(path),
-            found=f"CRC-32 {found}",
+            found=f"CRC-32 {checksum}",
             expected=match[1].decode(),
             next_step=f"Restore the file from a backup. To {_ADVICE}; if you edited it on purpose, delete its "
             "first line.",

@@ -236,22 +236,6 @@ class MembershipSection(Section):
     )
 
 
-def _is_size(text: str) -> bool:
-    """Return whether `text` is a positive size in bytes."""
-    try:
-        return parse_bytes(text, field=BUDGET) > 0
-    except ConfigError:
-        return False
-
-
-def _is_time(text: str) -> bool:
-    """Return whether `text` is a positive duration."""
-    try:
-        return parse_seconds(text, field="snapshot") > 0.0
-    except ConfigError:
-        return False
-
-
 def is_adaptive_split(setting: str | Sequence[float]) -> bool:
     """Return whether the split adapts to measured speeds during training."""
     return isinstance(setting, str) and setting != NO_BALANCE
@@ -280,3 +264,19 @@ def read_balance(value: object) -> str | list[float]:
     raise ValueError(
         "'auto', 'off', a cluster file (.toml), or each rank's relative share, above 0, for example [4, 4, 4, 1]"
     )
+
+
+def _is_size(text: str) -> bool:
+    """Return whether `text` is a positive size in bytes."""
+    try:
+        return parse_bytes(text, field=BUDGET) > 0
+    except ConfigError:
+        return False
+
+
+def _is_time(text: str) -> bool:
+    """Return whether `text` is a positive duration."""
+    try:
+        return parse_seconds(text, field="snapshot") > 0.0
+    except ConfigError:
+        return False

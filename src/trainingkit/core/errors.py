@@ -143,7 +143,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 def explain_out_of_memory(error: BaseException) -> BaseException:
     """Convert an allocation failure to `OutOfMemory` with advice. Return other errors unchanged.
 
-    During training, `trainer.memory.held` does this instead and adds a memory breakdown.
+    During training, `trainer.memory.accounting` does this instead and adds a memory breakdown.
     """
     if isinstance(error, TrainingKitError) or not is_out_of_memory(error):
         return error

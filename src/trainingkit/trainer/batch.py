@@ -68,7 +68,7 @@ def find_labels(batch: Any) -> torch.Tensor | None:
                 return named[name]
         parts = list(named.values())
     inner = (find_labels(part) for part in parts if fields(part) is not None)
-    return next((found for found in inner if found is not None), None)
+    return next((labels for labels in inner if labels is not None), None)
 
 
 def first_tensor(batch: Any) -> torch.Tensor | None:
@@ -126,10 +126,10 @@ def batch_checksum(batch: Any) -> int | None:
     If the batch has integer tensors, only those are used: labels and token ids identify the samples, whereas images may
     be augmented randomly. Returns None if the batch has no CPU tensor.
     """
-    found = [tensor for tensor in _tensors(batch) if tensor.device.type == "cpu" and tensor.numel()]
-    integers = [tensor for tensor in found if not tensor.is_floating_point() and tensor.dim()]
+    tensors = [tensor for tensor in _tensors(batch) if tensor.device.type == "cpu" and tensor.numel()]
+    integers = [tensor for tensor in tensors if not tensor.is_floating_point() and tensor.dim()]
     checksum = None
-    for tensor in integers or found:
+    for tensor in integers or tensors:
         flat = tensor.detach().reshape(-1)
         sample = flat[:: max(1, flat.numel() // CHECKED_VALUES)][:CHECKED_VALUES].contiguous()
         checksum = zlib.crc32(sample.view(torch.uint8).numpy().tobytes(), checksum or 0)
@@ -174,24 +174,24 @@ def _call_to(batch: Any, device: torch.device) -> Any:
     return own if moved is None else moved
 
 
-def _is_record(thing: Any) -> bool:
+def _is_record(item: Any) -> bool:
     """Return whether an object is a dataclass, an attrs instance, or has a tensor attribute."""
-    if isinstance(thing, (type, torch.Tensor, torch.nn.Module, str, bytes, tuple, list)):
+    if isinstance(item, (type, torch.Tensor, torch.nn.Module, str, bytes, tuple, list)):
         return False
-    if is_dataclass(thing) or hasattr(type(thing), "__attrs_attrs__"):
+    if is_dataclass(item) or hasattr(type(item), "__attrs_attrs__"):
         return True
-    return any(isinstance(value, torch.Tensor) for value in _attributes(thing).values())
+    return any(isinstance(value, torch.Tensor) for value in _attributes(item).values())
 
 
-def _attributes(thing: Any) -> dict[str, Any]:
+def _attributes(item: Any) -> dict[str, Any]:
     """Return an object's attributes by name, including those in `__slots__`."""
-    found: dict[str, Any] = {}
-    for kind in type(thing).__mro__:
+    attributes: dict[str, Any] = {}
+    for kind in type(item).__mro__:
         slots = kind.__dict__.get("__slots__", ())
         for name in (slots,) if isinstance(slots, str) else slots:
-            if name not in ("__dict__", "__weakref__") and hasattr(thing, name):
-                found[name] = getattr(thing, name)
-    return found | getattr(thing, "__dict__", {})
+            if name not in ("__dict__", "__weakref__") and hasattr(item, name):
+                attributes[name] = getattr(item, name)
+    return attributes | getattr(item, "__dict__", {})
 
 
 def _record_to_device(batch: Any, device: torch.device) -> Any:

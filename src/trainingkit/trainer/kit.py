@@ -223,7 +223,7 @@ class Kit:
 
     def may_begin_anew(self, seconds: float) -> None:
         """Promise to start a new loop if `begins_anew` is true at the end. A restart takes about `seconds`."""
-        self._state.balance.beginning_s = seconds
+        self._state.balance.restart_s = seconds
         self._state.can_restart = True
 
     @property
@@ -300,7 +300,7 @@ class Kit:
         state = self._state
         self._runtime.saving.save_due()
         with cpu_default_device():
-            loader, split = state.balance.serve(loader, self.session.control_group)
+            loader, split = state.balance.wrap_loader(loader, self.session.control_group)
         self._loop.report_split(split)
         for batch in self._loop.skipper.filter(state.position.batches(loader, lambda: self.finished), self._next_step):
             with state.clock.phase("input"):

@@ -22,6 +22,17 @@ LossFn = Callable[[Any, Any], Any]
 """`loss_fn(model, batch)` returns the mean loss over the batch, or an output that contains it."""
 
 
+TRANSPARENT_NODES = (
+    "ToCopyBackward0",
+    "CloneBackward0",
+    "MulBackward0",
+    "DivBackward0",
+    "AddBackward0",
+    "ViewBackward0",
+)
+"""Autograd nodes that may lie between a loss and its cross-entropy: casts, scaling and auxiliary terms."""
+
+
 def call_model(module: Any, batch: Any) -> Any:
     """Call a model that computes its own loss. A mapping is passed as keyword arguments."""
     return module(**batch) if isinstance(batch, Mapping) else module(batch)
@@ -59,22 +70,6 @@ def detached_loss_error(where: str) -> StepError:
         expected="a loss that is computed from trainable parameters",
         next_step="Look for torch.no_grad(), .detach() and .item() in the loss function, and for a frozen model.",
     )
-
-
-def _describe(output: Any) -> str:
-    shape = getattr(output, "shape", None)
-    return type(output).__name__ + (f" of shape {list(shape)}" if shape is not None else "")
-
-
-TRANSPARENT_NODES = (
-    "ToCopyBackward0",
-    "CloneBackward0",
-    "MulBackward0",
-    "DivBackward0",
-    "AddBackward0",
-    "ViewBackward0",
-)
-"""Autograd nodes that may lie between a loss and its cross-entropy: casts, scaling and auxiliary terms."""
 
 
 def loss_weight(loss: torch.Tensor, batch: Any) -> float:
@@ -173,3 +168,8 @@ class StepWeights:
         for parameter in self._model.parameters() if factor != 1.0 else ():
             if parameter.grad is not None:
                 parameter.grad.mul_(factor)
+
+
+def _describe(output: Any) -> str:
+    shape = getattr(output, "shape", None)
+    return type(output).__name__ + (f" of shape {list(shape)}" if shape is not None else "")

@@ -1,4 +1,4 @@
-"""Advice for error messages about a run, which differs between recipe runs and custom scripts."""
+"""Tell the user how to resume or restart a run, which differs between recipes and scripts."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def describe_how_to_resume(run: RunFolder) -> str:
     return f"continue it with `trainingkit resume {shlex.quote(str(run.root))}`"
 
 
-def restart_advice(run: RunFolder, *, taken: bool) -> str:
+def restart_advice(run: RunFolder, *, has_snapshots: bool) -> str:
     """Return a sentence that tells the user how to restart training from the beginning.
 
     Args:
-        taken: Whether the folder already holds snapshots, so that a new folder is needed.
+        has_snapshots: Whether the folder already holds snapshots, so that a new folder is needed.
     """
     if made_by_script(run):
-        return "Start the script again" + (" with another run.folder" if taken else "")
+        return "Start the script again" + (" with another run.folder" if has_snapshots else "")
     recipe = shlex.quote(str(run.recipe))
-    return f"Train again: trainingkit train {recipe}" + (" --set run.folder=NEW" if taken else "")
+    return f"Train again: trainingkit train {recipe}" + (" --set run.folder=NEW" if has_snapshots else "")
 
 
 def no_snapshot_error(run: RunFolder, damaged: Sequence[SnapshotStatus]) -> CheckpointError:
@@ -44,12 +44,14 @@ def no_snapshot_error(run: RunFolder, damaged: Sequence[SnapshotStatus]) -> Chec
     Args:
         damaged: The unusable snapshots that `newest_good` found.
     """
-    taken = any(not found.unfinished for found in damaged)
-    ways = restart_advice(run, taken=taken) + (", or restore the folder from a backup" if taken else "")
+    has_snapshots = any(not snapshot.unfinished for snapshot in damaged)
+    advice = restart_advice(run, has_snapshots=has_snapshots) + (
+        ", or restore the folder from a backup" if has_snapshots else ""
+    )
     return CheckpointError(
         "No snapshot of this run is whole." if damaged else "This run has no snapshot.",
         field="snapshots",
         found=f"{len(damaged)} damaged: {damaged[0].problem}" if damaged else f"none in {run.root}",
         expected="at least one that passes its manifest",
-        next_step=f"{ways}.",
+        next_step=f"{advice}.",
     )

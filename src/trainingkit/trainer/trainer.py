@@ -65,13 +65,13 @@ class Trainer:
     """The Python equivalent of `trainingkit train`. It joins a launcher's job, or trains in a single process.
 
     Args:
-        recipe: path, bundled name, or a Recipe.
-        overrides: `section.key=value` texts.
-        run: an existing run folder to continue in, or where to put the run.
+        recipe: A path, the name of a bundled recipe, or a `Recipe`.
+        overrides: Settings of the form `section.key=value`.
+        run: The run folder. If it holds a run, that run is resumed.
         callbacks: Observers of the run; see docs/callbacks.md.
 
     Raises:
-        ConfigError: the recipe cannot be used.
+        ConfigError: If the recipe is invalid.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Trainer:
         return result
 
     def _fit(self, stop: StopRequest, *, capture: bool, joins: bool) -> FitResult | None:
-        """Run one attempt. Returns None if training must restart from its snapshot to repartition the pipeline."""
+        """Run one loop. Return None if training must restart from a snapshot, to roll back or repartition."""
         began_s = time.monotonic()
         early_stopping = EarlyStopping(self.recipe.eval.patience)
         kit, corpus = self.begin(capture=capture, joins=joins, stop=stop, callbacks=[early_stopping])

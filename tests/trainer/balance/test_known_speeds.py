@@ -34,18 +34,18 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_earlier_run_is_known_by_its_workers_in_any_order() -> None:
-    SpeedCache(WORKERS, "one").keep([FAST, SLOW], [12, 4])
-    again, other = SpeedCache(WORKERS[::-1], "one").recall(), SpeedCache(WORKERS, "two").recall()
-    assert again is not None and again.speeds == (SLOW, FAST) and again.held == (4, 12)
-    assert other is not None and other.held == (0, 0), "another model may need more memory"
-    assert SpeedCache(["a, cpu, 0", "c, cpu, 0"], "one").recall() is None
+    SpeedCache(WORKERS, "one").store([FAST, SLOW], [12, 4])
+    again, other = SpeedCache(WORKERS[::-1], "one").load(), SpeedCache(WORKERS, "two").load()
+    assert again is not None and again.speeds == (SLOW, FAST) and again.fitting_sizes == (4, 12)
+    assert other is not None and other.fitting_sizes == (0, 0), "another model may need more memory"
+    assert SpeedCache(["a, cpu, 0", "c, cpu, 0"], "one").load() is None
 
 
 def test_what_an_earlier_run_held_counts_while_as_much_memory_is_free() -> None:
-    SpeedCache(WORKERS, "one", [8e9, 8e9]).keep([FAST, SLOW], [12, 4])
+    SpeedCache(WORKERS, "one", [8e9, 8e9]).store([FAST, SLOW], [12, 4])
     for free, held in (([8e9, 7.9e9], (12, 4)), ([4e9, 8e9], (0, 4)), ([], (0, 0))):
-        again = SpeedCache(WORKERS, "one", free).recall()
-        assert again is not None and again.speeds == (FAST, SLOW) and again.held == held
+        again = SpeedCache(WORKERS, "one", free).load()
+        assert again is not None and again.speeds == (FAST, SLOW) and again.fitting_sizes == held
 
 
 def test_a_user_without_a_home_keeps_no_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,15 +55,15 @@ def test_a_user_without_a_home_keeps_no_speeds(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setattr(Path, "home", nowhere)
     record = SpeedCache(WORKERS, "one")
-    record.keep([FAST, SLOW], [12, 4])
-    assert record.path is None and record.recall() is None
+    record.store([FAST, SLOW], [12, 4])
+    assert record.path is None and record.load() is None
 
 
 def test_a_cache_that_cannot_be_written_or_read_stops_nobody(tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("a file in place of the folder")
     record = SpeedCache(WORKERS, "one")
-    record.keep([FAST, SLOW], [12, 4])
-    assert record.recall() is None
+    record.store([FAST, SLOW], [12, 4])
+    assert record.load() is None
 
 
 def test_a_cluster_file_is_refused_on_gpus_with_and_without_a_pipeline(tmp_path: Path) -> None:
@@ -81,12 +81,12 @@ def test_a_damaged_record_is_as_good_as_none(damage: str) -> None:
     assert record.path is not None
     record.path.parent.mkdir(parents=True)
     record.path.write_text(damage)
-    assert record.recall() is None
+    assert record.load() is None
 
 
 def first_counts(known: KnownSpeeds) -> tuple[int, ...]:
     loader = Loader(Words(), 8, 3, 0, 2, threads=0)
-    LoadBalancer("auto", rank=0, ranks=2, known=known).serve(loader)
+    LoadBalancer("auto", rank=0, ranks=2, known=known).wrap_loader(loader)
     return loader.counts
 
 

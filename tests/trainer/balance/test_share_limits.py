@@ -48,7 +48,7 @@ def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:
     sampler = DistributedSampler(data, context.world_size, context.rank)
     loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=1 + unlike * context.rank)
     for _ in range(2):
-        found, _move = balance.serve(loader, context.group)
+        found, _move = balance.wrap_loader(loader, context.group)
     return found is not loader, said
 
 
@@ -60,7 +60,7 @@ def test_loaders_that_read_ahead_differently_are_left_alone(pool: Pool) -> None:
 def test_equal_machines_compute_no_speeds_to_keep(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(BatchSplitPolicy, "settled_speeds", lambda self: pytest.fail("nobody keeps them"))
-    balance = LoadBalancer("auto", rank=0, ranks=2, earlier=SpeedCache(["a", "b"], ""))
-    balance.serve(Loader(Words(), 8, 3, 0, 2, threads=0))
+    balance = LoadBalancer("auto", rank=0, ranks=2, speed_cache=SpeedCache(["a", "b"], ""))
+    balance.wrap_loader(Loader(Words(), 8, 3, 0, 2, threads=0))
     for step in range(1, 30):
         assert balance.record_step(step, {}, [8.0, 0.01, 0.1, 0.1, 0.01, 16.0] * 2, left=None) is None

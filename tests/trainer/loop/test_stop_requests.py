@@ -29,7 +29,7 @@ def attached(folder: Path, stop_in: int | None = None, how: str = "") -> Kit:
         for batch in kit.batches(batches(STEPS)):
             if kit.step_number + 1 == stop_in and how == "file":
                 (folder / "stop").touch()
-                kit._stop._looked_s = float("-inf")  # the file is looked for a few times a second
+                kit._stop._polled_s = float("-inf")  # the file is looked for a few times a second
             elif kit.step_number + 1 == stop_in:
                 os.kill(os.getpid(), getattr(signal, how))
             kit.step(loss_fn, batch)

@@ -251,7 +251,7 @@ def test_a_compiled_run_resumes_to_the_same_bits(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(choose, "MIN_MICRO_BATCHES", 0)
     monkeypatch.setattr(compiled_blocks, "MIN_TRIAL_RUN_S", 0.0)
-    monkeypatch.setattr(measuring, "quickest", lambda *_: compiled_blocks.COMPILED)
+    monkeypatch.setattr(measuring, "select_fastest", lambda *_: compiled_blocks.COMPILED)
 
     def train(folder: Path) -> dict[int, float]:
         words = ("workers=1", "model.layers=2", "run.steps=6", "snapshot.every=3", f"run.folder={folder}")

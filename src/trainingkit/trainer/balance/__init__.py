@@ -1,5 +1,5 @@
 """Split each batch across ranks by speed, so that unequal machines finish a step at the same time.
 
-`speed` estimates each rank's speed, `dealing` computes the split, `following` decides when to change it, and `balance`
-is the interface that the training loop uses.
+`batch_split` estimates each rank's speed and computes the split, `split_policy` decides when to change it, and
+`balancer` is the interface that the training loop uses. In a pipeline, `stages` moves blocks instead of samples.
 """

@@ -35,81 +35,6 @@ BUDGET_WARMUP_STEPS = 3
 """Initial steps to ignore under `memory.budget`, because they keep fewer activations than later steps."""
 
 
-def free_memory(device: torch.device) -> None:
-    """Release the memory that a failed step left behind."""
-    gc.collect()
-    empty_cache(device)
-
-
-class MemoryHeadroom:
-    """Tracks the peak and free memory of one rank.
-
-    Args:
-        device: The training device.
-        sharing: The number of this job's processes that share the host's memory.
-        budget: The limit in bytes for this process or its GPU, or None for no limit.
-    """
-
-    def __init__(self, device: torch.device, *, sharing: int = 1, budget: int | None = None) -> None:
-        self._device = device
-        self._sharing = sharing
-        self._budget = budget
-        self._calls = 0
-        self._looked_s = 0.0
-        self._held = 0
-        self._highest = 0
-        self._most = math.inf
-        self._before: int | None = None
-
-    def begin(self) -> None:
-        """Record the baseline before the first step, ignoring the temporary peak from loading the model."""
-        if self._before is not None:
-            return
-        self._highest = 0
-        if self._device.type == "cuda":
-            self._before = allocated_bytes(self._device)
-            return
-        reset_peak(self._device)
-        self._before = process_bytes().get("VmRSS", 0)
-
-    def max_batch_size(self, samples: int) -> float:
-        """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
-        grown, self._held = samples > self._held, max(self._held, samples)
-        self._calls += 1
-        if self._budget is not None and self._calls <= BUDGET_WARMUP_STEPS:
-            return samples
-        due = grown or self._budget is not None or time.monotonic() - self._looked_s >= READ_INTERVAL_S
-        if self._before is not None and due:
-            self._looked_s = time.monotonic()
-            sample_bytes = max(1.0, (self._highest_bytes() - self._before) / self._held)
-            self._most = self._held + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) // sample_bytes
-        return max(self._most, samples)
-
-    def headroom_factor(self) -> float:
-        """Return the factor by which this process's peak memory could grow and still fit."""
-        return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._highest_bytes())
-
-    def _highest_bytes(self) -> int:
-        """Return the peak since the first step. It is tracked here because `memory.budget` resets the counter."""
-        self._highest = max(self._highest, peak_bytes(self._device))
-        return self._highest
-
-    def free_bytes(self) -> float:
-        """Return the bytes that remain free at the peak of a step."""
-        highest = self._highest_bytes()
-        free = [math.inf if self._budget is None else self._budget - highest]
-        if self._device.type == "cuda":
-            return min(*free, unreserved_bytes(self._device) + reserved_bytes(self._device) - highest)
-        status = process_bytes()
-        returned = highest - status.get("VmRSS", 0)  # The next step allocates this again.
-        free.append((available_memory() - returned) / self._sharing)
-        for kind, name in ((resource.RLIMIT_AS, "VmPeak"), (resource.RLIMIT_DATA, "VmData")):
-            limit, _ = resource.getrlimit(kind)
-            if limit != resource.RLIM_INFINITY:
-                free.append(limit - status.get(name, 0) - returned)
-        return min(free)
-
-
 STATE_KEY = "balance"
 """Snapshot key of the per-rank micro-batch sizes. If it is absent, batches are split equally."""
 FIXED_PHASES = ("encode", "decode", "update", "other")
@@ -165,15 +90,15 @@ class LoadBalancer:
         accumulate: Micro-batches per step.
         memory: Estimates the largest batch that fits on this rank.
         known: Speeds that are known before the first step.
-        earlier: The cache in which this rank stores speeds for later runs.
+        speed_cache: The cache in which this rank stores speeds for later runs.
         may_idle: The ranks that can take a step without samples. The loader must then yield empty batches.
         name: Formats a rank for messages.
         notify: Called with (event, text) to show a message.
 
     Attributes:
         accumulate: Micro-batches per step.
-        beginning_s: The loop's startup time in seconds, or None if it cannot restart itself.
-        begins_anew: Whether all ranks should now restart from a snapshot to repartition the pipeline.
+        restart_s: The loop's startup time in seconds, or None if it cannot restart itself.
+        wants_restart: Whether all ranks should now restart from a snapshot to repartition the pipeline.
     """
 
     def __init__(
@@ -185,18 +110,18 @@ class LoadBalancer:
         accumulate: int = 1,
         memory: MemoryHeadroom | None = None,
         known: KnownSpeeds | None = None,
-        earlier: SpeedCache | None = None,
+        speed_cache: SpeedCache | None = None,
         may_idle: Collection[int] = (),
         name: Callable[[int], str] = "rank {}".format,
         notify: Callable[[str, str], None] = lambda event, text: None,
     ) -> None:
         self.accumulate = accumulate
-        self.beginning_s: float | None = None
-        self.begins_anew = False
+        self.restart_s: float | None = None
+        self.wants_restart = False
         self._memory = memory
         self._known = known
-        self._earlier = earlier
-        self._kept = (0,) * ranks if known is not None else None
+        self._speed_cache = speed_cache
+        self._cached_split = (0,) * ranks if known is not None else None
         self._name = name
         self._notify = notify
         self._own_limit = math.inf
@@ -205,16 +130,16 @@ class LoadBalancer:
         self._ranks = ranks
         self._manual_shares = None if isinstance(setting, str) else list(setting)
         adapts = is_adaptive_split(setting) and ranks > 1
-        self._follower = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
+        self._policy = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
         self._loader: SplittableLoader | None = None
         self._warned = False
         self._counts: tuple[int, ...] | None = None
-        self._own = [0.0] * VALUES_PER_RANK
+        self._own_values = [0.0] * VALUES_PER_RANK
 
     @property
     def width(self) -> int:
-        """The number of values that `figures` returns."""
-        return 0 if self._follower is None else self._ranks * VALUES_PER_RANK
+        """The number of values that `control_values` returns."""
+        return 0 if self._policy is None else self._ranks * VALUES_PER_RANK
 
     @property
     def is_idle(self) -> bool:
@@ -224,7 +149,7 @@ class LoadBalancer:
     @property
     def can_repeat(self) -> bool:
         """Whether a step that ran out of memory can be retried with a different split."""
-        return self._follower is not None and isinstance(self._loader, RewindableLoader)
+        return self._policy is not None and isinstance(self._loader, RewindableLoader)
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
         """Restore the split from a snapshot if it was saved with the same number of ranks.
@@ -232,7 +157,7 @@ class LoadBalancer:
         A rank that was idle gets one sample, because its speed must be measured again.
         """
         counts = (saved or {}).get(STATE_KEY) or ()
-        if self._follower is not None and len(counts) == self._ranks:
+        if self._policy is not None and len(counts) == self._ranks:
             self._counts = give_one_sample([int(count) for count in counts], range(self._ranks))
         if saved is not None:
             self._known = None
@@ -241,7 +166,7 @@ class LoadBalancer:
         """Return the current split, or an empty dict if it was never changed."""
         return {STATE_KEY: list(self._counts)} if self._counts is not None else {}
 
-    def serve(
+    def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
     ) -> tuple[Iterable[Any], SplitChange | None]:
         """Start balancing the batches of `loader`. Every rank must call this.
@@ -253,18 +178,20 @@ class LoadBalancer:
             The loader to iterate over, wrapped if necessary, and the initial split if one was chosen.
         """
         self._loader = None
-        if self._ranks == 1 or (self._manual_shares is None and self._follower is None):
+        if self._ranks == 1 or (self._manual_shares is None and self._policy is None):
             return loader, None
-        dealt = (loader, loader) if isinstance(loader, SplittableLoader) else with_unequal_batches(loader, self._ranks)
-        alike = self._follower is None or _equal_on_all_ranks(
-            prefetched_batches(loader) if dealt is not None else -1, group
+        splittable = (
+            (loader, loader) if isinstance(loader, SplittableLoader) else with_unequal_batches(loader, self._ranks)
         )
-        if dealt is None or not alike:  # A new split would start at a different batch on each rank.
+        loaders_match = self._policy is None or _equal_on_all_ranks(
+            prefetched_batches(loader) if splittable is not None else -1, group
+        )
+        if splittable is None or not loaders_match:  # A new split would start at a different batch on each rank.
             if not self._warned:
-                self._notify("balance", UNSUPPORTED_LOADER if alike else LOADERS_DIFFER)
+                self._notify("balance", UNSUPPORTED_LOADER if loaders_match else LOADERS_DIFFER)
             self._warned = True
             return loader, None
-        loader, self._loader = dealt
+        loader, self._loader = splittable
         if self._memory is not None:
             self._memory.begin()
         return loader, self._initial_split(self._loader)
@@ -277,22 +204,22 @@ class LoadBalancer:
             self._counts = None  # batch.size has changed since the snapshot.
         if self._counts is not None:
             loader.deal(self._counts)
-        if self._follower is None:
+        if self._policy is None:
             return None
-        self._follower.register_split(self._counts or tuple(loader.counts))
+        self._policy.register_split(self._counts or tuple(loader.counts))
         if self._known is None or self._counts is not None:
             return None
-        held = [max(held, count) for held, count in zip(self._known.held, loader.counts, strict=True)]
-        move = self._apply(self._follower.begin(self._known, loader.counts, held))
-        self._known = None if move is not None else self._known
-        return move
+        fitting = [max(fitting, count) for fitting, count in zip(self._known.fitting_sizes, loader.counts, strict=True)]
+        change = self._apply(self._policy.begin(self._known, loader.counts, fitting))
+        self._known = None if change is not None else self._known
+        return change
 
-    def figures(self) -> list[float]:
+    def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
-        if self._follower is None:
+        if self._policy is None:
             return []
         values = [0.0] * self.width
-        values[self._rank * VALUES_PER_RANK : (self._rank + 1) * VALUES_PER_RANK] = self._own
+        values[self._rank * VALUES_PER_RANK : (self._rank + 1) * VALUES_PER_RANK] = self._own_values
         return values
 
     def record_step(
@@ -308,14 +235,14 @@ class LoadBalancer:
 
         Args:
             phases: This rank's seconds in each phase of the step.
-            agreed: The result of `figures`, summed over ranks.
+            agreed: The result of `control_values`, summed over ranks.
             left: The number of remaining steps, if known.
             ran_out: Whether this rank ran out of memory in a step that the other ranks completed.
 
         Raises:
             StepError: If the global batch does not fit in the ranks' combined memory.
         """
-        if self._follower is None or self._loader is None:
+        if self._policy is None or self._loader is None:
             return None
         growing = [phases.get(kind, 0.0) for kind in SCALING_PHASES]
         fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
@@ -323,7 +250,12 @@ class LoadBalancer:
         if ran_out:
             self._own_limit = count // 2
         most = self._memory.max_batch_size(count) if self._memory is not None else math.inf
-        self._own = [float(count), *growing, fixed_s, min(most, self._own_limit, float(self._loader.global_batch))]
+        self._own_values = [
+            float(count),
+            *growing,
+            fixed_s,
+            min(most, self._own_limit, float(self._loader.global_batch)),
+        ]
         rows = [agreed[at : at + VALUES_PER_RANK] for at in range(0, self.width, VALUES_PER_RANK)]
         if sum(row[0] for row in rows) != self._loader.global_batch:
             return None  # This is the first step, or the short last batch of an epoch.
@@ -338,11 +270,11 @@ class LoadBalancer:
                 else None
             )
         known, self._known = self._known, None
-        move = self._follower.begin(known, counts, limits) if known is not None else None
-        works = [_step_timing(step - 1, row) for row in rows]
-        move = move or self._follower.observe(works, left=left, most=limits)
+        change = self._policy.begin(known, counts, limits) if known is not None else None
+        timings = [_step_timing(step - 1, row) for row in rows]
+        change = change or self._policy.observe(timings, left=left, most=limits)
         self._cache_speeds(counts)
-        return self._apply(move)
+        return self._apply(change)
 
     def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
         """After an aborted step, halve the batch of each rank that ran out of memory and rewind the loader.
@@ -356,11 +288,11 @@ class LoadBalancer:
         Raises:
             StepError: If the global batch does not fit in the ranks' combined memory.
         """
-        if self._follower is None or self._loader is None or not isinstance(self._loader, RewindableLoader):
+        if self._policy is None or self._loader is None or not isinstance(self._loader, RewindableLoader):
             return None
         control = ControlSum(group, width=self._ranks)
         control.start([float(ran_out and rank == self._rank) for rank in range(self._ranks)])
-        ranks = [rank for rank, said in enumerate(control.finish()) if said]
+        ranks = [rank for rank, flag in enumerate(control.finish()) if flag]
         if not ranks:
             return None
         counts = self._loader.counts
@@ -374,7 +306,7 @@ class LoadBalancer:
         self, limits: Sequence[float], counts: Sequence[int], short: Sequence[int]
     ) -> tuple[int, ...]:
         """Return a split that is proportional to `counts` and respects each rank's memory limit."""
-        assert self._follower is not None and self._loader is not None
+        assert self._policy is not None and self._loader is not None
         samples = self._loader.global_batch
         if sum(limits) < samples or min(limits) < 1:
             raise StepError(
@@ -385,7 +317,7 @@ class LoadBalancer:
                 next_step="Lower batch.size, and raise step.accumulate by the same factor.",
             )
         new = split_batch(samples, [Speed(1.0 / max(count, 1)) for count in counts], limits)
-        self._follower.register_split(new)
+        self._policy.register_split(new)
         return new
 
     def _out_of_memory_reason(self, short: Sequence[int], then: str) -> str:
@@ -396,20 +328,98 @@ class LoadBalancer:
 
     def _cache_speeds(self, counts: Sequence[int]) -> None:
         """Cache the speeds once per split. Equal speeds are stored only to replace an older entry."""
-        if self._earlier is None or self._follower is None or self._kept == tuple(counts):
+        if self._speed_cache is None or self._policy is None or self._cached_split == tuple(counts):
             return
-        if self._counts is None and self._kept is None:
+        if self._counts is None and self._cached_split is None:
             return
-        speeds = self._follower.settled_speeds()
+        speeds = self._policy.settled_speeds()
         if speeds is not None:
-            self._earlier.keep(speeds, counts)
-            self._kept = tuple(counts)
+            self._speed_cache.store(speeds, counts)
+            self._cached_split = tuple(counts)
 
-    def _apply(self, move: SplitChange | None) -> SplitChange | None:
-        if move is not None and self._loader is not None:
-            self._counts = move.counts
-            self._loader.deal(move.counts)
-        return move
+    def _apply(self, change: SplitChange | None) -> SplitChange | None:
+        if change is not None and self._loader is not None:
+            self._counts = change.counts
+            self._loader.deal(change.counts)
+        return change
+
+
+class MemoryHeadroom:
+    """Estimates the largest batch that fits, from the peak and free memory of one rank.
+
+    All memory allocated since the start of training is assumed to scale with the batch size. This is conservative,
+    because it includes gradients and optimizer states.
+
+    Args:
+        device: The training device.
+        sharing: The number of this job's processes that share the host's memory.
+        budget: The limit in bytes for this process or its GPU, or None for no limit.
+    """
+
+    def __init__(self, device: torch.device, *, sharing: int = 1, budget: int | None = None) -> None:
+        self._device = device
+        self._sharing = sharing
+        self._budget = budget
+        self._calls = 0
+        self._read_s = 0.0
+        self._largest_batch = 0
+        self._highest = 0
+        self._max_batch = math.inf
+        self._before: int | None = None
+
+    def begin(self) -> None:
+        """Record the baseline before the first step, ignoring the temporary peak from loading the model."""
+        if self._before is not None:
+            return
+        self._highest = 0
+        if self._device.type == "cuda":
+            self._before = allocated_bytes(self._device)
+            return
+        reset_peak(self._device)
+        self._before = process_bytes().get("VmRSS", 0)
+
+    def max_batch_size(self, samples: int) -> float:
+        """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
+        grown, self._largest_batch = samples > self._largest_batch, max(self._largest_batch, samples)
+        self._calls += 1
+        if self._budget is not None and self._calls <= BUDGET_WARMUP_STEPS:
+            return samples
+        due = grown or self._budget is not None or time.monotonic() - self._read_s >= READ_INTERVAL_S
+        if self._before is not None and due:
+            self._read_s = time.monotonic()
+            sample_bytes = max(1.0, (self._highest_bytes() - self._before) / self._largest_batch)
+            self._max_batch = self._largest_batch + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) // sample_bytes
+        return max(self._max_batch, samples)
+
+    def headroom_factor(self) -> float:
+        """Return the factor by which this process's peak memory could grow and still fit."""
+        return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._highest_bytes())
+
+    def _highest_bytes(self) -> int:
+        """Return the peak since the first step. It is tracked here because `memory.budget` resets the counter."""
+        self._highest = max(self._highest, peak_bytes(self._device))
+        return self._highest
+
+    def free_bytes(self) -> float:
+        """Return the bytes that remain free at the peak of a step."""
+        highest = self._highest_bytes()
+        free = [math.inf if self._budget is None else self._budget - highest]
+        if self._device.type == "cuda":
+            return min(*free, unreserved_bytes(self._device) + reserved_bytes(self._device) - highest)
+        status = process_bytes()
+        returned = highest - status.get("VmRSS", 0)  # The next step allocates this again.
+        free.append((available_memory() - returned) / self._sharing)
+        for kind, name in ((resource.RLIMIT_AS, "VmPeak"), (resource.RLIMIT_DATA, "VmData")):
+            limit, _ = resource.getrlimit(kind)
+            if limit != resource.RLIM_INFINITY:
+                free.append(limit - status.get(name, 0) - returned)
+        return min(free)
+
+
+def free_memory(device: torch.device) -> None:
+    """Release the memory that a failed step left behind."""
+    gc.collect()
+    empty_cache(device)
 
 
 def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
@@ -418,6 +428,6 @@ def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
     return most == -least
 
 
-def _step_timing(step: int, figures: Sequence[float]) -> StepTiming:
-    samples, *growing, fixed_s, _most = figures
+def _step_timing(step: int, values: Sequence[float]) -> StepTiming:
+    samples, *growing, fixed_s, _most = values
     return StepTiming(step, int(samples), tuple(growing), fixed_s)

@@ -25,6 +25,31 @@ from itertools import pairwise
 
 from trainingkit.core.plainsum import plain_sum
 
+SCALING_PHASES = ("input", "forward", "backward")
+"""The phases of a step whose duration scales with the batch size."""
+MIN_STEPS = 4
+"""The number of steps at one batch size that an estimate requires."""
+HISTORY_STEPS = 63
+"""The number of recent steps that are kept."""
+MIN_BATCH_CHANGE = 0.2
+"""The smallest relative change in batch size from which the overhead is estimated."""
+MAX_OVERHEAD = 8.0
+"""Upper bound on the overhead, as a multiple of the smaller batch size."""
+OVERHEAD_PRIOR = 0.1
+"""Standard deviation of the overhead's zero-mean prior, as a fraction of the larger batch size."""
+TIMING_NOISE = 0.05
+"""The assumed relative noise when comparing the timings of two batch sizes."""
+SAME_SPEED_RATIO = 1.25
+"""Times per sample that differ by less than this factor count as the same speed."""
+MEDIAN_ERROR_FACTOR = 1.31
+"""The standard error of a median of n normal values is this factor times median(|x[i+1] - x[i]|) / sqrt(n).
+
+Successive differences are used because a lasting change of speed barely affects them.
+"""
+SIGNIFICANCE = 2.0
+"""Two medians count as different speeds if they are more than this many standard errors apart."""
+MIN_SECONDS = 1e-7
+
 
 @dataclass(frozen=True)
 class Speed:
@@ -104,51 +129,6 @@ def step_s(counts: Sequence[int], speeds: Sequence[Speed]) -> float:
     return max(speed.seconds(count) for count, speed in zip(counts, speeds, strict=True))
 
 
-def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], limits: Sequence[float]) -> None:
-    """Add up to `samples` samples to `counts` one at a time, stopping when every rank is at its limit."""
-    free = [
-        (speed.seconds(count + 1), rank)
-        for rank, (count, speed, limit) in enumerate(zip(counts, speeds, limits, strict=True))
-        if count < limit
-    ]
-    heapq.heapify(free)
-    for _ in range(samples):
-        if not free:
-            return
-        _, rank = free[0]
-        counts[rank] += 1
-        if counts[rank] < limits[rank]:
-            heapq.heapreplace(free, (speeds[rank].seconds(counts[rank] + 1), rank))
-        else:
-            heapq.heappop(free)
-
-
-SCALING_PHASES = ("input", "forward", "backward")
-"""The phases of a step whose duration scales with the batch size."""
-MIN_STEPS = 4
-"""The number of steps at one batch size that an estimate requires."""
-HISTORY_STEPS = 63
-"""The number of recent steps that are kept."""
-MIN_BATCH_CHANGE = 0.2
-"""The smallest relative change in batch size from which the overhead is estimated."""
-MAX_OVERHEAD = 8.0
-"""Upper bound on the overhead, as a multiple of the smaller batch size."""
-OVERHEAD_PRIOR = 0.1
-"""Standard deviation of the overhead's zero-mean prior, as a fraction of the larger batch size."""
-TIMING_NOISE = 0.05
-"""The assumed relative noise when comparing the timings of two batch sizes."""
-SAME_SPEED_RATIO = 1.25
-"""Times per sample that differ by less than this factor count as the same speed."""
-MEDIAN_ERROR_FACTOR = 1.31
-"""The standard error of a median of n normal values is this factor times median(|x[i+1] - x[i]|) / sqrt(n).
-
-Successive differences are used because a lasting change of speed barely affects them.
-"""
-SIGNIFICANCE = 2.0
-"""Two medians count as different speeds if they are more than this many standard errors apart."""
-MIN_SECONDS = 1e-7
-
-
 @dataclass(frozen=True)
 class StepTiming:
     """One rank's compute time in one step, excluding time spent waiting.
@@ -190,15 +170,15 @@ class Overhead:
         (fewer, shorter_s), (more, longer_s) = min(one, other), max(one, other)
         if more - fewer < MIN_BATCH_CHANGE * more or longer_s <= shorter_s:
             return  # The batch size barely changed, or the speed changed as well.
-        found = (more * shorter_s - fewer * longer_s) / (longer_s - shorter_s)
-        found = min(max(0.0, found), MAX_OVERHEAD * fewer)
+        estimate = (more * shorter_s - fewer * longer_s) / (longer_s - shorter_s)
+        estimate = min(max(0.0, estimate), MAX_OVERHEAD * fewer)
         times = longer_s / max(shorter_s, MIN_SECONDS)
-        sureness = (times - 1.0) * (times - 1.0) / (times * (more - fewer))  # Inverse sensitivity to noise.
-        weight = sureness * sureness
+        precision = (times - 1.0) * (times - 1.0) / (times * (more - fewer))  # Inverse sensitivity to noise.
+        weight = precision * precision
         if not self._weight:
             self._weight = (TIMING_NOISE / (OVERHEAD_PRIOR * more)) ** 2
         self._weight += weight
-        self.samples += (found - self.samples) * (weight / self._weight)
+        self.samples += (estimate - self.samples) * (weight / self._weight)
 
 
 class SpeedEstimate:
@@ -216,15 +196,15 @@ class SpeedEstimate:
         self.steps = 0
         """The number of steps recorded at the current batch size."""
 
-    def add(self, work: StepTiming) -> None:
+    def add(self, timing: StepTiming) -> None:
         """Record the timing of the next step."""
-        if self._recent and work.samples != self._recent[-1].samples:
+        if self._recent and timing.samples != self._recent[-1].samples:
             self._before = (self._recent[-1].samples, _median_s(list(self._recent)[-min(MIN_STEPS, self.steps) :]))
             self.steps = 0
-        self._recent.append(work)
+        self._recent.append(timing)
         self.steps += 1
         if self.steps == MIN_STEPS and self._before is not None:
-            self._overhead.learn(self._before, (work.samples, _median_s(list(self._recent)[-MIN_STEPS:])))
+            self._overhead.learn(self._before, (timing.samples, _median_s(list(self._recent)[-MIN_STEPS:])))
 
     def speed(self, steps: int) -> Speed | None:
         """Estimate the speed over a window of `steps` or more. Returns None until `MIN_STEPS` steps are recorded."""
@@ -233,7 +213,7 @@ class SpeedEstimate:
         times = self._times()
         length, noise_s = self._steady_window(times, steps)
         sample_s = max(statistics.median(times[-length:]), MIN_SECONDS)
-        fixed_s = statistics.median([work.fixed_s for work in list(self._recent)[-length:]])
+        fixed_s = statistics.median([timing.fixed_s for timing in list(self._recent)[-length:]])
         pass_s = self._overhead.samples * sample_s
         return Speed(sample_s, fixed_s + pass_s, error=noise_s / math.sqrt(length) / sample_s, pass_s=pass_s)
 
@@ -241,7 +221,7 @@ class SpeedEstimate:
         """Return the seconds per sample in each phase of `SCALING_PHASES`."""
         seen = list(self._recent)[-self._steady_window(self._times(), steps)[0] :]
         return tuple(
-            statistics.median([work.growing_s[kind] / (work.samples + self._overhead.samples) for work in seen])
+            statistics.median([timing.growing_s[kind] / (timing.samples + self._overhead.samples) for timing in seen])
             for kind in range(len(SCALING_PHASES))
         )
 
@@ -257,7 +237,7 @@ class SpeedEstimate:
     def _times(self) -> list[float]:
         """Return the seconds per sample of each recent step."""
         overhead = self._overhead.samples
-        return [work.samples_s / (work.samples + overhead) for work in self._recent]
+        return [timing.samples_s / (timing.samples + overhead) for timing in self._recent]
 
     def _steady_window(self, times: Sequence[float], steps: int) -> tuple[int, float]:
         """Return how many recent steps match the current speed, and the noise of a single step."""
@@ -269,5 +249,24 @@ class SpeedEstimate:
         return length, noise_s
 
 
-def _median_s(works: Sequence[StepTiming]) -> float:
-    return statistics.median([work.samples_s for work in works])
+def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], limits: Sequence[float]) -> None:
+    """Add up to `samples` samples to `counts` one at a time, stopping when every rank is at its limit."""
+    free = [
+        (speed.seconds(count + 1), rank)
+        for rank, (count, speed, limit) in enumerate(zip(counts, speeds, limits, strict=True))
+        if count < limit
+    ]
+    heapq.heapify(free)
+    for _ in range(samples):
+        if not free:
+            return
+        _, rank = free[0]
+        counts[rank] += 1
+        if counts[rank] < limits[rank]:
+            heapq.heapreplace(free, (speeds[rank].seconds(counts[rank] + 1), rank))
+        else:
+            heapq.heappop(free)
+
+
+def _median_s(timings: Sequence[StepTiming]) -> float:
+    return statistics.median([timing.samples_s for timing in timings])

@@ -52,8 +52,13 @@ def make_balance(
         setting = NO_BALANCE
     elif not isinstance(setting, str) and len(setting) != ranks:
         if session.attempt == 1:
-            found, advice = f"{len(setting)} shares for {ranks} ranks", "Give one share per rank, or set it to 'auto'."
-            raise _shares_error(found, f"{ranks} numbers", advice)
+            raise ConfigError(
+                "The shares of `balance` cannot be used.",
+                field="balance",
+                found=f"{len(setting)} shares for {ranks} ranks",
+                expected=f"{ranks} numbers",
+                next_step="Give one share per rank, or set it to 'auto'.",
+            )
         notify("balance", f"`balance` has {len(setting)} shares for {ranks} ranks, so batches are split equally.")
         setting = NO_BALANCE
     if not is_adaptive_split(setting) or ranks == 1:
@@ -63,10 +68,10 @@ def make_balance(
     budget = config.memory.budget_bytes
     memory = MemoryHeadroom(session.device, sharing=hosts.count(hosts[session.rank]), budget=budget)
     free = on_all_ranks(session.snapshot_group, memory.free_bytes, doing="comparing memory")
-    earlier = SpeedCache(name_workers(places), _workload_hash(config), free)
-    known = known_speeds(session, setting, hosts, earlier)
+    speed_cache = SpeedCache(name_workers(places), _workload_hash(config), free)
+    known = known_speeds(session, setting, hosts, speed_cache)
     if known is not None and budget is not None and setting != AUTO_BALANCE:
-        known = replace(known, held=(0.0,) * ranks)  # A cluster file has no memory measurements.
+        known = replace(known, fitting_sizes=(0.0,) * ranks)  # A cluster file has no memory measurements.
     return LoadBalancer(
         setting,
         rank=session.rank,
@@ -74,7 +79,7 @@ def make_balance(
         accumulate=config.step.accumulate,
         memory=memory,
         known=known,
-        earlier=earlier if session.rank == 0 else None,
+        speed_cache=speed_cache if session.rank == 0 else None,
         may_idle=may_idle,
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,
@@ -108,7 +113,7 @@ def _workload_hash(config: KitConfig) -> str:
 
 
 def _pipeline_balance(
-    session: Session, setting: str | Sequence[float], cut: StagePartition, notify: Callable[[str, str], None]
+    session: Session, setting: str | Sequence[float], partition: StagePartition, notify: Callable[[str, str], None]
 ) -> LoadBalancer:
     """Create the balancer for a pipeline, which moves blocks between stages and keeps batch sizes equal."""
     assert session.mesh is not None
@@ -117,36 +122,30 @@ def _pipeline_balance(
         notify("balance", f"`balance` has {len(setting)} speeds for {places} stages, so equal speeds are assumed.")
     if session.rank == 0:
         with session.run.written():
-            reason = explain_partition(cut, setting)
+            reason = explain_partition(partition, setting)
             decisions.record(
-                session.run.decisions, step=0, choice=PARTITION_CHOICE, value=list(cut.blocks), reason=reason
+                session.run.decisions, step=0, choice=PARTITION_CHOICE, value=list(partition.blocks), reason=reason
             )
-    if is_adaptive_split(setting) and cut.known:
-        return StageBalancer(session, cut, places=gather_rank_hardware(session), notify=notify)
+    if is_adaptive_split(setting) and partition.known:
+        return StageBalancer(session, partition, places=gather_rank_hardware(session), notify=notify)
     return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
 
 
-def explain_partition(cut: StagePartition, setting: str | Sequence[float]) -> str:
+def explain_partition(partition: StagePartition, setting: str | Sequence[float]) -> str:
     """Explain a pipeline's initial partition for the decision log."""
-    if cut.blocks == cut.with_speeds([1.0] * len(cut.by_rank)).blocks:
+    if partition.blocks == partition.with_speeds([1.0] * len(partition.by_rank)).blocks:
         return "equalizes stage times, assuming ranks of equal speed"
     speeds = "measured earlier" if isinstance(setting, str) else "in `balance`"
     return f"equalizes stage times, using the speeds {speeds}"
 
 
-def record_split(session: Session, move: SplitChange, step: int) -> str:
+def record_split(session: Session, change: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
     if session.rank == 0:
         with session.run.written():
             decisions.record(
-                session.run.decisions, step=step, choice=SPLIT_CHOICE, value=list(move.counts), reason=move.reason
+                session.run.decisions, step=step, choice=SPLIT_CHOICE, value=list(change.counts), reason=change.reason
             )
-    least, most = min(move.counts), max(move.counts)
-    shares = ", ".join(map(str, move.counts)) if len(move.counts) <= 16 else f"{least} to {most} each"
-    return f"New batch sizes per rank: {shares}. {move.reason[0].upper()}{move.reason[1:]}."
-
-
-def _shares_error(found: str, expected: str, advice: str) -> ConfigError:
-    return ConfigError(
-        "The shares of `balance` cannot be used.", field="balance", found=found, expected=expected, next_step=advice
-    )
+    least, most = min(change.counts), max(change.counts)
+    shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{least} to {most} each"
+    return f"New batch sizes per rank: {shares}. {change.reason[0].upper()}{change.reason[1:]}."

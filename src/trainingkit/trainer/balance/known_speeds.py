@@ -41,12 +41,59 @@ class KnownSpeeds:
 
     Args:
         source: Where the speeds come from, for messages.
-        held: The batch size that is known to fit on each rank.
+        fitting_sizes: The batch size that is known to fit on each rank.
     """
 
     speeds: tuple[Speed, ...]
     source: str
-    held: tuple[float, ...]
+    fitting_sizes: tuple[float, ...]
+
+
+def known_speeds(
+    session: Session, setting: str | Sequence[float], hosts: Sequence[str], speed_cache: SpeedCache
+) -> KnownSpeeds | None:
+    """Look up cached or probed speeds on rank 0 and return them on all ranks. Every rank must call this.
+
+    Args:
+        setting: The recipe's `balance`.
+        hosts: The host name of each rank.
+
+    Raises:
+        ConfigError: If a cluster file lacks one of the hosts, or is used with GPUs.
+    """
+    if setting != AUTO_BALANCE and session.device.type != "cpu":
+        raise ConfigError(
+            "The shares of `balance` cannot be used.",
+            field="balance",
+            found=f"a file of `trainingkit probe`, and {session.device.type} devices",
+            expected="'auto': the probe measures only CPUs",
+            next_step="Set it to 'auto'; the next run starts balanced.",
+        )
+
+    def look() -> KnownSpeeds | ConfigError | None:
+        if session.rank != 0:
+            return None
+        if setting == AUTO_BALANCE or session.attempt > 1:  # A resumed run restores its split from the snapshot.
+            return speed_cache.load()
+        try:
+            return probed_speeds(Path(str(setting)), hosts)
+        except ConfigError as error:
+            return error
+
+    result = on_all_ranks(session.snapshot_group, look, doing="comparing machines")[0]
+    if isinstance(result, ConfigError):
+        raise result
+    return result
+
+
+def gather_rank_hardware(session: Session) -> list[tuple[str, str]]:
+    """Gather the host name and device model of each rank. Every rank must call this."""
+
+    def own() -> tuple[str, str]:
+        device = session.device
+        return socket.gethostname(), gpu_name(device) if device.type == "cuda" else cpu_name()
+
+    return on_all_ranks(session.snapshot_group, own, doing="comparing machines")
 
 
 def name_workers(places: Sequence[tuple[str, str]]) -> list[str]:
@@ -89,19 +136,19 @@ class SpeedCache:
         except RuntimeError as error:  # The user has no home folder.
             LOG.warning("Machine speeds cannot be cached: %s", error)
 
-    def recall(self) -> KnownSpeeds | None:
+    def load(self) -> KnownSpeeds | None:
         """Return the cached speeds, or None if they are missing or invalid."""
         if self.path is None:
             return None
         try:
-            found = json.loads(self.path.read_text(encoding="utf-8"))
-            rows = [found["workers"][worker] for worker in self._workers]
+            entry = json.loads(self.path.read_text(encoding="utf-8"))
+            rows = [entry["workers"][worker] for worker in self._workers]
             speeds = tuple(Speed(float(row["sample_s"]), float(row["fixed_s"]), float(row["error"])) for row in rows)
             fits = [
                 now >= MIN_FREE * float(row.get("free", math.inf)) for now, row in zip(self._free, rows, strict=True)
             ]
-            held = [float(row["samples"]) if fit else 0.0 for fit, row in zip(fits, rows, strict=True)]
-            source = f"as in the run of {found['date']} on these machines"
+            fitting = [float(row["samples"]) if fit else 0.0 for fit, row in zip(fits, rows, strict=True)]
+            source = f"as in the run of {entry['date']} on these machines"
         except FileNotFoundError:
             return None
         except (OSError, ValueError, LookupError, TypeError) as error:
@@ -109,10 +156,10 @@ class SpeedCache:
             return None
         if not all(0 < speed.sample_s < math.inf and 0 <= speed.fixed_s < math.inf for speed in speeds):
             return None
-        same = bool(self._task) and found.get("task") == self._task
-        return KnownSpeeds(speeds, source, tuple(held) if same else (0.0,) * len(speeds))
+        same = bool(self._task) and entry.get("task") == self._task
+        return KnownSpeeds(speeds, source, tuple(fitting) if same else (0.0,) * len(speeds))
 
-    def keep(self, speeds: Sequence[Speed], samples: Sequence[int]) -> None:
+    def store(self, speeds: Sequence[Speed], samples: Sequence[int]) -> None:
         """Cache each rank's speed and batch size. A write error is only logged."""
         if self.path is None:
             return
@@ -120,10 +167,10 @@ class SpeedCache:
             worker: {**asdict(speed), "samples": count, "free": free}
             for worker, speed, count, free in zip(self._workers, speeds, samples, self._free, strict=True)
         }
-        found = {"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "task": self._task, "workers": rows}
+        entry = {"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "task": self._task, "workers": rows}
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(self.path, json.dumps(found, indent=1) + "\n")
+            write_atomic(self.path, json.dumps(entry, indent=1) + "\n")
         except OSError as error:
             LOG.warning("Machine speeds could not be cached: %s", error)
 
@@ -185,50 +232,3 @@ def _cluster_file_error(path: Path, found: str, expected: str) -> ConfigError:
         expected=expected,
         next_step="Measure again on the hosts of this run: trainingkit probe. Or set balance = 'auto'.",
     )
-
-
-def gather_rank_hardware(session: Session) -> list[tuple[str, str]]:
-    """Gather the host name and device model of each rank. Every rank must call this."""
-
-    def own() -> tuple[str, str]:
-        device = session.device
-        return socket.gethostname(), gpu_name(device) if device.type == "cuda" else cpu_name()
-
-    return on_all_ranks(session.snapshot_group, own, doing="comparing machines")
-
-
-def known_speeds(
-    session: Session, setting: str | Sequence[float], hosts: Sequence[str], earlier: SpeedCache
-) -> KnownSpeeds | None:
-    """Look up cached or probed speeds on rank 0 and return them on all ranks. Every rank must call this.
-
-    Args:
-        setting: The recipe's `balance`.
-        hosts: The host name of each rank.
-
-    Raises:
-        ConfigError: If a cluster file lacks one of the hosts, or is used with GPUs.
-    """
-    if setting != AUTO_BALANCE and session.device.type != "cpu":
-        raise ConfigError(
-            "The shares of `balance` cannot be used.",
-            field="balance",
-            found=f"a file of `trainingkit probe`, and {session.device.type} devices",
-            expected="'auto': the probe measures only CPUs",
-            next_step="Set it to 'auto'; the next run starts balanced.",
-        )
-
-    def look() -> KnownSpeeds | ConfigError | None:
-        if session.rank != 0:
-            return None
-        if setting == AUTO_BALANCE or session.attempt > 1:  # A resumed run restores its split from the snapshot.
-            return earlier.recall()
-        try:
-            return probed_speeds(Path(str(setting)), hosts)
-        except ConfigError as error:
-            return error
-
-    found = on_all_ranks(session.snapshot_group, look, doing="comparing machines")[0]
-    if isinstance(found, ConfigError):
-        raise found
-    return found

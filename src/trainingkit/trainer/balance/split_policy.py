@@ -41,46 +41,6 @@ RECOVERED_FRACTION = 0.5
 IDLE_WINDOW = 7
 
 
-class IdleRank:
-    """Tracks one rank from the step in which it lost its samples until it gets more than a trial.
-
-    Args:
-        speed: The rank's speed when it became idle.
-        change_s: The cost of changing the batch split.
-    """
-
-    def __init__(self, speed: Speed, change_s: float) -> None:
-        self._change_s = change_s
-        self._update_s: deque[float] = deque(maxlen=IDLE_WINDOW)
-        self._reference_s = speed.seconds(0)
-        self.restart(speed)
-
-    def restart(self, speed: Speed) -> None:
-        """Start an idle period. An update time that led to a failed trial does not lead to another one."""
-        self.speed = speed
-        self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
-        self._update_s.clear()
-        self._idle_s = 0.0
-        self._step_s = 0.0
-
-    def add(self, update_s: float, step_s: float) -> None:
-        """Record the rank's own time in an idle step, and the longest compute time of any rank."""
-        self._update_s.append(update_s)
-        self._idle_s += step_s
-        self._step_s = step_s
-
-    @property
-    def trial_due(self) -> bool:
-        """Whether the rank should get a sample now, to measure its speed."""
-        if len(self._update_s) < IDLE_WINDOW:
-            return False
-        cost_s = TRIAL_STEPS * max(0.0, self.speed.seconds(1) - self._step_s) + 2 * self._change_s
-        return (
-            TRIAL_BUDGET * self._idle_s >= cost_s
-            or statistics.median(self._update_s) < RECOVERED_FRACTION * self._reference_s
-        )
-
-
 MIN_GAIN = 0.05
 """The relative gain, on top of the measurement uncertainty, that is required to leave an equal split."""
 MIN_LATER_GAIN = 0.02
@@ -135,29 +95,29 @@ class BatchSplitPolicy:
         self._pending: tuple[int, ...] | None = None
 
     def observe(
-        self, works: Sequence[StepTiming], *, left: int | None, most: Sequence[float] | None = None
+        self, timings: Sequence[StepTiming], *, left: int | None, most: Sequence[float] | None = None
     ) -> SplitChange | None:
         """Record every rank's timing of one step, and return a new split if one is worthwhile.
 
         Args:
-            works: The timings, in rank order.
+            timings: The timings, in rank order.
             left: The number of remaining steps, if known.
             most: Each rank's memory limit in samples.
         """
         self._seen += 1
         if self._seen <= WARMUP_STEPS:
             return None
-        step_now_s = max(work.samples_s + work.fixed_s for work in works)
-        for rank, work in enumerate(works):
-            if work.samples:
-                self._estimates[rank].add(work)
+        step_now_s = max(timing.samples_s + timing.fixed_s for timing in timings)
+        for rank, timing in enumerate(timings):
+            if timing.samples:
+                self._estimates[rank].add(timing)
             elif rank in self._idle:
-                self._idle[rank].add(work.fixed_s, step_now_s)
-        counts = tuple(work.samples for work in works)
+                self._idle[rank].add(timing.fixed_s, step_now_s)
+        counts = tuple(timing.samples for timing in timings)
         if self._pending not in (None, counts):
             return None  # These timings predate the latest split.
         self._pending = None
-        if self._seen % math.ceil(INTERVAL_S * len(works) / max(step_now_s, 1e-3)):
+        if self._seen % math.ceil(INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
             return None
         self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
         return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
@@ -184,7 +144,7 @@ class BatchSplitPolicy:
         worth = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
         if now_s - ideal_step_seconds(samples, speeds) <= worth * now_s:
             return None
-        new = self._deal(counts, speeds, most)
+        new = self._best_split(counts, speeds, most)
         limits = most or [math.inf] * len(new)
         fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
@@ -198,7 +158,9 @@ class BatchSplitPolicy:
                 self._idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
         return SplitChange(new, self._explain(speeds, steps, now_s, new))
 
-    def _deal(self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None) -> tuple[int, ...]:
+    def _best_split(
+        self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None
+    ) -> tuple[int, ...]:
         """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
         everyone = split_batch(sum(counts), speeds, most)
         fastest_s = min(speed.seconds(1) for speed in speeds)
@@ -266,8 +228,48 @@ class BatchSplitPolicy:
         ]
         times = speeds[rank].sample_s / usual_s
         since = self._estimates[rank].since(steps)
-        begun = "" if since is None else f" since step {since}"
-        return f"{self._name(rank)}: {times:.1f}x slower in {SCALING_PHASES[more.index(max(more))]}{begun}"
+        onset = "" if since is None else f" since step {since}"
+        return f"{self._name(rank)}: {times:.1f}x slower in {SCALING_PHASES[more.index(max(more))]}{onset}"
+
+
+class IdleRank:
+    """Tracks one rank from the step in which it lost its samples until it gets more than a trial.
+
+    Args:
+        speed: The rank's speed when it became idle.
+        change_s: The cost of changing the batch split.
+    """
+
+    def __init__(self, speed: Speed, change_s: float) -> None:
+        self._change_s = change_s
+        self._update_s: deque[float] = deque(maxlen=IDLE_WINDOW)
+        self._reference_s = speed.seconds(0)
+        self.restart(speed)
+
+    def restart(self, speed: Speed) -> None:
+        """Start an idle period. An update time that led to a failed trial does not lead to another one."""
+        self.speed = speed
+        self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
+        self._update_s.clear()
+        self._idle_s = 0.0
+        self._step_s = 0.0
+
+    def add(self, update_s: float, step_s: float) -> None:
+        """Record the rank's own time in an idle step, and the longest compute time of any rank."""
+        self._update_s.append(update_s)
+        self._idle_s += step_s
+        self._step_s = step_s
+
+    @property
+    def trial_due(self) -> bool:
+        """Whether the rank should get a sample now, to measure its speed."""
+        if len(self._update_s) < IDLE_WINDOW:
+            return False
+        cost_s = TRIAL_STEPS * max(0.0, self.speed.seconds(1) - self._step_s) + 2 * self._change_s
+        return (
+            TRIAL_BUDGET * self._idle_s >= cost_s
+            or statistics.median(self._update_s) < RECOVERED_FRACTION * self._reference_s
+        )
 
 
 def _window_length(seconds: float) -> int:

@@ -46,6 +46,14 @@ SAME_SPEED_RATIO = 1.05
 """Speeds that differ by less than this factor count as equal."""
 
 
+WINDOW = 10
+"""The number of steps over which the median time is taken."""
+WARMUP_STEPS = 2
+"""Initial steps that are ignored because they include one-time setup."""
+MIN_GAIN = 0.05
+"""A new partition must shorten the step by at least this fraction."""
+
+
 def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
     """Return the relative speed of each pipeline rank, or None if they are equal. Every rank must call this.
 
@@ -76,21 +84,6 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
         return None
     speeds = slowest_speed_per_stage(known, degrees.pipeline_places)
     return None if max(speeds) < SAME_SPEED_RATIO * min(speeds) else speeds
-
-
-def _look_up_speeds(setting: str, session: Session) -> list[float] | None:
-    """Look up cached or probed speeds, and record them so that a resume uses the same partition."""
-    places = gather_rank_hardware(session)
-    found = known_speeds(session, setting, [host for host, _ in places], SpeedCache(name_workers(places), task=""))
-    if found is None:
-        return None
-    times = [speed.sample_s for speed in found.speeds]
-    if max(times) < (SAME_SPEED_RATIO + max(speed.error for speed in found.speeds)) * min(times):
-        return None
-    speeds = [min(times) / each for each in times]
-    if session.rank == 0:
-        record_speeds(session.run, speeds, step=0, reason=found.source)
-    return speeds
 
 
 def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> Sequence[int] | None:
@@ -147,24 +140,6 @@ def record_block_limits(run: RunFolder, most: Sequence[int], *, step: int, reaso
         decisions.record(run.decisions, step=step, choice=BLOCK_LIMITS_CHOICE, value=list(most), reason=reason)
 
 
-def _read_last_decision(session: Session, choice: str) -> list[Any] | None:
-    """Return the latest value of `choice` in rank 0's decision log, on every rank."""
-
-    def newest() -> list[Any] | None:
-        rows = decisions.read(session.run.decisions) if session.rank == 0 else []
-        return next((row["value"] for row in reversed(rows) if row.get("choice") == choice), None)
-
-    return on_all_ranks(session.snapshot_group, newest, doing="reading what is known of the machines")[0]
-
-
-WINDOW = 10
-"""The number of steps over which the median time is taken."""
-WARMUP_STEPS = 2
-"""Initial steps that are ignored because they include one-time setup."""
-MIN_GAIN = 0.05
-"""A new partition must shorten the step by at least this fraction."""
-
-
 @dataclass(frozen=True)
 class Repartition:
     """A new stage partition whose gain justifies a restart.
@@ -199,7 +174,7 @@ class RepartitionPolicy:
         cost_s: float,
         name: Callable[[int], str] = "rank {}".format,
     ) -> None:
-        self._cut = cut
+        self._partition = cut
         self._places = places
         self._cost_s = cost_s
         self._name = name
@@ -225,11 +200,11 @@ class RepartitionPolicy:
             return None
         usual = [statistics.median(each) for each in zip(*self._window, strict=True)]
         self._window = []
-        speeds = self._cut.speeds(usual, self._places)
+        speeds = self._partition.speeds(usual, self._places)
         slowest = slowest_speed_per_stage(speeds, self._places)
         most = self._block_limits(room or [math.inf] * len(speeds))
-        best = self._cut.with_speeds(slowest, most)
-        now_s, then_s = self._cut.step_s(slowest), best.step_s(slowest)
+        best = self._partition.with_speeds(slowest, most)
+        now_s, then_s = self._partition.step_s(slowest), best.step_s(slowest)
         if now_s - then_s <= MIN_GAIN * now_s:
             self._lost_s = 0.0
             return None
@@ -240,25 +215,22 @@ class RepartitionPolicy:
             best,
             tuple(speeds),
             most,
-            f"{self._describe_slowest(speeds)}; {_describe_gain(self._cut, best, now_s, then_s)}",
+            f"{self._describe_slowest(speeds)}; {_describe_gain(self._partition, best, now_s, then_s)}",
         )
 
     def _block_limits(self, room: Sequence[float]) -> tuple[int, ...]:
         """Return each stage's block limit: its current blocks scaled by its memory headroom."""
         times = slowest_speed_per_stage(room, self._places)
-        place = {stage: place for place, own in enumerate(self._cut.by_rank) for stage in own}
-        everything = len(self._cut.costs)
-        return tuple(int(min(times[place[stage]] * own, everything)) for stage, own in enumerate(self._cut.blocks))
+        place = {stage: place for place, own in enumerate(self._partition.by_rank) for stage in own}
+        everything = len(self._partition.costs)
+        return tuple(
+            int(min(times[place[stage]] * own, everything)) for stage, own in enumerate(self._partition.blocks)
+        )
 
     def _describe_slowest(self, speeds: Sequence[float]) -> str:
         slowest = min(range(len(speeds)), key=speeds.__getitem__)
         usual = statistics.median(speed for rank, speed in enumerate(speeds) if rank != slowest)
         return f"{self._name(slowest)}: {usual / speeds[slowest]:.1f}x slower for the same blocks"
-
-
-def _describe_gain(old: StagePartition, new: StagePartition, now_s: float, then_s: float) -> str:
-    took = f"forward and backward time from {format_seconds(now_s)} to about {format_seconds(then_s)}"
-    return f"using {new} blocks per stage instead of {old} reduces {took}"
 
 
 class StageBalancer(LoadBalancer):
@@ -283,25 +255,25 @@ class StageBalancer(LoadBalancer):
         assert session.mesh is not None
         self._session = session
         self._places = session.mesh.degrees.pipeline_places
-        self._cut = cut
+        self._partition = cut
         self._hosts = [host for host, _ in places]
-        self._earlier = SpeedCache(name_workers(places), task="")
-        self._stage_follower: RepartitionPolicy | None = None
+        self._speed_cache = SpeedCache(name_workers(places), task="")
+        self._repartition_policy: RepartitionPolicy | None = None
         self._memory = MemoryHeadroom(session.device, sharing=self._hosts.count(self._hosts[session.rank]))
-        self._spent_s = self._room = 0.0
-        self._wanted = False
+        self._spent_s = self._headroom = 0.0
+        self._wants_repartition = False
 
     @property
     def width(self) -> int:
         """The number of control values: time and memory headroom per rank, plus rank 0's restart flag."""
         return 2 * len(self._places) + 1
 
-    def figures(self) -> list[float]:
+    def control_values(self) -> list[float]:
         """Return this rank's values for the previous step, with zeros in the other ranks' slots."""
         values = [0.0] * self.width
         values[self._session.rank] = self._spent_s
-        values[len(self._places) + self._session.rank] = self._room
-        values[-1] = float(self._wanted)
+        values[len(self._places) + self._session.rank] = self._headroom
+        values[-1] = float(self._wants_repartition)
         return values
 
     def record_step(
@@ -315,28 +287,60 @@ class StageBalancer(LoadBalancer):
     ) -> SplitChange | None:
         """Record a finished step and request a restart if needed. Returns None, since batch sizes never change."""
         self._spent_s = phases.get("forward", 0.0) + phases.get("backward", 0.0)
-        if step % WINDOW == 0 or not self._room:
-            self._room = self._memory.headroom_factor()
-        self.begins_anew = agreed[-1] > 0 and self.beginning_s is not None and left != 0
-        if self._session.rank == 0 and not self._wanted:
-            recut = self._follow(agreed, left)
-            if recut is not None:
-                self._wanted = True
-                self._report(recut, step)
+        if step % WINDOW == 0 or not self._headroom:
+            self._headroom = self._memory.headroom_factor()
+        self.wants_restart = agreed[-1] > 0 and self.restart_s is not None and left != 0
+        if self._session.rank == 0 and not self._wants_repartition:
+            repartition = self._review(agreed, left)
+            if repartition is not None:
+                self._wants_repartition = True
+                self._report(repartition, step)
         return None
 
-    def _follow(self, agreed: Sequence[float], left: int | None) -> Repartition | None:
-        if self._stage_follower is None:
+    def _review(self, agreed: Sequence[float], left: int | None) -> Repartition | None:
+        if self._repartition_policy is None:
             name = lambda rank: f"rank {rank} ({self._hosts[rank]})"  # noqa: E731
-            cost_s = (self.beginning_s or 0.0) * 2 ** repartition_count(self._session.run)  # Exponential backoff.
-            self._stage_follower = RepartitionPolicy(self._cut, self._places, cost_s=cost_s, name=name)
+            cost_s = (self.restart_s or 0.0) * 2 ** repartition_count(self._session.run)  # Exponential backoff.
+            self._repartition_policy = RepartitionPolicy(self._partition, self._places, cost_s=cost_s, name=name)
         ranks = len(self._places)
-        return self._stage_follower.observe(agreed[:ranks], left=left, room=agreed[ranks:-1])
+        return self._repartition_policy.observe(agreed[:ranks], left=left, room=agreed[ranks:-1])
 
-    def _report(self, recut: Repartition, step: int) -> None:
-        record_speeds(self._session.run, recut.speeds, step=step, reason=recut.reason)
+    def _report(self, repartition: Repartition, step: int) -> None:
+        record_speeds(self._session.run, repartition.speeds, step=step, reason=repartition.reason)
         fits = "estimated from each rank's current memory use"
-        record_block_limits(self._session.run, recut.most, step=step, reason=fits)
-        self._earlier.keep([Speed(min(recut.speeds) / speed) for speed in recut.speeds], [0] * len(recut.speeds))
-        how = "Restarting from a snapshot to apply this" if self.beginning_s is not None else "Resume to apply this"
-        self._notify("balance", f"{recut.reason[0].upper()}{recut.reason[1:]}. {how}.")
+        record_block_limits(self._session.run, repartition.most, step=step, reason=fits)
+        self._speed_cache.store(
+            [Speed(min(repartition.speeds) / speed) for speed in repartition.speeds], [0] * len(repartition.speeds)
+        )
+        how = "Restarting from a snapshot to apply this" if self.restart_s is not None else "Resume to apply this"
+        self._notify("balance", f"{repartition.reason[0].upper()}{repartition.reason[1:]}. {how}.")
+
+
+def _look_up_speeds(setting: str, session: Session) -> list[float] | None:
+    """Look up cached or probed speeds, and record them so that a resume uses the same partition."""
+    places = gather_rank_hardware(session)
+    known = known_speeds(session, setting, [host for host, _ in places], SpeedCache(name_workers(places), task=""))
+    if known is None:
+        return None
+    times = [speed.sample_s for speed in known.speeds]
+    if max(times) < (SAME_SPEED_RATIO + max(speed.error for speed in known.speeds)) * min(times):
+        return None
+    speeds = [min(times) / each for each in times]
+    if session.rank == 0:
+        record_speeds(session.run, speeds, step=0, reason=known.source)
+    return speeds
+
+
+def _read_last_decision(session: Session, choice: str) -> list[Any] | None:
+    """Return the latest value of `choice` in rank 0's decision log, on every rank."""
+
+    def newest() -> list[Any] | None:
+        rows = decisions.read(session.run.decisions) if session.rank == 0 else []
+        return next((row["value"] for row in reversed(rows) if row.get("choice") == choice), None)
+
+    return on_all_ranks(session.snapshot_group, newest, doing="reading what is known of the machines")[0]
+
+
+def _describe_gain(old: StagePartition, new: StagePartition, now_s: float, then_s: float) -> str:
+    took = f"forward and backward time from {format_seconds(now_s)} to about {format_seconds(then_s)}"
+    return f"using {new} blocks per stage instead of {old} reduces {took}"

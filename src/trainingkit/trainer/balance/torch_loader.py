@@ -135,7 +135,7 @@ def with_unequal_batches(loader: object, ranks: int) -> tuple[Any, UnevenBatchSa
     if type(sampler) is not DistributedSampler or sampler.num_replicas != ranks or loader.batch_size is None:
         return None
     batches = UnevenBatchSampler(sampler, loader.batch_size, drop_last=loader.drop_last)
-    dealt = copy.copy(loader)
-    dealt.__dict__["batch_sampler"] = batches  # DataLoader forbids assigning this attribute.
-    dealt.__class__ = type(type(loader).__name__, (_UnequalLoader, type(loader)), {})
-    return dealt, batches
+    uneven_loader = copy.copy(loader)
+    uneven_loader.__dict__["batch_sampler"] = batches  # DataLoader forbids assigning this attribute.
+    uneven_loader.__class__ = type(type(loader).__name__, (_UnequalLoader, type(loader)), {})
+    return uneven_loader, batches

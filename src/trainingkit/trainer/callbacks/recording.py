@@ -48,6 +48,11 @@ from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, 
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
 
+FIRST_PROFILED_STEP, PROFILE_GROWTH = 3, 10
+TRACKER_ID_FILE = "tracker-id"
+FLUSH_TIMEOUT_S = 60.0
+"""How long the end of a run waits for all trackers together."""
+
 
 class Recorder(Callback):
     """Appends records to a file. A record that cannot be written, as on a full disk, is dropped.
@@ -159,9 +164,6 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
     )
 
 
-FIRST_PROFILED_STEP, PROFILE_GROWTH = 3, 10
-
-
 class Timelines(Callback):
     """Profiles selected steps and writes the latest profile to the run folder.
 
@@ -227,15 +229,6 @@ class Timelines(Callback):
         )
         categories = {"parameters": parameters, "gradients": gradients, "optimizer states": states}
         return {name: local_bytes(tensors) for name, tensors in categories.items()} | {"peak": peak}
-
-
-def _tensors(state: Any) -> list[torch.Tensor]:
-    return [value for value in state.values() if isinstance(value, torch.Tensor)] if isinstance(state, dict) else []
-
-
-TRACKER_ID_FILE = "tracker-id"
-FLUSH_TIMEOUT_S = 60.0
-"""How long the end of a run waits for all trackers together."""
 
 
 class Tracking(Callback):
@@ -334,3 +327,7 @@ def stored_run_id(folder: Path) -> str:
     with contextlib.suppress(OSError):  # a full disk must not stop training
         write_atomic(folder / TRACKER_ID_FILE, run_id.encode())
     return run_id
+
+
+def _tensors(state: Any) -> list[torch.Tensor]:
+    return [value for value in state.values() if isinstance(value, torch.Tensor)] if isinstance(state, dict) else []

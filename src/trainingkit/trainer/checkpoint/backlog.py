@@ -78,13 +78,19 @@ class Backlog:
         if self._rounds is not None:
             self._latest = self._latest or self._global_cursor()
             return
-        taken = self._gradients.take(result) if self._gradients is not None else None
-        if taken is None or taken.gap is not None:
+        messages = self._gradients.take(result) if self._gradients is not None else None
+        if messages is None or messages.gap is not None:
             self.clear()
             return
-        blobs = {name: torch.frombuffer(bytearray(blob), dtype=torch.uint8) for name, blob in taken.blobs.items()}
-        entry = {"step": step, "ranks": self._ranks, "numbers": taken.numbers, "shared": taken.shared, "blobs": blobs}
-        self._append((step - 1, taken.probe.get(PARAMETERS)), entry, latest=(step, None))
+        blobs = {name: torch.frombuffer(bytearray(blob), dtype=torch.uint8) for name, blob in messages.blobs.items()}
+        entry = {
+            "step": step,
+            "ranks": self._ranks,
+            "numbers": messages.numbers,
+            "shared": messages.shared,
+            "blobs": blobs,
+        }
+        self._append((step - 1, messages.probe.get(PARAMETERS)), entry, latest=(step, None))
 
     def discard_step(self) -> None:
         """Discard the messages of a step that is about to be retried."""

@@ -74,89 +74,6 @@ SAMPLE_ELEMENTS = 32
 _COMPARING = "comparing the replicas"
 
 
-class ReplicaCheck:
-    """Compares how each replica's weights have changed since `initial`, the weights at the start of this attempt."""
-
-    def __init__(self, session: Session, initial: Mapping[str, Tensor]) -> None:
-        self._session = session
-        self._initial = _sample(initial) if session.world_size > 1 else {}
-
-    def verify(self, step: int, weights: Mapping[str, Tensor]) -> None:
-        """Raise StepError on all ranks if the replicas' `weights` differ by more than rounding errors."""
-        session = self._session
-        if session.world_size == 1:
-            return
-        group = session.snapshot_group
-        sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample(weights).items()}
-        places = session.mesh.places() if session.mesh else {}
-        shard = [place for axis, place in places.items() if axis != "replicate"]
-        summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
-        shards, digests, hosts = zip(*on_all_ranks(group, lambda: summary, doing=_COMPARING), strict=True)
-        if all(digest == digests[shards.index(each)] for each, digest in zip(shards, digests, strict=True)):
-            return
-        first = shards.index(shard)
-        changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
-        published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
-        reference = on_all_ranks(group, lambda: published, doing=_COMPARING)[first]
-        drifted = (n for n in reference if n in sample and _differs(sample[n], changes[n], reference[n]))
-        for rank, name in enumerate(on_all_ranks(group, lambda: next(drifted, None), doing=_COMPARING)):
-            if name is not None:
-                other = shards.index(shards[rank])
-                raise StepError(
-                    f"The replicas have drifted apart, so step {step} was not saved.",
-                    found=f"{name} differs between rank {other} (host {hosts[other]}) and rank {rank} "
-                    f"(host {hosts[rank]})",
-                    expected="the same weights on all ranks",
-                    next_step="Use the same optimizer settings and learning rate on every host, then resume. "
-                    "Earlier snapshots are intact.",
-                )
-
-
-def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    parts = {name: local_shard(tensor) for name, tensor in weights.items()}
-    return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
-
-
-def _differs(weights: Tensor, change: Tensor, reference: list[float]) -> bool:
-    return exceeds_rounding(change, change.new_tensor(reference), weights)
-
-
-class StagingLimit:
-    """This rank's limit on staged bytes.
-
-    Args:
-        setting: The value of `snapshot.staging`.
-        budgeted: Whether `memory.budget` is set.
-        notify: Called with (event, text) for the notice.
-    """
-
-    def __init__(self, session: Session, setting: str, *, budgeted: bool, notify: Callable[[str, str], None]) -> None:
-        self._session = session
-        self._setting = setting
-        self._budgeted = budgeted
-        self._notify = notify
-        self._reported = False
-
-    @functools.cached_property
-    def bytes(self) -> int:
-        """The limit. Free memory is measured at first use, when training has allocated its own."""
-        on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
-        return staging_limit(self._setting, on_gpu=on_gpu, budgeted=self._budgeted, local_ranks=local_ranks)
-
-    def report(self, needed_bytes: int, blocked_s: float) -> None:
-        """Report the first snapshot that exceeded the limit."""
-        if self._reported or needed_bytes <= self.bytes:
-            return
-        self._reported = True
-        enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
-        self._notify(
-            "snapshot",
-            f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
-            f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self.bytes)} in memory. "
-            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
-        )
-
-
 class Checkpointer:
     """Saves and restores the model, optimizer, LR schedule, sync state, RNG state and loop state.
 
@@ -280,14 +197,14 @@ class Checkpointer:
             )
             assert isinstance(self._sync, MeshSync)
             extra = {**extra, MESH: str(self._placed.mesh.degrees), REFERENCE_WEIGHT: self._sync.reference_weight}
-        own, kept = detach_tensors(extra.get(TENSORS) or {}, f"rank-{self._session.rank}/kept")
+        own, extra_outline = detach_tensors(extra.get(TENSORS) or {}, f"rank-{self._session.rank}/kept")
         state = {
             "training": rest,
             "rate": self._rate.state_dict() if self._rate else None,
             "sync": sync,
             "random": random_state(),
             **extra,
-            TENSORS: kept,
+            TENSORS: extra_outline,
         }
         self._replicas.verify(step, self._select_trainable(tensors))
         omitted = {f"model/{name}" for name in self._pretrained}
@@ -400,10 +317,10 @@ class Checkpointer:
         reconcile_folders(session.run, session.disks, session.snapshot_group)
         self._recover_from_memory()
         snapshot, damaged = locate(self._snapshots.target, self._notify)
-        for found in damaged:
-            how = "was not finished" if found.unfinished else "is damaged"
-            self._notify("damaged", f"Snapshot of step {found.step} {how} and is not used: {found.problem}")
-        if snapshot is None and any(not found.unfinished for found in damaged):
+        for candidate in damaged:
+            how = "was not finished" if candidate.unfinished else "is damaged"
+            self._notify("damaged", f"Snapshot of step {candidate.step} {how} and is not used: {candidate.problem}")
+        if snapshot is None and any(not candidate.unfinished for candidate in damaged):
             raise no_snapshot_error(session.run, damaged)
         return snapshot
 
@@ -465,12 +382,12 @@ class Checkpointer:
         assert memory is not None
         self._memory = memory if self._memory_every else None
         try:
-            found = restore_from_memory(target, memory, frees_memory=self._frees_memory, former=former)
+            rescued = restore_from_memory(target, memory, frees_memory=self._frees_memory, former=former)
         except NotWritten as error:
             self._notify("snapshot", f"{error.problem} Found: {error.found}. A snapshot in memory was not used.")
             return
-        if found is not None:
-            step, on_disk = found
+        if rescued is not None:
+            step, on_disk = rescued
             older = f"the newest on disk was from step {on_disk}" if on_disk else "there was none on disk"
             self._notify("snapshot", f"Snapshot of step {step} was restored from the hosts' memory: {older}.")
 
@@ -489,9 +406,9 @@ class Checkpointer:
 
     def _between_failures_s(self, section: SnapshotSection) -> float:
         """Estimate the mean time between failures from `snapshot.mtbf` and the run's records."""
-        found, _ = records.read_records(self._session.run.metrics(self._session.rank))
+        history, _ = records.read_records(self._session.run.metrics(self._session.rank))
         stated_s = parse_seconds(section.mtbf, field="snapshot.mtbf")
-        return between_failures_s(stated_s, *failure_history(found, attempt=self._session.attempt))
+        return between_failures_s(stated_s, *failure_history(history, attempt=self._session.attempt))
 
     def _report_interval(self, interval_s: float, reason: str) -> None:
         self._notify("snapshot", f"The snapshot interval is now {format_seconds(interval_s)}: {reason}.")
@@ -506,6 +423,89 @@ class Checkpointer:
         self._mirror_records()
         if self._memory is not None and self._frees_memory:
             shutil.rmtree(self._memory, ignore_errors=True)
+
+
+class StagingLimit:
+    """This rank's limit on staged bytes.
+
+    Args:
+        setting: The value of `snapshot.staging`.
+        budgeted: Whether `memory.budget` is set.
+        notify: Called with (event, text) for the notice.
+    """
+
+    def __init__(self, session: Session, setting: str, *, budgeted: bool, notify: Callable[[str, str], None]) -> None:
+        self._session = session
+        self._setting = setting
+        self._budgeted = budgeted
+        self._notify = notify
+        self._reported = False
+
+    @functools.cached_property
+    def bytes(self) -> int:
+        """The limit. Free memory is measured at first use, when training has allocated its own."""
+        on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
+        return staging_limit(self._setting, on_gpu=on_gpu, budgeted=self._budgeted, local_ranks=local_ranks)
+
+    def report(self, needed_bytes: int, blocked_s: float) -> None:
+        """Report the first snapshot that exceeded the limit."""
+        if self._reported or needed_bytes <= self.bytes:
+            return
+        self._reported = True
+        enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
+        self._notify(
+            "snapshot",
+            f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
+            f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self.bytes)} in memory. "
+            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
+        )
+
+
+class ReplicaCheck:
+    """Compares how each replica's weights have changed since `initial`, the weights at the start of this attempt."""
+
+    def __init__(self, session: Session, initial: Mapping[str, Tensor]) -> None:
+        self._session = session
+        self._initial = _sample(initial) if session.world_size > 1 else {}
+
+    def verify(self, step: int, weights: Mapping[str, Tensor]) -> None:
+        """Raise StepError on all ranks if the replicas' `weights` differ by more than rounding errors."""
+        session = self._session
+        if session.world_size == 1:
+            return
+        group = session.snapshot_group
+        sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample(weights).items()}
+        places = session.mesh.places() if session.mesh else {}
+        shard = [place for axis, place in places.items() if axis != "replicate"]
+        summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
+        shards, digests, hosts = zip(*on_all_ranks(group, lambda: summary, doing=_COMPARING), strict=True)
+        if all(digest == digests[shards.index(each)] for each, digest in zip(shards, digests, strict=True)):
+            return
+        first = shards.index(shard)
+        changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
+        published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
+        reference = on_all_ranks(group, lambda: published, doing=_COMPARING)[first]
+        drifted = (n for n in reference if n in sample and _differs(sample[n], changes[n], reference[n]))
+        for rank, name in enumerate(on_all_ranks(group, lambda: next(drifted, None), doing=_COMPARING)):
+            if name is not None:
+                other = shards.index(shards[rank])
+                raise StepError(
+                    f"The replicas have drifted apart, so step {step} was not saved.",
+                    found=f"{name} differs between rank {other} (host {hosts[other]}) and rank {rank} "
+                    f"(host {hosts[rank]})",
+                    expected="the same weights on all ranks",
+                    next_step="Use the same optimizer settings and learning rate on every host, then resume. "
+                    "Earlier snapshots are intact.",
+                )
+
+
+def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    parts = {name: local_shard(tensor) for name, tensor in weights.items()}
+    return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
+
+
+def _differs(weights: Tensor, change: Tensor, reference: list[float]) -> bool:
+    return exceeds_rounding(change, change.new_tensor(reference), weights)
 
 
 def _with_gradient_state_loaded(sync_state: dict[str, Any]) -> dict[str, Any]:

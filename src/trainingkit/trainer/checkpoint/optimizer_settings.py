@@ -52,7 +52,7 @@ def get_hyperparameters(optimizer: Optimizer) -> tuple[dict[str, Any], ...]:
 
 def find_unencoded_setting(groups: Sequence[Mapping[str, Any]]) -> str | None:
     """Return the name of the first hyperparameter that `get_hyperparameters` could not encode, or None."""
-    return next((name for group in groups for name, value in group.items() if _is_equal(value, "unknown")), None)
+    return next((name for group in groups for name, value in group.items() if _has_tag(value, "unknown")), None)
 
 
 def set_hyperparameters(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> str | None:
@@ -91,7 +91,7 @@ def _encode(value: Any) -> Any:
 def _or_unknown(recorded: list[Any]) -> list[Any]:
     """Return a container's encoding, or the encoding of its first unknown item if it has one."""
     parts = [part[1] for part in recorded[1:]] if recorded[0] == "dict" else recorded[1:]
-    return next((part for part in parts if _is_equal(part, "unknown")), recorded)
+    return next((part for part in parts if _has_tag(part, "unknown")), recorded)
 
 
 def _encode_tensor(tensor: torch.Tensor) -> list[Any]:
@@ -109,10 +109,10 @@ def _name_of(value: Any) -> str | None:
     if isinstance(value, torch.dtype | torch.device):
         return str(value)
     module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
-    found: Any = sys.modules.get(module) if isinstance(module, str) else None
+    resolved: Any = sys.modules.get(module) if isinstance(module, str) else None
     for part in name.split(".") if isinstance(name, str) else ():
-        found = getattr(found, part, None)
-    return f"{module}.{name}" if found is value and name else None
+        resolved = getattr(resolved, part, None)
+    return f"{module}.{name}" if resolved is value and name else None
 
 
 def _decode(current: Any, recorded: Any) -> Any:
@@ -137,7 +137,7 @@ def _decode(current: Any, recorded: Any) -> Any:
     raise _CannotRestore
 
 
-def _is_equal(recorded: Any, kind: str) -> bool:
+def _has_tag(recorded: Any, kind: str) -> bool:
     return isinstance(recorded, list) and recorded[0] == kind
 
 
@@ -163,10 +163,10 @@ def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:
     """Start copying samples of the plain tensors in `values` to the host."""
     tensors = [v for v in values if type(v) in PLAIN_TENSOR_TYPES and v.layout is torch.strided and not v.is_meta]
     max_count = min(MAX_SAMPLES, max(MIN_SAMPLES, TOTAL_SAMPLES // max(1, len(tensors))))
-    alike: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
+    by_kind: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
     for tensor in tensors:
-        alike.setdefault((tensor.dtype, tensor.device), []).append(sample_elements(tensor, max_count))
-    return [HostCopy(torch.cat(samples)) for samples in alike.values()]
+        by_kind.setdefault((tensor.dtype, tensor.device), []).append(sample_elements(tensor, max_count))
+    return [HostCopy(torch.cat(samples)) for samples in by_kind.values()]
 
 
 def _checksum(samples: Iterable[HostCopy], known: int) -> int:

@@ -23,7 +23,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.core.units import format_bytes
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
@@ -31,7 +30,6 @@ from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
 from trainingkit.sync.contract import Sync, is_local_steps
-from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
 from trainingkit.trainer.session.session import Session
@@ -42,6 +40,17 @@ OPTIMIZER = ("optim/", "group/")
 AGREED = "agreed"
 
 Tensors = dict[str, Tensor]
+
+
+SEED_STRIDE = 0x9E3779B97F4A7C15
+"""An odd number, so that no two steps give a new rank the same seed."""
+BY_LAYOUT = "values"
+"""Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
+ReadOwn = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
+MESH = "mesh"
+"""Key of the parallel degrees in a rank's state. It is absent if every rank held the full model."""
+REFERENCE_WEIGHT = "reference_weight"
+"""Key of `MeshSync.reference_weight` in a rank's state. It applies only to the same mesh."""
 
 
 @dataclass(frozen=True)
@@ -56,39 +65,6 @@ class RestoredState:
     training: Tensors
     rest: Any
     sync: dict[str, Any]
-
-
-def settle(sync: Sync, notify: Callable[[str, str], object]) -> bool:
-    """Merge the replicas into one model, and return whether that changed it. All ranks must call this.
-
-    Args:
-        notify: Called with (event, text) to report the bytes sent, which no step's record includes.
-    """
-    before = _sent_bytes(sync)
-    with detect_lost_peers():
-        moved = sync.settle()
-    sent = _sent_bytes(sync) - before
-    if sent:
-        notify(
-            "sync",
-            f"Final synchronisation: all ranks have the same model now. This rank sent {format_bytes(sent)} for it.",
-        )
-    return moved
-
-
-def short_run_notice(sync: Sync, total: int | None) -> str | None:
-    """Return a notice if the run's `total` steps end before the first synchronization, otherwise None."""
-    steps, _ = sync.sync_period()
-    if not sync.local_steps or total is None or total >= steps:
-        return None
-    return (
-        f"Ranks synchronise every {steps} steps, and run.steps is {total}: they train separately and synchronise once, "
-        "at the end."
-    )
-
-
-def _sent_bytes(sync: Sync) -> int:
-    return int(sync.stats().get("sent_bytes", 0))
 
 
 def collect_rank_state(training: Mapping[str, Tensor], sync_state: dict[str, Any], rank: int) -> tuple[Tensors, Any]:
@@ -129,10 +105,10 @@ def convert_local_steps(
         This rank's training state, and a notice for the user.
     """
     rank, ranks = now
-    found = [restore_rank_state(*read(each), each) for each in range(old)]
-    states = [each.sync for each in found]
+    restored = [restore_rank_state(*read(each), each) for each in range(old)]
+    states = [each.sync for each in restored]
     local_steps = sync.continues(states[0])
-    own = found[rank % old if local_steps else 0]
+    own = restored[rank % old if local_steps else 0]
     if local_steps:
         return RestoredState(own.training, own.rest, redistribute(states, alone=ranks == 1)), (
             f"The snapshot was taken by {old} ranks: all start from its global model and its residuals, and rank r has "
@@ -162,14 +138,6 @@ def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:
     return {f"rank-{rank}/{name}" if name.startswith(OPTIMIZER) else name: each for name, each in tensors.items()}
 
 
-SEED_STRIDE = 0x9E3779B97F4A7C15
-"""An odd number, so that no two steps give a new rank the same seed."""
-BY_LAYOUT = "values"
-"""Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
-
-ReadOwn = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
-
-
 def resize_sync_state(read_own: ReadOwn, old: int) -> dict[str, Any]:
     """Return the sync state for a new number of ranks. It is the same on all of them.
 
@@ -179,14 +147,14 @@ def resize_sync_state(read_own: ReadOwn, old: int) -> dict[str, Any]:
         read_own: Returns the per-rank tensors and the state of an old rank.
         old: The previous number of ranks.
     """
-    found: list[dict[str, Any]] = []
+    states: list[dict[str, Any]] = []
     for rank in range(old):
         tensors, state = read_own(rank)
-        found.append(attach_tensors(state["sync"], tensors))
-    if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in found):
-        return {name: value for name, value in found[0].items() if name != BY_LAYOUT}
-    residual = _mean_residuals([extract_residuals(each) for each in found])
-    restored = {name: value for name, value in found[0].items() if name not in (BY_LAYOUT, "own", "answer", "moment")}
+        states.append(attach_tensors(state["sync"], tensors))
+    if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in states):
+        return {name: value for name, value in states[0].items() if name != BY_LAYOUT}
+    residual = _mean_residuals([extract_residuals(each) for each in states])
+    restored = {name: value for name, value in states[0].items() if name not in (BY_LAYOUT, "own", "answer", "moment")}
     return {**restored, **residual}
 
 
@@ -257,15 +225,9 @@ def describe_resize(old: int, ranks: int) -> str:
     )
 
 
-MESH = "mesh"
-"""Key of the parallel degrees in a rank's state. It is absent if every rank held the full model."""
-REFERENCE_WEIGHT = "reference_weight"
-"""Key of `MeshSync.reference_weight` in a rank's state. It applies only to the same mesh."""
-
-
-def was_model_parallel(found: LocatedSnapshot) -> bool:
+def was_model_parallel(snapshot: LocatedSnapshot) -> bool:
     """Return whether the snapshot was taken with model parallelism."""
-    return bool(read_states(found.path, 1)[0].get(MESH))
+    return bool(read_states(snapshot.path, 1)[0].get(MESH))
 
 
 def as_local_shards(model: nn.Module) -> LocalShards:
@@ -291,7 +253,7 @@ def collect_mesh_state(
 
 
 def read_mesh_state(
-    found: LocatedSnapshot,
+    snapshot: LocatedSnapshot,
     session: Session,
     placed: ParallelModel | None,
     model: nn.Module,
@@ -305,34 +267,34 @@ def read_mesh_state(
     Raises:
         CheckpointError: If the snapshot belongs to a different model.
     """
-    old = found.world_size
-    of = session.rank % old
+    old = snapshot.world_size
+    old_rank = session.rank % old
     parts = placed.parts if placed else as_local_shards(model)
-    spread, states = ShardedState(parts), read_states(found.path, old)
-    state = states[of]
-    rest = spread.settings(optimizer, [each["training"] for each in states])
+    sharded, states = ShardedState(parts), read_states(snapshot.path, old)
+    state = states[old_rank]
+    rest = sharded.settings(optimizer, [each["training"] for each in states])
     now = str(placed.mesh.degrees) if placed else ""
     same = state.get(MESH, "") == now and old == session.world_size
-    recut = (
+    repartitioned = (
         same
         and placed is not None
         and not placed.all_agree(_parameter_names(rest) == _parameter_names(state["training"]))
     )
-    same = same and not recut
-    continues = same and not found.lost_ranks
+    same = same and not repartitioned
+    continues = same and not snapshot.lost_ranks
     uses_own = continues or not state.get(MESH)  # otherwise the saved per-rank tensors belong to other shards
     # Optimizer states differ after local steps. All ranks take the same one, or replicated parameters would diverge.
-    source = found.surviving(0 if is_local_steps(state["sync"]) and not state.get(MESH) else of)
-    found.fetch(
-        found.common_files(of if same else None)
-        | (found.own_files(source) if uses_own or state.get(TENSORS) else set())
+    source = snapshot.surviving(0 if is_local_steps(state["sync"]) and not state.get(MESH) else old_rank)
+    snapshot.fetch(
+        snapshot.common_files(old_rank if same else None)
+        | (snapshot.own_files(source) if uses_own or state.get(TENSORS) else set())
     )
-    tensors = found.open(source, spread.load_target)
-    own = spread.from_snapshot(tensors)
+    tensors = snapshot.open(source, sharded.load_target)
+    own = sharded.from_snapshot(tensors)
     before, after = state.get(MESH) or f"{old} x replicate", now or f"{session.world_size} x replicate"
     common = ", starting from the last global model" if is_local_steps(state["sync"]) else ""
     text = "" if same else f"The snapshot was taken with {before}: this run resumes with {after}{common}."
-    if recut:
+    if repartitioned:
         text = f"The pipeline is partitioned differently than in the snapshot{common}."
     if uses_own:
         prefix = f"rank-{source}/"

@@ -59,146 +59,6 @@ class ReplayTarget:
     bf16_updates: OptimizerStepper | None
 
 
-def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
-    """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
-    messages = loop.sync.gradient_messages
-    assert messages is not None
-    apply_recorded(loop, step, session.world_size, messages.mean_again)
-
-
-def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, decode: Decode) -> None:
-    """Decode and clip one step's gradients, then step the optimizer and the LR schedule.
-
-    Raises:
-        CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
-    """
-    if step.numbers["committed"]:
-        _put_gradients(loop.model, step, decode(_recorded_messages(step, ranks)))
-        _clip(loop.model, step)
-        for group, lr in zip(loop.optimizer.param_groups, step.numbers["lrs"], strict=True):
-            _set_rate(group, float.fromhex(lr))
-        other = set_hyperparameters(loop.optimizer, list(step.shared["groups"].values()))
-        if other is not None:
-            raise _changed_setting_error(step.step, other)
-        apply_update(loop.optimizer, loop.bf16_updates, loop.rate)
-    loop.optimizer.zero_grad(set_to_none=True)
-
-
-def state_mismatch(loop: ReplayTarget, step: Step, rank: int) -> str | None:
-    """Describe how the current state differs from the one recorded before `step`, or return None if it matches.
-
-    Args:
-        rank: This rank. If its record is lost, only the parameters are compared, using another rank's record.
-    """
-    own = step.entries.get(rank)
-    entry = own or next(iter(step.entries.values()))
-    told = entry.head.get("probe") or {}
-    found = probe(loop.optimizer) if told else {}
-    for part in (PARAMETERS, OPTIMIZER) if own is not None else (PARAMETERS,):
-        if told.get(part) != found.get(part):
-            return (
-                f"before step {step.step} the loop itself changed {part}, which the journal does not keep (checksum of "
-                f"a sample: found {found[part]:08x}, expected {told[part]:08x})"
-            )
-    return None
-
-
-def _changed_setting_error(step: int, name: str) -> CheckpointError:
-    return CheckpointError(
-        f"Step {step} used a different optimizer setting, which the journal cannot restore.",
-        field=name,
-        found="another value",
-        expected="the value of that step",
-        next_step="Set it before the loop begins, or continue before that step: "
-        f"trainingkit recover RUN --to-step {step - 1}",
-    )
-
-
-def _put_gradients(model: nn.Module, step: Step, found: dict[str, torch.Tensor]) -> None:
-    absent = set(step.shared["absent"])
-    for parameter, name in parameter_names(unwrap_model(model)).items():
-        if name in found and name not in absent:
-            gradient = torch.empty_like(parameter)
-            gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(found.pop(name))
-            parameter.grad = gradient.detach()
-
-
-def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
-    kept: list[BucketMessages] = []
-    for index, (names, way) in enumerate(zip(step.shared["buckets"], step.shared["ways"], strict=True)):
-        codec, rung, normalise, _ = way  # gradients are wanted without the loss scale
-        messages = [step.blob(row_name(index, row)) for row in range(ranks)]
-        rows = torch.frombuffer(bytearray(b"".join(each or b"" for each in messages)), dtype=torch.uint8)
-        kept.append(BucketMessages(tuple(names), Level(rung, normalise), codec, 1.0, rows.view(ranks, -1)))
-    return kept
-
-
-def _clip(model: nn.Module, step: Step) -> None:
-    gradients = [p.grad for p in model.parameters() if p.grad is not None]
-    found = torch.nn.utils.get_total_norm(gradients)
-    recorded = float.fromhex(step.numbers["norm"])
-    if not abs(float(found) - recorded) <= NORM_TOLERANCE * recorded:
-        raise CheckpointError(
-            f"The journal's gradient of step {step.step} is not the one that was applied.",
-            field="journal",
-            found=f"a norm of {float(found):.6g}",
-            expected=f"{recorded:.6g}",
-            next_step=f"Resume with the recipe that wrote it, or roll back: trainingkit recover RUN --to-step "
-            f"{step.step - 1}",
-        )
-    factors = step.numbers.get("factors")
-    repeat_clipping(
-        unwrap_model(model),
-        found.new_tensor(recorded),
-        limit=step.shared["clip_norm"],
-        factors=None if factors is None else {name: float.fromhex(factor) for name, factor in factors.items()},
-        scale=next((scale for *_, scale in step.shared["ways"]), 1.0),
-    )
-
-
-def _set_rate(group: dict[str, Any], lr: float) -> None:
-    if isinstance(group["lr"], torch.Tensor):
-        group["lr"].fill_(lr)
-    else:
-        group["lr"] = lr
-
-
-def replay_rounds(loop: ReplayTarget, step: Step, session: Session) -> None:
-    """Apply a step's sync rounds to the global model and step the LR schedule. The local optimizer is unchanged.
-
-    Raises:
-        CheckpointError: If the result differs from the recorded global model.
-    """
-    messages = loop.sync.round_messages
-    assert messages is not None
-    fragments = step.shared["buckets"]
-    start = 0
-    while start < len(fragments):
-        count = len(messages.fragments[fragments[start]].buckets)
-        rows = tuple(_rows(step, index, session.world_size) for index in range(start, start + count))
-        messages.apply_again(FragmentMessages(fragments[start], rows))
-        start += count
-    if loop.rate is not None:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", message=r"Detected call of `lr_scheduler\.step\(\)` before")
-            loop.rate.step()
-    found = messages.global_crc32()
-    if step.ends and found != step.numbers["agreed"]:
-        raise CheckpointError(
-            f"Replaying step {step.step} does not reproduce the recorded global model.",
-            field="journal",
-            found=f"{found:08x}, the checksum of a sample",
-            expected=f"{step.numbers['agreed']:08x}",
-            next_step="Resume with the recipe that wrote it, or roll back to an earlier step: "
-            "trainingkit recover RUN --inspect",
-        )
-
-
-def _rows(step: Step, index: int, ranks: int) -> torch.Tensor:
-    messages = [step.blob(row_name(index, row)) or b"" for row in range(ranks)]
-    return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(ranks, -1)
-
-
 @dataclass(frozen=True)
 class ReplayResult:
     """The result of a replay.
@@ -241,14 +101,15 @@ def replay(
         return None
     journal = JournalScan(session.run.journal, session.disks, session.snapshot_group, base.attempt)
     scans = journal.scans
-    for found in scans:
-        if found.problem is not None and not found.cut:
+    for segment in scans:
+        if segment.problem is not None and not segment.cut:
             notify(
-                "damaged", f"The journal of rank {found.slot.rank}, {found.slot.path.name}, is damaged {found.problem}"
+                "damaged",
+                f"The journal of rank {segment.slot.rank}, {segment.slot.path.name}, is damaged {segment.problem}",
             )
     covered = cover(base, scans)
     _report_other_attempts(scans, base, notify)
-    if not any(found.origin is not None and found.origin.run == base.run for found in scans):
+    if not any(segment.origin is not None and segment.origin.run == base.run for segment in scans):
         notify("journal", f"The journal has no steps after this snapshot: training continues after step {step}.")
     if covered.why is not None:
         notify("journal", f"The journal ends at step {covered.end or step}: {covered.why}.")
@@ -263,14 +124,14 @@ def replay(
         return None
     covered = journal.fetch(covered)
     residual = _sum_of_residuals(session, loop.sync)
-    taken, why = _replay_steps(session, loop, covered)
+    replayed, why = _replay_steps(session, loop, covered)
     if why is not None:
-        notify("journal", f"The replay ends at step {step + taken}: {why}.")
-    covered = until(covered, step + taken)
+        notify("journal", f"The replay ends at step {step + replayed}: {why}.")
+    covered = until(covered, step + replayed)
     if not covered.steps:
         return None
     common = find_common_state(session, covered, state)
-    final = _restore_final_state(session, loop, covered, state, common)
+    final_state = _restore_final_state(session, loop, covered, state, common)
     seconds = time.perf_counter() - began
     count = len(covered.steps)
     global_model = ""
@@ -285,7 +146,7 @@ def replay(
     )
     last = covered.steps[-1]
     return ReplayResult(
-        last.step, last.attempt, final.state, count, seconds, text + _describe_lost_records(covered, step, common)
+        last.step, last.attempt, final_state, count, seconds, text + _describe_lost_records(covered, step, common)
     )
 
 
@@ -298,7 +159,7 @@ def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tu
 
     replay_step = replay_rounds if loop.sync.round_messages is not None else replay_gradients
 
-    def mine() -> tuple[int, str | None]:
+    def replay_own() -> tuple[int, str | None]:
         for index, each in enumerate(covered.steps):
             why = state_mismatch(loop, each, session.rank)
             if why is not None:
@@ -306,10 +167,10 @@ def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tu
             replay_step(loop, each, session)
         return len(covered.steps), None
 
-    ends = on_all_ranks(session.snapshot_group, mine, doing="replaying the journal")
-    taken, why = min(ends, key=lambda end: end[0])
-    if any(end != taken for end, _ in ends):
-        last = covered.steps[0].step + taken - 1
+    ends = on_all_ranks(session.snapshot_group, replay_own, doing="replaying the journal")
+    replayed, why = min(ends, key=lambda end: end[0])
+    if any(end != replayed for end, _ in ends):
+        last = covered.steps[0].step + replayed - 1
         raise CheckpointError(
             "The ranks could not replay the journal to the same step.",
             field="journal",
@@ -317,7 +178,147 @@ def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tu
             expected="the same state on every rank",
             next_step=f"Continue before that step: trainingkit recover RUN --to-step {last}",
         )
-    return taken, why
+    return replayed, why
+
+
+def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
+    """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
+    messages = loop.sync.gradient_messages
+    assert messages is not None
+    apply_recorded(loop, step, session.world_size, messages.mean_again)
+
+
+def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, decode: Decode) -> None:
+    """Decode and clip one step's gradients, then step the optimizer and the LR schedule.
+
+    Raises:
+        CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
+    """
+    if step.numbers["committed"]:
+        _put_gradients(loop.model, step, decode(_recorded_messages(step, ranks)))
+        _clip(loop.model, step)
+        for group, lr in zip(loop.optimizer.param_groups, step.numbers["lrs"], strict=True):
+            _set_rate(group, float.fromhex(lr))
+        other = set_hyperparameters(loop.optimizer, list(step.shared["groups"].values()))
+        if other is not None:
+            raise _changed_setting_error(step.step, other)
+        apply_update(loop.optimizer, loop.bf16_updates, loop.rate)
+    loop.optimizer.zero_grad(set_to_none=True)
+
+
+def state_mismatch(loop: ReplayTarget, step: Step, rank: int) -> str | None:
+    """Describe how the current state differs from the one recorded before `step`, or return None if it matches.
+
+    Args:
+        rank: This rank. If its record is lost, only the parameters are compared, using another rank's record.
+    """
+    own = step.entries.get(rank)
+    entry = own or next(iter(step.entries.values()))
+    recorded = entry.head.get("probe") or {}
+    current = probe(loop.optimizer) if recorded else {}
+    for part in (PARAMETERS, OPTIMIZER) if own is not None else (PARAMETERS,):
+        if recorded.get(part) != current.get(part):
+            return (
+                f"before step {step.step} the loop itself changed {part}, which the journal does not keep (checksum of "
+                f"a sample: found {current[part]:08x}, expected {recorded[part]:08x})"
+            )
+    return None
+
+
+def _changed_setting_error(step: int, name: str) -> CheckpointError:
+    return CheckpointError(
+        f"Step {step} used a different optimizer setting, which the journal cannot restore.",
+        field=name,
+        found="another value",
+        expected="the value of that step",
+        next_step="Set it before the loop begins, or continue before that step: "
+        f"trainingkit recover RUN --to-step {step - 1}",
+    )
+
+
+def _put_gradients(model: nn.Module, step: Step, gradients: dict[str, torch.Tensor]) -> None:
+    absent = set(step.shared["absent"])
+    for parameter, name in parameter_names(unwrap_model(model)).items():
+        if name in gradients and name not in absent:
+            gradient = torch.empty_like(parameter)
+            gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(gradients.pop(name))
+            parameter.grad = gradient.detach()
+
+
+def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
+    buckets: list[BucketMessages] = []
+    for index, (names, way) in enumerate(zip(step.shared["buckets"], step.shared["ways"], strict=True)):
+        codec, level, normalise, _ = way  # gradients are wanted without the loss scale
+        messages = [step.blob(row_name(index, row)) for row in range(ranks)]
+        rows = torch.frombuffer(bytearray(b"".join(each or b"" for each in messages)), dtype=torch.uint8)
+        buckets.append(BucketMessages(tuple(names), Level(level, normalise), codec, 1.0, rows.view(ranks, -1)))
+    return buckets
+
+
+def _clip(model: nn.Module, step: Step) -> None:
+    gradients = [p.grad for p in model.parameters() if p.grad is not None]
+    norm = torch.nn.utils.get_total_norm(gradients)
+    recorded = float.fromhex(step.numbers["norm"])
+    if not abs(float(norm) - recorded) <= NORM_TOLERANCE * recorded:
+        raise CheckpointError(
+            f"The journal's gradient of step {step.step} is not the one that was applied.",
+            field="journal",
+            found=f"a norm of {float(norm):.6g}",
+            expected=f"{recorded:.6g}",
+            next_step=f"Resume with the recipe that wrote it, or roll back: trainingkit recover RUN --to-step "
+            f"{step.step - 1}",
+        )
+    factors = step.numbers.get("factors")
+    repeat_clipping(
+        unwrap_model(model),
+        norm.new_tensor(recorded),
+        limit=step.shared["clip_norm"],
+        factors=None if factors is None else {name: float.fromhex(factor) for name, factor in factors.items()},
+        scale=next((scale for *_, scale in step.shared["ways"]), 1.0),
+    )
+
+
+def _set_rate(group: dict[str, Any], lr: float) -> None:
+    if isinstance(group["lr"], torch.Tensor):
+        group["lr"].fill_(lr)
+    else:
+        group["lr"] = lr
+
+
+def replay_rounds(loop: ReplayTarget, step: Step, session: Session) -> None:
+    """Apply a step's sync rounds to the global model and step the LR schedule. The local optimizer is unchanged.
+
+    Raises:
+        CheckpointError: If the result differs from the recorded global model.
+    """
+    messages = loop.sync.round_messages
+    assert messages is not None
+    fragments = step.shared["buckets"]
+    start = 0
+    while start < len(fragments):
+        count = len(messages.fragments[fragments[start]].buckets)
+        rows = tuple(_rows(step, index, session.world_size) for index in range(start, start + count))
+        messages.apply_again(FragmentMessages(fragments[start], rows))
+        start += count
+    if loop.rate is not None:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message=r"Detected call of `lr_scheduler\.step\(\)` before")
+            loop.rate.step()
+    checksum = messages.global_crc32()
+    if step.ends and checksum != step.numbers["agreed"]:
+        raise CheckpointError(
+            f"Replaying step {step.step} does not reproduce the recorded global model.",
+            field="journal",
+            found=f"{checksum:08x}, the checksum of a sample",
+            expected=f"{step.numbers['agreed']:08x}",
+            next_step="Resume with the recipe that wrote it, or roll back to an earlier step: "
+            "trainingkit recover RUN --inspect",
+        )
+
+
+def _rows(step: Step, index: int, ranks: int) -> torch.Tensor:
+    messages = [step.blob(row_name(index, row)) or b"" for row in range(ranks)]
+    return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(ranks, -1)
 
 
 def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base | None:
@@ -329,9 +330,9 @@ def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base |
 def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str, str], None]) -> None:
     """Report steps that cannot be decoded because a different number of ranks recorded them."""
     others = [
-        (found.entries[-1].step, found.origin.world_size)
-        for found in scans
-        if found.origin is not None and found.entries and found.origin.run == base.run
+        (segment.entries[-1].step, segment.origin.world_size)
+        for segment in scans
+        if segment.origin is not None and segment.entries and segment.origin.run == base.run
     ]
     last, ranks = max((each for each in others if each[1] != base.world_size), default=(base.step, 0))
     if last > base.step:
@@ -360,33 +361,34 @@ def _incompatibility(loop: ReplayTarget, covered: Coverage) -> str | None:
     return None
 
 
-@dataclass(frozen=True)
-class _FinalState:
-    """This rank's loop state after the last replayed step, and the RNG states that have changed."""
-
-    state: dict[str, Any]
-    random: dict[str, Any]
-
-
 def _restore_final_state(
     session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
-) -> _FinalState:
-    """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this."""
-    final: list[_FinalState] = []
+) -> dict[str, Any]:
+    """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this.
 
-    def mine() -> None:
-        final.append(_restore_local_state(session, loop, covered, state, common))
+    Returns:
+        This rank's loop state after that step.
+    """
+    restored: list[tuple[dict[str, Any], dict[str, Any]]] = []
 
-    on_all_ranks(session.snapshot_group, mine, doing="replaying the journal")
+    def restore() -> None:
+        restored.append(_restore_local_state(session, loop, covered, state, common))
+
+    on_all_ranks(session.snapshot_group, restore, doing="replaying the journal")
     loop.sync.begin()
-    set_random_state({**random_state(), **final[0].random})
-    return final[0]
+    final_state, changed_rng_states = restored[0]
+    set_random_state({**random_state(), **changed_rng_states})
+    return final_state
 
 
 def _restore_local_state(
     session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
-) -> _FinalState:
-    """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank."""
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank.
+
+    Returns:
+        This rank's loop state, and the RNG states that have changed.
+    """
     last, messages = covered.steps[-1], loop.sync.round_messages or loop.sync.gradient_messages
     assert messages is not None
     messages.catch_up(last.shared["sync"])
@@ -399,38 +401,38 @@ def _restore_local_state(
         with torch.no_grad():
             buffer.copy_(values.view(buffer.shape))
     if session.rank not in last.own:
-        return _FinalState(reconstruct_state(state, next(iter(last.own.values()))["extra"], common), {})
+        return (reconstruct_state(state, next(iter(last.own.values()))["extra"], common), {})
     drawn = _latest_blobs(covered, "random/", (session.rank,))
-    return _FinalState({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in drawn.items()})
+    return ({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in drawn.items()})
 
 
 def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
     """Return the latest blob of each name that starts with `prefix`, keyed by the rest of the name."""
-    found: dict[str, Entry] = {}
+    latest: dict[str, Entry] = {}
     for step in covered.steps:
         for entry in (entry for rank, entry in step.entries.items() if rank in ranks):
-            found |= {name: entry for name in entry.blobs if name.startswith(prefix)}
-    return {name.removeprefix(prefix): entry.blob(name) for name, entry in found.items()}
+            latest |= {name: entry for name in entry.blobs if name.startswith(prefix)}
+    return {name.removeprefix(prefix): entry.blob(name) for name, entry in latest.items()}
 
 
 def _sum_of_residuals(session: Session, sync: Sync) -> float:
     """Return the sum of absolute residuals over all ranks, in gradient units."""
 
-    def mine() -> float:
+    def own_sum() -> float:
         state = sync.state_views()
         residuals = extract_residuals(state.get("update", state))
         own = (to_gradient_units(residuals_of(residuals, name))["own"][name] for name in residuals["own"])
         return sum(float(values.abs().sum()) for values in own)
 
-    return sum(on_all_ranks(session.snapshot_group, mine, doing="replaying the journal"))
+    return sum(on_all_ranks(session.snapshot_group, own_sum, doing="replaying the journal"))
 
 
 def _describe_lost_records(covered: Coverage, step: int, common: CommonState) -> str:
     if not covered.lost:
         return ""
     ranks = ", ".join(str(rank) for rank in covered.lost)
-    begun = f" The records of rank {ranks} are lost: it resumes with its RNG state from step {step} and "
-    return begun + ("another rank's data position." if common.place else f"repeats its batches since step {step}.")
+    text = f" The records of rank {ranks} are lost: it resumes with its RNG state from step {step} and "
+    return text + ("another rank's data position." if common.place else f"repeats its batches since step {step}.")
 
 
 @dataclass(frozen=True)
@@ -473,11 +475,11 @@ def reconstruct_state(state: Mapping[str, Any], others: Mapping[str, Any], commo
         state: The rank's state in the snapshot, used for the parts that differ between ranks.
         others: Another rank's state after the last step, used for the remaining parts.
     """
-    taken = {name: value for name, value in (others.get("kept") or {}).items() if name in common.kept}
-    kept = {**(state.get("kept") or {}), **taken}
+    copied = {name: value for name, value in (others.get("kept") or {}).items() if name in common.kept}
+    extra_states = {**(state.get("kept") or {}), **copied}
     if not common.place:
-        return {**state, "kept": kept}
+        return {**state, "kept": extra_states}
     feed = dict(others.get("feed") or {})
     if "pass_random" in feed:
         feed["pass_random"] = (state.get("feed") or {}).get("pass_random")
-    return {**state, **others, "feed": feed or None, "kept": kept}
+    return {**state, **others, "feed": feed or None, "kept": extra_states}

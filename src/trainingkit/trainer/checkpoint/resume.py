@@ -37,6 +37,13 @@ from trainingkit.trainer.state.train_state import TrainState
 Notify = Callable[[str, str], None]
 
 
+SPIKE_EVENT = "spike"
+LOOKBACK_STEPS = 100
+"""How many steps before the first spike a rollback aims for."""
+ROLLBACK_CHOICE = "gone back to step"
+"""Label of a rollback in `decisions.jsonl`. Rollbacks are counted there because that file is not rolled back."""
+
+
 @dataclass(frozen=True)
 class StartPoint:
     """The point from which the loop starts.
@@ -111,27 +118,20 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
             return error
 
     by_rank = on_all_ranks(session.snapshot_group, judged, doing="comparing settings")
-    found = next((each for each in by_rank if each is not None), [])
-    if isinstance(found, ConfigError):
-        raise found
-    for change in found:
+    changes = next((each for each in by_rank if each is not None), [])
+    if isinstance(changes, ConfigError):
+        raise changes
+    for change in changes:
         notify("changed", f"Changed: {change}")
 
     def record() -> None:
         with explained_write_errors(session.run.root, 0):
-            if found and session.rank == 0:
-                note(session.run, found, step=step)
+            if changes and session.rank == 0:
+                note(session.run, changes, step=step)
             if session.disks.is_leader and by_rank[session.rank] != []:
                 save_recipe(session.run, config)
 
     on_all_ranks(session.snapshot_group, record, doing="recording changed settings")
-
-
-SPIKE_EVENT = "spike"
-LOOKBACK_STEPS = 100
-"""How many steps before the first spike a rollback aims for."""
-ROLLBACK_CHOICE = "gone back to step"
-"""Label of a rollback in `decisions.jsonl`. Rollbacks are counted there because that file is not rolled back."""
 
 
 class RollbackPlanner:
@@ -189,13 +189,14 @@ class RollbackPlanner:
                 None,
                 f"No automatic rollback is possible: step.rollbacks = {self._max_rollbacks} is used up. ",
             )
-        found = step_before(survey(run).reach(), self._state.step + 1 - MAX_CONSECUTIVE_SPIKES)
-        return found, "" if found is not None else "No snapshot is old enough to roll back to. "
+        step = step_before(survey(run).reach(), self._state.step + 1 - MAX_CONSECUTIVE_SPIKES)
+        return step, "" if step is not None else "No snapshot is old enough to roll back to. "
 
     def _roll_back(self) -> None:
         run, step, now = self._session.run, self._state.rollback_step, self._state.step
         assert step is not None
-        reason = f"{MAX_CONSECUTIVE_SPIKES} spikes in a row until step {now}; the batches of steps {step + 1} to {now} are skipped"
+        skipped = f"the batches of steps {step + 1} to {now} are skipped"
+        reason = f"{MAX_CONSECUTIVE_SPIKES} spikes in a row until step {now}; {skipped}"
         before = read_skips(run)
         try:
             decisions.record(run.decisions, step=now, choice=ROLLBACK_CHOICE, value=step, reason=reason, required=True)

@@ -193,24 +193,24 @@ def failure_history(records: Iterable[Record], *, attempt: int) -> tuple[float, 
     An attempt that finished or was stopped on request is not a failure. A negative duration, caused by a clock change,
     counts as zero.
     """
-    begun: list[StartRecord] = []
+    starts: list[StartRecord] = []
     ended_s: dict[int, float] = {}
-    asked: set[int] = set()
+    stopped_on_request: set[int] = set()
     done: dict[int, int] = {}
     for record in records:
         if isinstance(record, StartRecord):
-            begun.append(record)
+            starts.append(record)
             ended_s[record.attempt] = record.time_s
         else:
             ended_s[record.attempt] = record.time_s
             done[record.attempt] = record.step
             if isinstance(record, EventRecord) and record.event in STOPPED:
-                asked.add(record.attempt)
-    earlier = [start for start in begun if start.attempt < attempt]
+                stopped_on_request.add(record.attempt)
+    earlier = [start for start in starts if start.attempt < attempt]
     trained_s = sum(max(0.0, ended_s[start.attempt] - start.time_s) for start in earlier)
     failures = sum(
         1
         for start in earlier
-        if start.attempt not in asked and done.get(start.attempt, 0) < (start.total_steps or float("inf"))
+        if start.attempt not in stopped_on_request and done.get(start.attempt, 0) < (start.total_steps or float("inf"))
     )
     return trained_s, failures

@@ -1,1 +1,1 @@
-"""The training step and the state that it advances."""
+"""The training step (`step`, `guards`), what happens between steps (`loop`), and the `runtime` that both use."""

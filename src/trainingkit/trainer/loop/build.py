@@ -113,12 +113,12 @@ def build_state(
 
 def _make_scaler(model: nn.Module) -> LossScaler:
     """Create the loss scaler. Refuse fp16 parameters, whose gradients would underflow when they are unscaled."""
-    found = next((name for name, parameter in model.named_parameters() if parameter.dtype == torch.float16), None)
-    if found is not None:
+    fp16_name = next((name for name, parameter in model.named_parameters() if parameter.dtype == torch.float16), None)
+    if fp16_name is not None:
         raise ConfigError(
             "Parameters in fp16 cannot be trained: small gradients and updates are lost.",
             field="precision.compute",
-            found=f"'fp16', and {found} in fp16",
+            found=f"'fp16', and {fp16_name} in fp16",
             expected="parameters in fp32",
             next_step="Remove `.half()`: precision.compute = 'fp16' already runs the model in mixed precision.",
         )

@@ -302,7 +302,7 @@ class Fp32Retry(StepGuard):
 
 
 class RepeatedSpikeGuard(StepGuard):
-    """Rolls the run back after `MAX_CONSECUTIVE_SPIKES` consecutive spikes. It runs last, so it counts only final skips."""
+    """Rolls the run back after `MAX_CONSECUTIVE_SPIKES` spikes. It runs last, so it counts only final skips."""
 
     def __init__(self, detector: SpikeDetector, events: Dispatcher, rollback: RollbackPlanner) -> None:
         self._detector = detector

@@ -333,7 +333,7 @@ class Loop:
                 state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out
             )
             self.report_split(change)
-            if state.balance.begins_anew and state.stopped is None and not state.finished_early:
+            if state.balance.wants_restart and state.stopped is None and not state.finished_early:
                 state.stopped = RestartReason.REPARTITION
         if isinstance(state.rate, PlateauSchedule):
             state.rate.after_step(result.loss, in_epoch=state.position.in_epochs)
@@ -370,7 +370,7 @@ class Loop:
         except NotWritten as error:
             if not state.restarting:
                 raise
-            state.stopped = state.balance.beginning_s = None
+            state.stopped = state.balance.restart_s = None
             self.events.notify("balance", f"{error.problem} The pipeline keeps its current partition.")
 
     def _gather_overruns(self) -> dict[int, Overrun]:

@@ -23,7 +23,6 @@ from trainingkit.sync.build import unused_codec_notice
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.transport import model_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.checkpoint.rank_state import short_run_notice
 from trainingkit.trainer.state.train_state import TrainState
 
 CODEC_ON_HOST = (
@@ -47,7 +46,7 @@ def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: 
     budget_decides = state.config.memory.budget is not None and state.config.sync.residuals == "auto"
     if budget_decides and sync.compresses and is_gpu(model_device(state.local_model)):
         events.notify("codec", CODEC_ON_HOST)
-    if text := short_run_notice(sync, total):
+    if text := _short_run_notice(sync, total):
         events.notify("sync", text)
 
 
@@ -81,11 +80,22 @@ def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
 
 def report_formats(changes: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
     """Report layers that change their number format, and update `precision.json`, from which another run can start."""
-    for move in changes:
-        events.record_decision(step, decisions.FORMAT_OF + (move.module or "the model"), move.new, move.reason)
+    for change in changes:
+        events.record_decision(step, decisions.FORMAT_OF + (change.module or "the model"), change.new, change.reason)
     events.write_shared(lambda run: write_formats(run.formats, compute.formats()))
-    for (old, new), count in Counter((move.old, move.new) for move in changes).items():
-        first = next(move for move in changes if (move.old, move.new) == (old, new))
+    for (old, new), count in Counter((change.old, change.new) for change in changes).items():
+        first = next(change for change in changes if (change.old, change.new) == (old, new))
         subject = f"{count} layers switch" if count > 1 else f"{first.module or 'The model'} switches"
         example = ". For example" if count > 1 else ""
         events.event(step, "precision", f"{subject} from {old} to {new}{example}: {first.reason}.")
+
+
+def _short_run_notice(sync: Sync, total: int | None) -> str | None:
+    """Return a notice if the run's `total` steps end before the first synchronization, otherwise None."""
+    steps, _ = sync.sync_period()
+    if not sync.local_steps or total is None or total >= steps:
+        return None
+    return (
+        f"Ranks synchronise every {steps} steps, and run.steps is {total}: they train separately and synchronise once, "
+        "at the end."
+    )

@@ -12,12 +12,13 @@ from typing import Any
 
 from trainingkit.compat.ddp import remove_reducer
 from trainingkit.config.recipe import Recipe
+from trainingkit.core.units import format_bytes
 from trainingkit.recovery.journal import slots
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import open_journal
-from trainingkit.trainer.checkpoint.rank_state import settle
 from trainingkit.trainer.checkpoint.replay import ReplayTarget
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, begin_or_resume
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
@@ -128,7 +129,13 @@ class Runtime:
 
     def settle(self) -> bool:
         """Merge the replicas after local steps, and return whether the model changed. All ranks call it."""
-        changed = settle(self.sync, self._events.notify)
+        sent_before = int(self.sync.stats().get("sent_bytes", 0))
+        with detect_lost_peers():
+            changed = self.sync.settle()
+        if sent := int(self.sync.stats().get("sent_bytes", 0)) - sent_before:  # no step's record includes these
+            size = format_bytes(sent)
+            text = f"Final synchronisation: all ranks have the same model now. This rank sent {size} for it."
+            self._events.notify("sync", text)
         self.saving.changed = self.saving.changed or changed
         return changed
 

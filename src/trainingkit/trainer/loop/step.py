@@ -434,7 +434,7 @@ class StepEngine:
             weight=weight,
             weighted_loss=loss * weight,
             tokens=int(tokens),
-            speeds=state.balance.figures(),
+            speeds=state.balance.control_values(),
         )
         self._channel.start(values, readback)
 

@@ -262,8 +262,12 @@ class MembershipChanges:
         self._loop.report_interrupted()
         self._mark_step()
         step, done = self._progress.step, len(self._progress.results)
-        lead = self._change(self._salvage(), Phase.REGROUPING, began_s).lead
-        completed = lead["results"][done : done + 1] if step == lead["step"] and self.is_in_step_with_others else []
+        leader_progress = self._change(self._salvage(), Phase.REGROUPING, began_s).leader_progress
+        completed = (
+            leader_progress["results"][done : done + 1]
+            if step == leader_progress["step"] and self.is_in_step_with_others
+            else []
+        )
         if not (is_fetch and completed):  # a fetch has a result only at the end of the pass
             self._return_to_position()
         return completed
@@ -354,7 +358,7 @@ class MembershipChanges:
             assert session.control_group is not None
             was_current = self._progress.is_current
             merged = merge(replica, self._progress, self.backlog, session.control_group, self._extras, is_new=is_new)
-            self._extras = merged.lead["extras"]
+            self._extras = merged.leader_progress["extras"]
             if not was_current:
                 self.is_in_step_with_others = False
                 state.position.move_to(self._progress.position)

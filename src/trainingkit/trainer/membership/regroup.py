@@ -53,44 +53,9 @@ from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.rng import random_state
 from trainingkit.trainer.state.train_state import PLAIN, TENSORS
 
-
-def send_value(
-    value: Any,
-    group: ProcessGroup,
-    *,
-    source: int,
-    receivers: Collection[int] | None = None,
-    label: str = "Sending",
-    allow_tensors: bool = True,
-) -> Any:
-    """Return the source's `value` on the source and the receivers, and None elsewhere. All ranks must call this.
-
-    Received tensors are new and on the host, so an interrupted transfer changes nothing.
-
-    Raises:
-        PeerLost: If a rank fails or the link stalls.
-        ValueError: If the JSON part is too large, or the value has tensors despite `allow_tensors`.
-    """
-    sends, header = group.rank() == source, None
-    tensors: dict[str, torch.Tensor] = {}
-    if sends:
-        tensors, plain = detach_tensors(value, "")
-        specs = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
-        header = zlib.compress(jsonstate.dumps([specs, plain], where="message").encode())
-    header = send_bytes(header, group, source=source, receivers=receivers, label=label, max_bytes=MAX_RESULT_BYTES)
-    if sends or not header:
-        send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
-        return value if sends else None
-    specs, plain = jsonstate.loads(zlib.decompressobj().decompress(header, MAX_RESULT_BYTES), where="message")
-    if specs and not allow_tensors:
-        raise ValueError("a request must not contain tensors")
-    tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
-    send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
-    return attach_tensors(plain, tensors)
-
-
 CONNECT_S = 10.0
 """How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
+COPY_LABEL = "Copying the training state"
 
 
 def reopen_session(old: Session, membership: Membership, *, timeout_s: float) -> Session:
@@ -138,9 +103,6 @@ def reopen_session(old: Session, membership: Membership, *, timeout_s: float) ->
     )
 
 
-COPY_LABEL = "Copying the training state"
-
-
 class _MemberProgress(NamedTuple):
     is_current: bool
     step: int
@@ -156,13 +118,13 @@ class MergeResult:
     """The result of a merge.
 
     Args:
-        lead: The most advanced member's `LoopProgress.describe`, with its `extras`.
+        leader_progress: The most advanced member's `LoopProgress.describe`, with its `extras`.
         steps_ahead: See `Replica.sync_state`.
         digest: Identifies this worker's shared state.
         skipped: The ranks that were a local step behind, and now skip that batch.
     """
 
-    lead: Mapping[str, Any]
+    leader_progress: Mapping[str, Any]
     steps_ahead: int
     digest: str
     skipped: list[int]
@@ -191,30 +153,32 @@ def merge(
         replica.cursor(),
         is_new,
     )
-    standings = [_MemberProgress(*each) for each in all_gather_json(own, group)]
-    leader, source = _choose_leader_and_source(standings)
-    lead = send_value(progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader)
-    for receiver, standing in enumerate(standings):
-        if receiver != source and list(standing.cursor) != list(standings[source].cursor):
+    members = [_MemberProgress(*each) for each in all_gather_json(own, group)]
+    leader, source = _choose_leader_and_source(members)
+    leader_progress = send_value(
+        progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader
+    )
+    for receiver, member in enumerate(members):
+        if receiver != source and list(member.cursor) != list(members[source].cursor):
             state_bytes = tensor_bytes(replica.shared().tensors) if rank == source else 0
-            entries = backlog.since(standing.cursor, max_bytes=state_bytes) if rank == source else None
+            entries = backlog.since(member.cursor, max_bytes=state_bytes) if rank == source else None
             entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
-            if rank == receiver and entries and catch_up(replica, entries) and state.step == lead["step"]:
-                progress.follow(state, lead)  # the source may be lost before the rest is compared
-    if not own.is_current or (own.step != lead["step"] and not own.takes_local_steps):
+            if rank == receiver and entries and catch_up(replica, entries) and state.step == leader_progress["step"]:
+                progress.follow(state, leader_progress)  # the source may be lost before the rest is compared
+    if not own.is_current or (own.step != leader_progress["step"] and not own.takes_local_steps):
         replica.forget_own_work()
     digest = _copy_differences(replica, group, source)
-    progress.follow(state, lead)
+    progress.follow(state, leader_progress)
     if own.cursor != replica.cursor():
         backlog.clear()
-    for receiver in (each for each, standing in enumerate(standings) if standing.is_new or not standing.is_current):
-        kept = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
+    for receiver in (each for each, member in enumerate(members) if member.is_new or not member.is_current):
+        extra_tensors = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
         if rank == receiver:
-            state.kept.load({PLAIN: lead["kept"], TENSORS: kept})
-    progress.is_current, replica.landed = True, standings[source].landed
-    behind = [index for index, each in enumerate(standings) if each.is_current and each.step < lead["step"]]
+            state.kept.load({PLAIN: leader_progress["kept"], TENSORS: extra_tensors})
+    progress.is_current, replica.landed = True, members[source].landed
+    behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
-    return MergeResult(lead, lead["step"] - standings[source].step, digest, skipped)
+    return MergeResult(leader_progress, leader_progress["step"] - members[source].step, digest, skipped)
 
 
 def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
@@ -228,9 +192,9 @@ def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
     return True
 
 
-def _choose_leader_and_source(standings: Sequence[_MemberProgress]) -> tuple[int, int]:
+def _choose_leader_and_source(members: Sequence[_MemberProgress]) -> tuple[int, int]:
     """Return the rank whose loop is furthest, and the rank with the newest shared state."""
-    current = {rank: each for rank, each in enumerate(standings) if each.is_current}
+    current = {rank: each for rank, each in enumerate(members) if each.is_current}
     if not current:
         raise ClusterError(
             "All workers that had the training state were lost while this one was joining.",
@@ -269,14 +233,14 @@ def resize_state(
     Args:
         was_current: Whether this worker was training with the others before the change.
     """
-    state, extras, ranks = replica.state, merged.lead["extras"], session.world_size
+    state, extras, ranks = replica.state, merged.leader_progress["extras"], session.world_size
     if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
     may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.data is None, policy=state.compute.policy)
     balance = make_balance(session, state.config, events.defer, may_idle=may_idle)
     as_local_steps = _loads_local_steps(state.config.sync.codec, ranks)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
-    balance.beginning_s, state.balance = state.balance.beginning_s, balance
+    balance.restart_s, state.balance = state.balance.restart_s, balance
     probes = state.config.sync.islands != NO_ISLANDS and (extras["has_islands"] or ranks > extras["world_size"])
     return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS)
 
@@ -345,3 +309,38 @@ def _samples(progress: LoopProgress) -> int | None:
     """Return the position of TrainingKit's loader, which counts the samples of all ranks."""
     loader = (progress.position.get("feed") or {}).get("loader")
     return loader.get("samples") if isinstance(loader, dict) else None
+
+
+def send_value(
+    value: Any,
+    group: ProcessGroup,
+    *,
+    source: int,
+    receivers: Collection[int] | None = None,
+    label: str = "Sending",
+    allow_tensors: bool = True,
+) -> Any:
+    """Return the source's `value` on the source and the receivers, and None elsewhere. All ranks must call this.
+
+    Received tensors are new and on the host, so an interrupted transfer changes nothing.
+
+    Raises:
+        PeerLost: If a rank fails or the link stalls.
+        ValueError: If the JSON part is too large, or the value has tensors despite `allow_tensors`.
+    """
+    sends, header = group.rank() == source, None
+    tensors: dict[str, torch.Tensor] = {}
+    if sends:
+        tensors, plain = detach_tensors(value, "")
+        specs = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
+        header = zlib.compress(jsonstate.dumps([specs, plain], where="message").encode())
+    header = send_bytes(header, group, source=source, receivers=receivers, label=label, max_bytes=MAX_RESULT_BYTES)
+    if sends or not header:
+        send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+        return value if sends else None
+    specs, plain = jsonstate.loads(zlib.decompressobj().decompress(header, MAX_RESULT_BYTES), where="message")
+    if specs and not allow_tensors:
+        raise ValueError("a request must not contain tensors")
+    tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
+    send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+    return attach_tensors(plain, tensors)

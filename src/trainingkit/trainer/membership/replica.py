@@ -55,6 +55,8 @@ from trainingkit.trainer.checkpoint.rank_state import AGREED, OPTIMIZER, Restore
 from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base
 from trainingkit.trainer.state.train_state import TrainState
 
+_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed")
+
 
 @dataclass
 class LoopProgress:
@@ -86,22 +88,19 @@ class LoopProgress:
             "ending": [state.stop_text, state.finished_early, state.rollback_step],
         }
 
-    def follow(self, state: TrainState, lead: Mapping[str, Any]) -> None:
+    def follow(self, state: TrainState, leader_progress: Mapping[str, Any]) -> None:
         """Take over the most advanced member's `describe`. A worker at the same step keeps its own data position."""
-        if not self.is_current or self.step != lead["step"]:
-            self.step, self.position = lead["step"], lead["position"]
-            self.results = [] if self.is_current else list(lead["results"])
-            state.history.load_state_dict(lead["history"])
+        if not self.is_current or self.step != leader_progress["step"]:
+            self.step, self.position = leader_progress["step"], leader_progress["position"]
+            self.results = [] if self.is_current else list(leader_progress["results"])
+            state.history.load_state_dict(leader_progress["history"])
         state.step = self.step
-        state.stop_text, state.finished_early, state.rollback_step = lead["ending"]
-        if state.compute.state_dict() != lead["precision"]:
-            state.compute.load_state_dict(lead["precision"])
-        if state.rate is not None and state.rate.state_dict() != lead["rate"]:
-            state.rate.load_state_dict(lead["rate"])
-        set_hyperparameters(state.optimizer, lead["groups"])
-
-
-_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed")
+        state.stop_text, state.finished_early, state.rollback_step = leader_progress["ending"]
+        if state.compute.state_dict() != leader_progress["precision"]:
+            state.compute.load_state_dict(leader_progress["precision"])
+        if state.rate is not None and state.rate.state_dict() != leader_progress["rate"]:
+            state.rate.load_state_dict(leader_progress["rate"])
+        set_hyperparameters(state.optimizer, leader_progress["groups"])
 
 
 @dataclass(frozen=True)
@@ -293,6 +292,36 @@ class Replica:
                 self._update["answer"].pop(name, None)
 
 
+def load_stored(empty: Replica, run: RunFolder) -> Replica:
+    """Return a replica with the newest state in `run`, or `empty` if there is none.
+
+    Any failure only makes the download larger, because the result is compared with the members' state.
+    """
+    replica = empty
+    try:
+        snapshot, _ = newest_good(run.snapshots)
+        stored = _read_any_rank(snapshot) if snapshot else None
+        if snapshot is None or stored is None:
+            return empty
+        (restored, saved), state = stored, empty.state
+        omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
+        restore_training(state.model, state.optimizer, restored.training, restored.rest, omitted=omitted)
+        state.history.load_state_dict(saved)
+        if state.rate is not None and saved["rate"] is not None:
+            state.rate.load_state_dict(saved["rate"])
+        state.step = snapshot.step
+        replica = Replica(state, materialize(restored.sync), empty.omitted, has_optimizer=True)
+        replica.forget_own_work()
+        base = journal_base(snapshot.step, saved, snapshot.world_size or 1)
+        if base is not None and not replica.takes_local_steps:
+            replica.replay(cover(base, map(scan, slots(run.journal))).steps)
+            replica.replayed_steps = 0
+        LOG.info("loaded the state of step %d from %s", state.step, run.root)
+    except Exception:
+        LOG.warning("the state in %s could not be loaded, so it is downloaded instead", run.root, exc_info=True)
+    return replica
+
+
 def state_digest(digests: Mapping[str, str]) -> str:
     """Combine the result of `SharedState.digests`."""
     return combined_digest(f"{name}={digest}" for name, digest in sorted(digests.items()))
@@ -340,36 +369,6 @@ def _fold_residuals(residuals: ResidualState, ranks: int) -> dict[str, Any]:
         for start, values in pieces:
             own[name][start : start + values.numel()].add_(values, alpha=ranks)
     return {"own": own, "answer": {}}
-
-
-def load_stored(empty: Replica, run: RunFolder) -> Replica:
-    """Return a replica with the newest state in `run`, or `empty` if there is none.
-
-    Any failure only makes the download larger, because the result is compared with the members' state.
-    """
-    replica = empty
-    try:
-        snapshot, _ = newest_good(run.snapshots)
-        found = _read_any_rank(snapshot) if snapshot else None
-        if snapshot is None or found is None:
-            return empty
-        (restored, saved), state = found, empty.state
-        omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
-        restore_training(state.model, state.optimizer, restored.training, restored.rest, omitted=omitted)
-        state.history.load_state_dict(saved)
-        if state.rate is not None and saved["rate"] is not None:
-            state.rate.load_state_dict(saved["rate"])
-        state.step = snapshot.step
-        replica = Replica(state, materialize(restored.sync), empty.omitted, has_optimizer=True)
-        replica.forget_own_work()
-        base = journal_base(snapshot.step, saved, snapshot.world_size or 1)
-        if base is not None and not replica.takes_local_steps:
-            replica.replay(cover(base, map(scan, slots(run.journal))).steps)
-            replica.replayed_steps = 0
-        LOG.info("loaded the state of step %d from %s", state.step, run.root)
-    except Exception:
-        LOG.warning("the state in %s could not be loaded, so it is downloaded instead", run.root, exc_info=True)
-    return replica
 
 
 def _read_any_rank(snapshot: SnapshotStatus) -> tuple[RestoredState, dict[str, Any]] | None:

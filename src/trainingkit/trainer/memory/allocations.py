@@ -32,44 +32,6 @@ MIN_COPIED_CHANNELS = 4
 """Tensors with fewer channels, such as RGB images, are not copied."""
 
 
-class ConvolutionCall(NamedTuple):
-    """One oneDNN call: the sizes of its input copies, and its result, which briefly exists in both layouts."""
-
-    inputs: Sequence[int]
-    result: Tensor
-
-
-def convolution_calls(func: Any, args: Sequence[Any], result: Any) -> list[ConvolutionCall]:
-    """Return the oneDNN calls of an operation, or an empty list if it copies nothing."""
-    if func is torch.ops.aten.convolution.default:
-        image, weight = args[:2]
-        return [ConvolutionCall(_copies(image, weight), result)] if _is_copied(image) else []
-    if func is torch.ops.aten.convolution_backward.default:
-        gradient, image, weight = args[:3]
-        if not _is_copied(image):
-            return []
-        calls = [
-            ConvolutionCall(_copies(gradient, weight), result[0]),
-            ConvolutionCall(_copies(gradient, image), result[1]),
-        ]
-        return [each for each in calls if each.result is not None]
-    return []
-
-
-def _is_copied(image: Tensor) -> bool:
-    """Return whether oneDNN reorders this input. Channels-last tensors are used in place."""
-    return (
-        image.device.type == "cpu"
-        and image.dtype in (torch.float32, torch.bfloat16)
-        and image.is_contiguous()
-        and torch.backends.mkldnn.is_available()
-    )
-
-
-def _copies(*tensors: Tensor) -> list[int]:
-    return [tensor.nbytes for tensor in tensors if tensor.shape[1] >= MIN_COPIED_CHANNELS]
-
-
 ALIGNMENT = 64
 """Alignment of PyTorch's CPU tensors, in bytes."""
 PAGE = 4096
@@ -86,114 +48,12 @@ MALLINFO_FIELDS = (
     "keepcost",
 )
 """Fields of `mallinfo2`: `arena` is the heap size, `hblkhd` the mmapped bytes and `fordblks` the free bytes."""
-
-
-class Heap(Protocol):
-    """An allocator that tracks its peak size, including fragmentation."""
-
-    peak: int
-
-    def allocate(self, size: int) -> int:
-        """Allocate a block and return its address."""
-        ...
-
-    def free(self, block: int, size: int) -> None:
-        """Free a block."""
-        ...
-
-    def update_peak(self) -> None:
-        """Update `peak` with the current heap size."""
-        ...
-
-
-class NoHeap:
-    """A heap that measures nothing, for GPUs and for systems without glibc 2.33 or newer."""
-
-    peak = 0
-
-    def allocate(self, size: int) -> int:
-        """Do nothing."""
-        return 0
-
-    def free(self, block: int, size: int) -> None:
-        """Do nothing."""
-
-    def update_peak(self) -> None:
-        """Do nothing."""
-
-
-class _Mallinfo(ctypes.Structure):
-    """glibc's `struct mallinfo2`."""
-
-    _fields_ = tuple((name, ctypes.c_size_t) for name in MALLINFO_FIELDS)
-
-
-class GlibcHeap:
-    """This process's glibc heap. Creating it makes the process retain freed memory, as workers do.
-
-    Blocks large enough to be mmapped cause no fragmentation, so they are counted but not allocated.
-
-    Raises:
-        AttributeError: If the C library lacks `mallinfo2`.
-    """
-
-    def __init__(self) -> None:
-        self._libc = ctypes.CDLL(None)
-        self._libc.mallinfo2.restype = _Mallinfo
-        self._libc.free.argtypes = (ctypes.c_void_p,)
-        self._libc.posix_memalign.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
-        self._pointer = ctypes.c_void_p()
-        keep_freed_memory()
-        return_free_pages()
-        self._mmapped = self.peak = 0
-        self._baseline = self._heap_bytes() - self._libc.mallinfo2().fordblks  # A new worker has no free blocks.
-
-    def allocate(self, size: int) -> int:
-        """Allocate a block. If an address space limit prevents that, count it as mmapped."""
-        if size < LARGEST_MMAP_THRESHOLD:
-            refused = self._libc.posix_memalign(ctypes.byref(self._pointer), ALIGNMENT, size)
-            if not refused and self._pointer.value:
-                return self._pointer.value
-        self._mmapped += _pages(size)
-        return 0
-
-    def free(self, block: int, size: int) -> None:
-        """Free a block."""
-        if block:
-            self._libc.free(block)
-        else:
-            self._mmapped -= _pages(size)
-
-    def update_peak(self) -> None:
-        """Update `peak` with the current heap size."""
-        self.peak = max(self.peak, self._heap_bytes() + self._mmapped - self._baseline)
-
-    def _heap_bytes(self) -> int:
-        figures = self._libc.mallinfo2()
-        return figures.arena + figures.hblkhd
-
-
-def worker_heap() -> Heap:
-    """Return a heap that behaves like that of a CPU worker on this machine."""
-    if platform.libc_ver()[0] == "glibc":
-        try:
-            return GlibcHeap()
-        except AttributeError:
-            pass
-    return NoHeap()
-
-
-def _pages(size: int) -> int:
-    return -(-size // PAGE) * PAGE
-
-
 ACTIVATIONS = "activations"
 """The default category: outputs of operations, most of which are saved for the backward pass."""
 COPIES = "copies for convolutions"
-"""Temporary copies in oneDNN's layout; see `trainer.memory.convolutions`."""
+"""Temporary copies in oneDNN's layout."""
 NEAR_PEAK = 0.95
 """The heap size is sampled whenever live tensors reach this fraction of their peak so far."""
-
 Scale = Callable[[Any, Any, torch.Tensor], float]
 """Takes an operator, its arguments and one of its outputs."""
 
@@ -331,3 +191,140 @@ class AllocationTracer(TorchDispatchMode):
         self._events.append((number, -size))
         self._live_bytes -= size
         self.heap.free(block, size)
+
+
+class Heap(Protocol):
+    """An allocator that tracks its peak size, including fragmentation."""
+
+    peak: int
+
+    def allocate(self, size: int) -> int:
+        """Allocate a block and return its address."""
+        ...
+
+    def free(self, block: int, size: int) -> None:
+        """Free a block."""
+        ...
+
+    def update_peak(self) -> None:
+        """Update `peak` with the current heap size."""
+        ...
+
+
+class NoHeap:
+    """A heap that measures nothing, for GPUs and for systems without glibc 2.33 or newer."""
+
+    peak = 0
+
+    def allocate(self, size: int) -> int:
+        """Do nothing."""
+        return 0
+
+    def free(self, block: int, size: int) -> None:
+        """Do nothing."""
+
+    def update_peak(self) -> None:
+        """Do nothing."""
+
+
+class _Mallinfo(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = tuple((name, ctypes.c_size_t) for name in MALLINFO_FIELDS)
+
+
+class GlibcHeap:
+    """This process's glibc heap. Creating it makes the process retain freed memory, as workers do.
+
+    Blocks large enough to be mmapped cause no fragmentation, so they are counted but not allocated.
+
+    Raises:
+        AttributeError: If the C library lacks `mallinfo2`.
+    """
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None)
+        self._libc.mallinfo2.restype = _Mallinfo
+        self._libc.free.argtypes = (ctypes.c_void_p,)
+        self._libc.posix_memalign.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_size_t)
+        self._pointer = ctypes.c_void_p()
+        keep_freed_memory()
+        return_free_pages()
+        self._mmapped = self.peak = 0
+        self._baseline = self._heap_bytes() - self._libc.mallinfo2().fordblks  # A new worker has no free blocks.
+
+    def allocate(self, size: int) -> int:
+        """Allocate a block. If an address space limit prevents that, count it as mmapped."""
+        if size < LARGEST_MMAP_THRESHOLD:
+            refused = self._libc.posix_memalign(ctypes.byref(self._pointer), ALIGNMENT, size)
+            if not refused and self._pointer.value:
+                return self._pointer.value
+        self._mmapped += _pages(size)
+        return 0
+
+    def free(self, block: int, size: int) -> None:
+        """Free a block."""
+        if block:
+            self._libc.free(block)
+        else:
+            self._mmapped -= _pages(size)
+
+    def update_peak(self) -> None:
+        """Update `peak` with the current heap size."""
+        self.peak = max(self.peak, self._heap_bytes() + self._mmapped - self._baseline)
+
+    def _heap_bytes(self) -> int:
+        figures = self._libc.mallinfo2()
+        return figures.arena + figures.hblkhd
+
+
+def worker_heap() -> Heap:
+    """Return a heap that behaves like that of a CPU worker on this machine."""
+    if platform.libc_ver()[0] == "glibc":
+        try:
+            return GlibcHeap()
+        except AttributeError:
+            pass
+    return NoHeap()
+
+
+def _pages(size: int) -> int:
+    return -(-size // PAGE) * PAGE
+
+
+class ConvolutionCall(NamedTuple):
+    """One oneDNN call: the sizes of its input copies, and its result, which briefly exists in both layouts."""
+
+    inputs: Sequence[int]
+    result: Tensor
+
+
+def convolution_calls(func: Any, args: Sequence[Any], result: Any) -> list[ConvolutionCall]:
+    """Return the oneDNN calls of an operation, or an empty list if it copies nothing."""
+    if func is torch.ops.aten.convolution.default:
+        image, weight = args[:2]
+        return [ConvolutionCall(_copies(image, weight), result)] if _is_copied(image) else []
+    if func is torch.ops.aten.convolution_backward.default:
+        gradient, image, weight = args[:3]
+        if not _is_copied(image):
+            return []
+        calls = [
+            ConvolutionCall(_copies(gradient, weight), result[0]),
+            ConvolutionCall(_copies(gradient, image), result[1]),
+        ]
+        return [each for each in calls if each.result is not None]
+    return []
+
+
+def _is_copied(image: Tensor) -> bool:
+    """Return whether oneDNN reorders this input. Channels-last tensors are used in place."""
+    return (
+        image.device.type == "cpu"
+        and image.dtype in (torch.float32, torch.bfloat16)
+        and image.is_contiguous()
+        and torch.backends.mkldnn.is_available()
+    )
+
+
+def _copies(*tensors: Tensor) -> list[int]:
+    return [tensor.nbytes for tensor in tensors if tensor.shape[1] >= MIN_COPIED_CHANNELS]

@@ -44,149 +44,8 @@ GRADIENT_TOLERANCE = 1e-4
 """Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""
 
 
-class MeasuredBlock(CheckpointedBlock):
-    """A model block whose activation checkpointing can be measured and switched on or off.
-
-    Attributes:
-        checkpointed: Whether checkpointing is enabled.
-        seconds: The time that recomputation costs, or None before it was measured.
-        bytes: The memory that checkpointing saves.
-        gradients_match: Whether the gradients are the same with and without checkpointing.
-    """
-
-    def __init__(self, module: nn.Module) -> None:
-        self.checkpointed = True
-        self.seconds: float | None = None
-        self.bytes = 0.0
-        self.gradients_match = True
-        self._measure_pending = True  # the first call must verify that checkpointing is safe
-        super().__init__(module)
-
-    def measure_next(self) -> None:
-        """Measure the block during its next call."""
-        self._measure_pending = True
-
-    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run `forward`, with checkpointing if it is enabled and safe."""
-        if self._measure_pending and torch.is_grad_enabled():
-            self._measure_pending = False
-            # transformers collects router logits in a context variable, which must not see the extra passes.
-            contextvars.Context().run(self._measure, forward, args, kwargs)
-        if self.checkpointed and self.gradients_match:
-            return super().__call__(forward, *args, **kwargs)
-        return forward(*args, **kwargs)
-
-    @never_compiled
-    def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        saved = _SavedBytes(self._module, (args, kwargs))
-        with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
-            self.seconds, gradients = self._run_isolated(forward, args, kwargs)
-        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
-        self.bytes = float(saved.bytes)
-        self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
-
-    def _run_isolated(
-        self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[float, list[Tensor | None]]:
-        """Run the block without side effects. Return its forward time and its input and parameter gradients."""
-        leaves, structure = tree_flatten((args, kwargs))
-        leaves = [_leaf(value) for value in leaves]
-        inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
-        inputs += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
-        device = next((value.device for value in inputs), torch.device("cpu"))
-        devices = [device] if device.type == "cuda" else []
-        with torch.random.fork_rng(devices=devices), ModuleState(self._module):
-            args, kwargs = tree_unflatten(leaves, structure)
-            synchronize(device)
-            began_s = time.perf_counter()
-            result = forward(*args, **kwargs)
-            synchronize(device)
-            seconds = time.perf_counter() - began_s
-            outputs = [value for value in tree_leaves(result) if isinstance(value, Tensor) and value.requires_grad]
-            if not outputs or not inputs:
-                return seconds, []
-            ones = [torch.ones_like(output) for output in outputs]
-            return seconds, list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
-
-
-class _SavedBytes:
-    """Counts the bytes saved for the backward pass, excluding inputs, parameters and buffers."""
-
-    def __init__(self, module: nn.Module, inputs: Any) -> None:
-        tensors = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
-        self._seen = {_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
-        self.bytes = 0
-
-    def note(self, tensor: Tensor) -> Tensor:
-        """Count a tensor. This is the pack hook of `saved_tensors_hooks`."""
-        if _address(tensor) not in self._seen:
-            self._seen.add(_address(tensor))
-            self.bytes += tensor.untyped_storage().nbytes()
-        return tensor
-
-
-def _address(tensor: Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
-
-
-def _leaf(value: Any) -> Any:
-    if not isinstance(value, Tensor):
-        return value
-    return value.detach().requires_grad_(value.requires_grad)
-
-
-def _tolerance(gradients: list[Tensor | None]) -> float:
-    """Allow one rounding error of a GPU's 16-bit format, because attention's backward is nondeterministic on GPUs."""
-    dtypes = {each.dtype for each in gradients if each is not None and each.is_cuda}
-    if dtypes and torch.is_autocast_enabled("cuda"):
-        dtypes.add(torch.get_autocast_dtype("cuda"))
-    return max([GRADIENT_TOLERANCE, *(torch.finfo(dtype).eps for dtype in dtypes)])
-
-
-def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], tolerance: float) -> bool:
-    for first, second in zip(one, other, strict=True):
-        if (first is None) != (second is None):
-            return False
-        if first is not None and second is not None:
-            distance = (first.double() - second.double()).norm()
-            if not distance <= tolerance * first.double().norm():
-                return False
-    return True
-
-
 KNAPSACK_CELLS = 1000
 """The free memory is divided into this many units. Sizes are rounded up, so the limit is never exceeded."""
-
-
-def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float) -> set[int]:
-    """Return the indices of the blocks that should keep their activations.
-
-    Args:
-        seconds: Recomputation time of each block.
-        sizes: Activation bytes of each block.
-        room: Total bytes available.
-    """
-    if sum(sizes) <= room:
-        return set(range(len(sizes)))
-    if room <= 0:
-        return {number for number, size in enumerate(sizes) if size <= 0}
-    cells = [math.ceil(min(size / room, 2.0) * KNAPSACK_CELLS) for size in sizes]
-    best = [0.0] * (KNAPSACK_CELLS + 1)
-    taken: list[list[bool]] = []
-    for gain, width in zip(seconds, cells, strict=True):
-        row = [False] * (KNAPSACK_CELLS + 1)
-        for cell in range(KNAPSACK_CELLS, width - 1, -1):
-            if best[cell - width] + gain > best[cell]:
-                best[cell], row[cell] = best[cell - width] + gain, True
-        taken.append(row)
-    chosen, cell = set(), KNAPSACK_CELLS
-    for number in reversed(range(len(cells))):
-        if taken[number][cell]:
-            chosen.add(number)
-            cell -= cells[number]
-    return chosen
-
-
 MEASURE_STEP, CHOOSE_STEP = 2, 3
 """The steps, counted from process start, in which blocks are measured and chosen."""
 USABLE_FRACTION = 0.97
@@ -223,7 +82,7 @@ class MemoryBudget:
 
     Args:
         budget: The limit in bytes, for the process or its GPU.
-        held: Provides the memory breakdown for the error when the budget is too small.
+        accounting: Provides the memory breakdown for the error when the budget is too small.
         stop: Receives the request to end the run.
 
     Attributes:
@@ -233,7 +92,7 @@ class MemoryBudget:
     """
 
     def __init__(
-        self, budget: int, model: nn.Module, device: torch.device, held: MemoryAccounting, stop: StopRequest
+        self, budget: int, model: nn.Module, device: torch.device, accounting: MemoryAccounting, stop: StopRequest
     ) -> None:
         self.least = 0
         self.peaks: dict[str, int] = {}
@@ -243,7 +102,7 @@ class MemoryBudget:
         self._suspended = False
         self._budget = budget
         self._device = device
-        self._accounting = held
+        self._accounting = accounting
         self._steps = 0
         self._blocks = [MeasuredBlock(module) for module in model_blocks(model, outline_model(model))]
         self._restore_kv_cache = disable_kv_cache(model)
@@ -357,6 +216,29 @@ class MemoryBudget:
             self._stop.request(BUDGET)
 
 
+def make_budget(
+    config: KitConfig, model: nn.Module, device: torch.device, accounting: MemoryAccounting, stop: StopRequest
+) -> MemoryBudget | None:
+    """Return the memory budget that `config` asks for, or None. A script's own loading does not count against it."""
+    limit = config.memory.budget_bytes
+    if limit is None:
+        return None
+    if device.type == "cpu" and not retains_freed_memory(config, model):
+        return_freed_memory()
+    budget = MemoryBudget(limit, model, device, accounting, stop)
+    if isinstance(config, Recipe):
+        budget.end_phase(LOADING)
+    else:
+        reset_peak(device)
+    return budget
+
+
+def begin_loading(config: KitConfig, device: torch.device) -> None:
+    """Reset the peak memory statistic if there is a budget, so that earlier work in this process is not counted."""
+    if config.memory.budget is not None:
+        reset_peak(device)
+
+
 def retains_freed_memory(config: KitConfig, model: nn.Module) -> bool:
     """Return whether a CPU worker's allocator can afford to retain freed memory, which saves page faults.
 
@@ -373,31 +255,13 @@ def retains_freed_memory(config: KitConfig, model: nn.Module) -> bool:
     return state < budget / 3
 
 
-def begin_loading(config: KitConfig, device: torch.device) -> None:
-    """Reset the peak memory statistic if there is a budget, so that earlier work in this process is not counted."""
-    if config.memory.budget is not None:
-        reset_peak(device)
-
-
-def make_budget(
-    config: KitConfig, model: nn.Module, device: torch.device, held: MemoryAccounting, stop: StopRequest
-) -> MemoryBudget | None:
-    """Return the memory budget that `config` asks for, or None. A script's own loading does not count against it."""
-    limit = config.memory.budget_bytes
-    if limit is None:
-        return None
-    if device.type == "cpu" and not retains_freed_memory(config, model):
-        return_freed_memory()
-    budget = MemoryBudget(limit, model, device, held, stop)
-    if isinstance(config, Recipe):
-        budget.end_phase(LOADING)
-    else:
-        reset_peak(device)
-    return budget
-
-
 def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> None:
-    """Call `release` in every backward pass, just before it computes the gradient of a large embedding on a CPU."""
+    """Call `release` in every backward pass, just before it computes the gradient of a large embedding on a CPU.
+
+    Backward ends with the embedding's dense gradient and its messages. For a large vocabulary these are too large for
+    the heap, so they would be mmapped in addition to the free pages that the heap retains. Releasing those pages first
+    costs one page fault per page and micro-batch.
+    """
     for module in model.modules():
         if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= LARGEST_MMAP_THRESHOLD:
             module.register_forward_hook(partial(_hook_output, release))
@@ -406,3 +270,142 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
 def _hook_output(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
     if output.requires_grad:
         output.register_hook(lambda _gradient: release())
+
+
+def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float) -> set[int]:
+    """Return the indices of the blocks that should keep their activations.
+
+    Args:
+        seconds: Recomputation time of each block.
+        sizes: Activation bytes of each block.
+        room: Total bytes available.
+    """
+    if sum(sizes) <= room:
+        return set(range(len(sizes)))
+    if room <= 0:
+        return {number for number, size in enumerate(sizes) if size <= 0}
+    cells = [math.ceil(min(size / room, 2.0) * KNAPSACK_CELLS) for size in sizes]
+    best = [0.0] * (KNAPSACK_CELLS + 1)
+    is_chosen: list[list[bool]] = []
+    for gain, width in zip(seconds, cells, strict=True):
+        row = [False] * (KNAPSACK_CELLS + 1)
+        for cell in range(KNAPSACK_CELLS, width - 1, -1):
+            if best[cell - width] + gain > best[cell]:
+                best[cell], row[cell] = best[cell - width] + gain, True
+        is_chosen.append(row)
+    chosen, cell = set(), KNAPSACK_CELLS
+    for number in reversed(range(len(cells))):
+        if is_chosen[number][cell]:
+            chosen.add(number)
+            cell -= cells[number]
+    return chosen
+
+
+class MeasuredBlock(CheckpointedBlock):
+    """A model block whose activation checkpointing can be measured and switched on or off.
+
+    Attributes:
+        checkpointed: Whether checkpointing is enabled.
+        seconds: The time that recomputation costs, or None before it was measured.
+        bytes: The memory that checkpointing saves.
+        gradients_match: Whether the gradients are the same with and without checkpointing.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.checkpointed = True
+        self.seconds: float | None = None
+        self.bytes = 0.0
+        self.gradients_match = True
+        self._measure_pending = True  # the first call must verify that checkpointing is safe
+        super().__init__(module)
+
+    def measure_next(self) -> None:
+        """Measure the block during its next call."""
+        self._measure_pending = True
+
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        """Run `forward`, with checkpointing if it is enabled and safe."""
+        if self._measure_pending and torch.is_grad_enabled():
+            self._measure_pending = False
+            # transformers collects router logits in a context variable, which must not see the extra passes.
+            contextvars.Context().run(self._measure, forward, args, kwargs)
+        if self.checkpointed and self.gradients_match:
+            return super().__call__(forward, *args, **kwargs)
+        return forward(*args, **kwargs)
+
+    @never_compiled
+    def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        saved = _SavedBytes(self._module, (args, kwargs))
+        with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
+            self.seconds, gradients = self._run_isolated(forward, args, kwargs)
+        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
+        self.bytes = float(saved.bytes)
+        self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
+
+    def _run_isolated(
+        self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[float, list[Tensor | None]]:
+        """Run the block without side effects. Return its forward time and its input and parameter gradients."""
+        leaves, structure = tree_flatten((args, kwargs))
+        leaves = [_leaf(value) for value in leaves]
+        inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
+        inputs += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
+        device = next((value.device for value in inputs), torch.device("cpu"))
+        devices = [device] if device.type == "cuda" else []
+        with torch.random.fork_rng(devices=devices), ModuleState(self._module):
+            args, kwargs = tree_unflatten(leaves, structure)
+            synchronize(device)
+            began_s = time.perf_counter()
+            result = forward(*args, **kwargs)
+            synchronize(device)
+            seconds = time.perf_counter() - began_s
+            outputs = [value for value in tree_leaves(result) if isinstance(value, Tensor) and value.requires_grad]
+            if not outputs or not inputs:
+                return seconds, []
+            ones = [torch.ones_like(output) for output in outputs]
+            return seconds, list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
+
+
+class _SavedBytes:
+    """Counts the bytes saved for the backward pass, excluding inputs, parameters and buffers."""
+
+    def __init__(self, module: nn.Module, inputs: Any) -> None:
+        tensors = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
+        self._seen = {_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
+        self.bytes = 0
+
+    def note(self, tensor: Tensor) -> Tensor:
+        """Count a tensor. This is the pack hook of `saved_tensors_hooks`."""
+        if _address(tensor) not in self._seen:
+            self._seen.add(_address(tensor))
+            self.bytes += tensor.untyped_storage().nbytes()
+        return tensor
+
+
+def _address(tensor: Tensor) -> int:
+    return tensor.untyped_storage().data_ptr()
+
+
+def _leaf(value: Any) -> Any:
+    if not isinstance(value, Tensor):
+        return value
+    return value.detach().requires_grad_(value.requires_grad)
+
+
+def _tolerance(gradients: list[Tensor | None]) -> float:
+    """Allow one rounding error of a GPU's 16-bit format, because attention's backward is nondeterministic on GPUs."""
+    dtypes = {each.dtype for each in gradients if each is not None and each.is_cuda}
+    if dtypes and torch.is_autocast_enabled("cuda"):
+        dtypes.add(torch.get_autocast_dtype("cuda"))
+    return max([GRADIENT_TOLERANCE, *(torch.finfo(dtype).eps for dtype in dtypes)])
+
+
+def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], tolerance: float) -> bool:
+    for first, second in zip(one, other, strict=True):
+        if (first is None) != (second is None):
+            return False
+        if first is not None and second is not None:
+            distance = (first.double() - second.double()).norm()
+            if not distance <= tolerance * first.double().norm():
+                return False
+    return True

@@ -32,6 +32,10 @@ AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""
 
 
+GPU_SHARE = 0.9
+"""Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""
+
+
 class MinimumMemory(NamedTuple):
     """Lower bounds on one worker's bytes, without activations. `gpu` is 0 on a CPU."""
 
@@ -101,10 +105,6 @@ def check_workers_fit(workers: int, each: int, *, available_bytes: int) -> None:
         if most
         else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
     )
-
-
-GPU_SHARE = 0.9
-"""Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""
 
 
 @dataclass(frozen=True)

@@ -36,6 +36,14 @@ from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETER
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction
 
+PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
+FULL_MODEL, READING = "initial fp32 model", "weights being read"
+STAGING, IN_FLIGHT, GATHERED = "copy for snapshots", "exchange in flight", "gathered shards"
+UPPER_BOUNDS = (READING, STAGING, IN_FLIGHT, GATHERED)
+"""Categories whose size is an upper bound. A run may need less, depending on its files, free memory and links."""
+Phases = Mapping[str, Counter[str]]
+"""Bytes by phase and category."""
+
 
 @dataclass(frozen=True)
 class RankShare:
@@ -89,16 +97,6 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
         shape = Shape(degrees.pipeline, section.micro_batches, len(numbers))
         shares.append(RankShare(degrees, local(modules), own, trained_schedules()[section.schedule].held(shape, place)))
     return shares
-
-
-PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
-FULL_MODEL, READING = "initial fp32 model", "weights being read"
-STAGING, IN_FLIGHT, GATHERED = "copy for snapshots", "exchange in flight", "gathered shards"
-UPPER_BOUNDS = (READING, STAGING, IN_FLIGHT, GATHERED)
-"""Categories whose size is an upper bound. A run may need less, depending on its files, free memory and links."""
-
-Phases = Mapping[str, Counter[str]]
-"""Bytes by phase and category."""
 
 
 @dataclass(frozen=True)

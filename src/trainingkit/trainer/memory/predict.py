@@ -4,7 +4,7 @@ The prediction adds up:
 
 - The tensors that do not depend on the batch (`trainer.memory.footprint`).
 - Activations and other temporaries, from a few steps on fake tensors (`trainer.memory.traced_run`).
-- On a CPU, heap fragmentation (`trainer.memory.heap`).
+- On a CPU, heap fragmentation (`trainer.memory.allocations`).
 - On the host, the resident memory of the imports, of the libraries' code and workspaces, and of the opened dataset.
 
 On a GPU only tensors count, as in `torch.cuda.max_memory_allocated`.
@@ -239,7 +239,7 @@ def _library_overhead(make_codec: Callable[[], Codec | None], *, small_states: b
     The tensors have the size of a typical layer, beyond which workspaces stop growing.
 
     Args:
-        make: Creates the codec, whose kernels load a compiler.
+        make_codec: Creates the codec, whose kernels load a compiler.
         small_states: Whether 8-bit optimizer states are used. Their kernels load the compiler too.
     """
     before = _resident_bytes()

@@ -36,70 +36,6 @@ from trainingkit.trainer.memory.footprint import IN_FLIGHT, Footprint
 from trainingkit.trainer.setup.packing_and_fusion import fuse_unchecked
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
 
-
-def materialize(model: nn.Module, device: torch.device) -> None:
-    """Allocate parameters and buffers on `device`, keeping tied weights tied. In fake mode this uses no memory."""
-    new: dict[int, torch.Tensor] = {}
-
-    def on_device(tensor: torch.Tensor) -> torch.Tensor:
-        if id(tensor) not in new:
-            if tensor.is_meta:
-                allocated = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
-            else:
-                allocated = tensor.detach().to(device)  # keeps the existing storage
-            is_parameter = isinstance(tensor, nn.Parameter)
-            new[id(tensor)] = nn.Parameter(allocated, tensor.requires_grad) if is_parameter else allocated
-        return new[id(tensor)]
-
-    for module in modules_of(model):
-        for tensors in (parameter_table(module), buffer_table(module)):
-            for name, tensor in tensors.items():
-                if tensor is not None:
-                    tensors[name] = on_device(tensor)
-
-
-class MeshScale:
-    """Follows a model's forward and backward passes, and returns the rank's fraction of each new tensor."""
-
-    def __init__(self, model: nn.Module, footprint: Footprint) -> None:
-        self._share = share = footprint.share
-        self._factor = 1.0
-        embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
-        self._unsplit_widths = {1, *(size for module in embeddings for size in module.weight.shape)}
-        self._casts = {
-            id(p): 0.0
-            if footprint.gathers_cast
-            else share.elements.get(name, 0) * share.degrees.shard / max(1, p.numel())
-            for name, p in model.named_parameters()
-        }
-        blocks = model_blocks(model, outline_model(model))
-        for index, block in enumerate(blocks):
-            block.register_forward_pre_hook(partial(self._enter, index))
-        if blocks:
-            model.register_forward_pre_hook(partial(self._enter, 0))
-            blocks[-1].register_forward_hook(self._leave_last)
-
-    def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
-        """Return the factor on the size of `tensor`, which `func(*args)` has created."""
-        if is_cast(func) and id(args[0]) in self._casts:
-            return self._casts[id(args[0])]
-        is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
-        return self._factor / (self._share.degrees.tensor if is_split else 1)
-
-    def _enter(self, index: int, _module: nn.Module, args: Any) -> None:
-        self._factor = (index in self._share.blocks) * (self._share.in_flight if torch.is_grad_enabled() else 1.0)
-        if args and isinstance(args[0], torch.Tensor):
-            self._unsplit_widths.update(args[0].shape[-1:])
-
-    def _leave_last(self, _module: nn.Module, _args: Any, output: Any) -> None:
-        for leaf in tree_leaves(output):
-            if isinstance(leaf, torch.Tensor) and leaf.requires_grad:
-                leaf.register_hook(self._begin_backward)
-
-    def _begin_backward(self, _gradient: torch.Tensor) -> None:
-        self._factor = 1.0
-
-
 GAPS, UPDATE = "gaps on the heap", "optimizer temporaries"
 
 
@@ -225,6 +161,69 @@ class TracedRun:
     def _allocate(self, size: int, name: str) -> Tensor:
         with self._log.named(name), self._log.scaled(None):
             return torch.empty(size, dtype=torch.uint8, device=self._device)
+
+
+class MeshScale:
+    """Follows a model's forward and backward passes, and returns the rank's fraction of each new tensor."""
+
+    def __init__(self, model: nn.Module, footprint: Footprint) -> None:
+        self._share = share = footprint.share
+        self._factor = 1.0
+        embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+        self._unsplit_widths = {1, *(size for module in embeddings for size in module.weight.shape)}
+        self._casts = {
+            id(p): 0.0
+            if footprint.gathers_cast
+            else share.elements.get(name, 0) * share.degrees.shard / max(1, p.numel())
+            for name, p in model.named_parameters()
+        }
+        blocks = model_blocks(model, outline_model(model))
+        for index, block in enumerate(blocks):
+            block.register_forward_pre_hook(partial(self._enter, index))
+        if blocks:
+            model.register_forward_pre_hook(partial(self._enter, 0))
+            blocks[-1].register_forward_hook(self._leave_last)
+
+    def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
+        """Return the factor on the size of `tensor`, which `func(*args)` has created."""
+        if is_cast(func) and id(args[0]) in self._casts:
+            return self._casts[id(args[0])]
+        is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
+        return self._factor / (self._share.degrees.tensor if is_split else 1)
+
+    def _enter(self, index: int, _module: nn.Module, args: Any) -> None:
+        self._factor = (index in self._share.blocks) * (self._share.in_flight if torch.is_grad_enabled() else 1.0)
+        if args and isinstance(args[0], torch.Tensor):
+            self._unsplit_widths.update(args[0].shape[-1:])
+
+    def _leave_last(self, _module: nn.Module, _args: Any, output: Any) -> None:
+        for leaf in tree_leaves(output):
+            if isinstance(leaf, torch.Tensor) and leaf.requires_grad:
+                leaf.register_hook(self._begin_backward)
+
+    def _begin_backward(self, _gradient: torch.Tensor) -> None:
+        self._factor = 1.0
+
+
+def materialize(model: nn.Module, device: torch.device) -> None:
+    """Allocate parameters and buffers on `device`, keeping tied weights tied. In fake mode this uses no memory."""
+    new: dict[int, torch.Tensor] = {}
+
+    def on_device(tensor: torch.Tensor) -> torch.Tensor:
+        if id(tensor) not in new:
+            if tensor.is_meta:
+                allocated = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+            else:
+                allocated = tensor.detach().to(device)  # keeps the existing storage
+            is_parameter = isinstance(tensor, nn.Parameter)
+            new[id(tensor)] = nn.Parameter(allocated, tensor.requires_grad) if is_parameter else allocated
+        return new[id(tensor)]
+
+    for module in modules_of(model):
+        for tensors in (parameter_table(module), buffer_table(module)):
+            for name, tensor in tensors.items():
+                if tensor is not None:
+                    tensors[name] = on_device(tensor)
 
 
 def _adapt_recipe_for_tracing(recipe: Recipe) -> Recipe:

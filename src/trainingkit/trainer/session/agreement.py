@@ -115,11 +115,11 @@ def check_ranks_agree(fingerprint: Mapping[str, Any], group: dist.ProcessGroup |
 def compare_fingerprints(hosts: Sequence[str], fingerprints: Sequence[Mapping[str, Any]]) -> None:
     """Raise `ConfigError` naming the first host and key that differ from the first host's fingerprint."""
     expected = fingerprints[0]
-    for host, found in zip(hosts, fingerprints, strict=True):
+    for host, fingerprint in zip(hosts, fingerprints, strict=True):
         keys = [
             key
-            for key in {**expected, **found}
-            if _to_canonical_json(expected.get(key)) != _to_canonical_json(found.get(key))
+            for key in {**expected, **fingerprint}
+            if _to_canonical_json(expected.get(key)) != _to_canonical_json(fingerprint.get(key))
         ]
         if keys:
             key, *more = keys
@@ -127,7 +127,7 @@ def compare_fingerprints(hosts: Sequence[str], fingerprints: Sequence[Mapping[st
             raise ConfigError(
                 f"{host} and {hosts[0]} differ in {key}.{also}",
                 field=key,
-                found=f"{found.get(key)!r:.200} on {host}",
+                found=f"{fingerprint.get(key)!r:.200} on {host}",
                 expected=f"{expected.get(key)!r:.200}, as on {hosts[0]}",
                 next_step=_ADVICE.get(key, "Use the same value on all hosts, then start again."),
             )

@@ -34,6 +34,9 @@ MAX_FIXED_RANKS = 32
 """Larger runs of a fixed size have no heartbeats, whose cost grows with the square of the number of ranks."""
 
 
+STDERR = 2
+
+
 def find_elastic(config: KitConfig) -> Elastic | None:
     """Return the limits of the run if its members may change: from TrainingKit's launcher, or from the settings.
 
@@ -61,15 +64,15 @@ def find_elastic(config: KitConfig) -> Elastic | None:
 
 
 def start_membership(
-    config: KitConfig, elastic: Elastic | None, found: Rendezvous, device: torch.device
+    config: KitConfig, elastic: Elastic | None, rendezvous: Rendezvous, device: torch.device
 ) -> Membership | None:
     """Exchange heartbeats if the run is elastic or spans several hosts. All ranks must call this."""
-    if elastic is None and found.place.world_size > MAX_FIXED_RANKS:
+    if elastic is None and rendezvous.place.world_size > MAX_FIXED_RANKS:
         return None
-    if elastic is None and len(set(found.collect("heartbeats/host", host_key()))) == 1:
+    if elastic is None and len(set(rendezvous.collect("heartbeats/host", host_key()))) == 1:
         return None
-    membership = _create_membership(config, elastic, found.place, master_address(found.store), device)
-    members = found.collect("heartbeats/member", json.dumps(asdict(membership.member)))
+    membership = _create_membership(config, elastic, rendezvous.place, master_address(rendezvous.store), device)
+    members = rendezvous.collect("heartbeats/member", json.dumps(asdict(membership.member)))
     membership.begin(parse_body(list[Member], [json.loads(each) for each in members]))
     return membership
 
@@ -114,11 +117,12 @@ def _printer(*, shown: bool) -> Notify:
     return notify
 
 
-STDERR = 2
-
-
 class LostRankHandler:
-    """The `on_lost` callback of a `PeerWatch`.
+    """Ends a GPU rank's work when another rank has died, which NCCL does not notice by itself.
+
+    NCCL does not guarantee that aborting a blocking communicator from another thread returns, and PyTorch's watchdog
+    may end the process meanwhile. The outcome is therefore written and a deadline is set before anything is aborted.
+    The watchdog stays on, because only its timeout detects a host that has lost power.
 
     Args:
         deadline_s: Seconds after which a process that has not called `close` prints its stacks and exits with 1.

@@ -54,56 +54,6 @@ from trainingkit.tuning import Tuner, Winner, users_cache
 TUNING_NOTICE = "Autotuning for this machine; the results are cached for later runs."
 
 
-def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False) -> Tuner:
-    """Create the tuner for one rank.
-
-    Args:
-        shown: Whether to print a notice before the first benchmark.
-        anew: Whether to ignore cached results.
-    """
-    is_rank_zero = place.rank == 0
-    announced: list[str] = []
-
-    def announce(name: str) -> None:
-        if is_rank_zero and shown and not announced:
-            print_notice(TUNING_NOTICE)
-        announced.append(name)
-
-    def note(winner: Winner) -> None:
-        if is_rank_zero:
-            with run.written():
-                decisions.record(
-                    run.decisions,
-                    step=0,
-                    choice=decisions.TUNED + winner.choice,
-                    value=winner.to_table(),
-                    reason=explain_winner(winner),
-                )
-
-    return Tuner(users_cache(), anew=anew and place.local_rank == 0, on_winner=note, before_measuring=announce)
-
-
-def explain_winner(winner: Winner) -> str:
-    """Explain why a candidate won, for the decision log."""
-    if not winner.instead_of:
-        return "no other candidate matches the reference result"
-    return f"{winner.speedup:.3g} times as fast as {winner.instead_of}"
-
-
-def summarize_tuning(tuner: Tuner | None) -> str | None:
-    """Return one line with the tuning time and the winners, or None if nothing was benchmarked."""
-    if tuner is None or not tuner.measured_s:
-        return None
-    names = ", ".join(f"{winner.choice}: {winner.taken}" for winner in tuner.winners.values())
-    return f"Autotuning took {format_seconds(tuner.measured_s)} ({names})."
-
-
-def print_notice(text: str) -> None:
-    """Print a line directly, because the progress display has not started yet."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
-
-
 RUNS = Path("runs")
 _OPENED = itertools.count()
 """Numbers this process's sessions, so that a restarted script gets the same run folder for each."""
@@ -259,11 +209,11 @@ def open_session(
         return _open_joining(config, elastic, run, capture=capture)
     GROUP_SOCKETS.reset(enabled=elastic is not None)
     with GROUP_SOCKETS.recording():
-        found_ranks = find_ranks(place or find_place(), join_s=config.sync.join_s)
-    place = found_ranks.place if found_ranks else ALONE
-    chosen = agree_device(config.run.device, found_ranks)
+        rendezvous = find_ranks(place or find_place(), join_s=config.sync.join_s)
+    place = rendezvous.place if rendezvous else ALONE
+    chosen = agree_device(config.run.device, rendezvous)
     backend = backend_for(chosen.device)
-    joined = found_ranks.open(timeout_s=config.sync.timeout_s, backend=backend) if found_ranks else None
+    joined = rendezvous.open(timeout_s=config.sync.timeout_s, backend=backend) if rendezvous else None
     number = next(_OPENED)
     if joined is not None:
         _check_settings(config, optimizer, joined)
@@ -278,7 +228,7 @@ def open_session(
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
         session = _set_up(config, folder, joined, place, chosen, disks, capture=capture)
-        membership = start_membership(config, elastic, found_ranks, session.device) if found_ranks else None
+        membership = start_membership(config, elastic, rendezvous, session.device) if rendezvous else None
         if membership is not None:
             closing.callback(membership.close)
         deadline_s = config.run.grace_s if capture else None
@@ -486,6 +436,56 @@ def _next_attempt(folder: RunFolder) -> int:
     """Return an attempt number above all in the records and the journal. A crash can lose either one."""
     attempts = [slot.attempt for slot in slots(folder.journal)]
     for path in folder.metrics_folder.glob("rank-*.jsonl"):
-        found, _ = records.read_records(path)
-        attempts += [record.attempt for record in found if isinstance(record, records.StartRecord)]
+        history, _ = records.read_records(path)
+        attempts += [record.attempt for record in history if isinstance(record, records.StartRecord)]
     return 1 + max(attempts, default=0)
+
+
+def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False) -> Tuner:
+    """Create one rank's tuner, which caches results for the user and records them for the HTML report.
+
+    Args:
+        shown: Whether to print a notice before the first benchmark.
+        anew: Whether to ignore cached results.
+    """
+    is_rank_zero = place.rank == 0
+    announced: list[str] = []
+
+    def announce(name: str) -> None:
+        if is_rank_zero and shown and not announced:
+            print_notice(TUNING_NOTICE)
+        announced.append(name)
+
+    def note(winner: Winner) -> None:
+        if is_rank_zero:
+            with run.written():
+                decisions.record(
+                    run.decisions,
+                    step=0,
+                    choice=decisions.TUNED + winner.choice,
+                    value=winner.to_table(),
+                    reason=explain_winner(winner),
+                )
+
+    return Tuner(users_cache(), anew=anew and place.local_rank == 0, on_winner=note, before_measuring=announce)
+
+
+def explain_winner(winner: Winner) -> str:
+    """Explain why a candidate won, for the decision log."""
+    if not winner.instead_of:
+        return "no other candidate matches the reference result"
+    return f"{winner.speedup:.3g} times as fast as {winner.instead_of}"
+
+
+def summarize_tuning(tuner: Tuner | None) -> str | None:
+    """Return one line with the tuning time and the winners, or None if nothing was benchmarked."""
+    if tuner is None or not tuner.measured_s:
+        return None
+    names = ", ".join(f"{winner.choice}: {winner.taken}" for winner in tuner.winners.values())
+    return f"Autotuning took {format_seconds(tuner.measured_s)} ({names})."
+
+
+def print_notice(text: str) -> None:
+    """Print a line directly, because the progress display has not started yet."""
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()

@@ -1,1 +1,1 @@
-"""Construction of the session, the model and the runtime before the first step."""
+"""Prepare a run before its first step: open the data, plan the parallel layout, and build the model."""

@@ -44,44 +44,6 @@ from trainingkit.trainer.worker_memory import worker_bytes
 GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 
 
-class RankGpu(NamedTuple):
-    """The GPU of one rank."""
-
-    host: str
-    name: str
-    memory_bytes: int
-
-
-def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
-    """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
-    gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
-    one_per_host = {gpu.host: rank for rank, gpu in enumerate(gpus)}
-    pairs = list(itertools.pairwise(one_per_host.values()))
-    own: list[PairLink] = []
-    for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
-        if dist.get_rank(group) in pair:
-            own += measure_pair(group, *pair, GPU_PROBE_EFFORT)
-    return gpus, gather_links(group, own)
-
-
-def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:
-    """Return the planner's cluster, or None if a GPU is not in its catalogue."""
-    hosts = []
-    gbit = min((link.bandwidth_bps for link in links), default=0.0) / 1e9
-    for key, members in itertools.groupby(gpus, key=lambda gpu: gpu.host):
-        own = list(members)
-        try:
-            slowest = min(map(gpu_named, sorted({gpu.name for gpu in own})), key=lambda gpu: gpu.rate("bf16"))
-        except ConfigError:
-            return None
-        gpu = slowest.model_copy(update={"memory_gib": min(gpu.memory_bytes for gpu in own) / 2**30})
-        hosts.append(Host(name=key.partition(" ")[0], gpu=gpu, devices=len(own), gbit=gbit or gpu.far_gbit * len(own)))
-    table = {"gpu": hosts[0].gpu.name, "per_node": hosts[0].devices}
-    if links:
-        table["latency_us"] = max(link.latency_s for link in links) * 1e6
-    return with_hosts(cluster_of(table).model_copy(update={"far_share": TCP_SHARE}), hosts)
-
-
 LINK_PROBE_S = 10.0
 """Seconds spent measuring links between hosts. Links within a host are estimated from collectives."""
 TRY_S = 0.2
@@ -93,17 +55,17 @@ UNEQUAL_SPEED_RATIO = 1.2
 
 def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     """Return the recipe with the chosen layout, and the session with its mesh. Every rank must call this."""
-    found: list[Any] = [{}, "there is only one process"]
+    choice: list[Any] = [{}, "there is only one process"]
     if session.group is not None and session.control_group is not None:
-        found = _broadcast(session, _previous_layout(session) if session.rank == 0 else None)
-        if found[0] is None:
+        choice = _broadcast(session, _previous_layout(session) if session.rank == 0 else None)
+        if choice[0] is None:
             cluster, memory, speeds = _measure_cluster(session.place, session.group, session.device)
             if session.rank == 0 and speeds and max(speeds) > UNEQUAL_SPEED_RATIO * min(speeds):
                 record_speeds(session.run, speeds, step=0, reason="measured at the start, with blocks of a transformer")
-            found = _broadcast(
+            choice = _broadcast(
                 session, _plan_layout(recipe, cluster, memory, session.world_size) if session.rank == 0 else None
             )
-    settings, reason = found
+    settings, reason = choice
     # The user's own choices stay, unless the plan fits only with full checkpointing.
     layout = {"boundary": recipe.parallel.boundary, **settings.get("parallel", {})}
     if recipe.parallel.recompute != "none" and layout.get("recompute") != "full":
@@ -141,8 +103,8 @@ def _previous_layout(session: Session) -> list[Any] | None:
         return None
     if saved.parallel.auto:
         return None
-    kept = {"parallel": saved.parallel.model_dump(exclude_none=True), "batch": {"size": saved.batch.size}}
-    return [{**kept, "step": {"accumulate": saved.step.accumulate}}, "chosen when the run started"]
+    settings = {"parallel": saved.parallel.model_dump(exclude_none=True), "batch": {"size": saved.batch.size}}
+    return [{**settings, "step": {"accumulate": saved.step.accumulate}}, "chosen when the run started"]
 
 
 def _measure_cluster(
@@ -203,3 +165,41 @@ def _explain(answer: Answer) -> str:
 def _mesh(plan: Plan) -> str:
     settings = recipe_settings(plan_table(plan))["parallel"]
     return str(check(ParallelSection, settings).degrees(plan.layout.devices))
+
+
+class RankGpu(NamedTuple):
+    """The GPU of one rank."""
+
+    host: str
+    name: str
+    memory_bytes: int
+
+
+def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
+    """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
+    gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
+    one_per_host = {gpu.host: rank for rank, gpu in enumerate(gpus)}
+    pairs = list(itertools.pairwise(one_per_host.values()))
+    own: list[PairLink] = []
+    for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
+        if dist.get_rank(group) in pair:
+            own += measure_pair(group, *pair, GPU_PROBE_EFFORT)
+    return gpus, gather_links(group, own)
+
+
+def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:
+    """Return the planner's cluster, or None if a GPU is not in its catalog."""
+    hosts = []
+    gbit = min((link.bandwidth_bps for link in links), default=0.0) / 1e9
+    for key, members in itertools.groupby(gpus, key=lambda gpu: gpu.host):
+        own = list(members)
+        try:
+            slowest = min(map(gpu_named, sorted({gpu.name for gpu in own})), key=lambda gpu: gpu.rate("bf16"))
+        except ConfigError:
+            return None
+        gpu = slowest.model_copy(update={"memory_gib": min(gpu.memory_bytes for gpu in own) / 2**30})
+        hosts.append(Host(name=key.partition(" ")[0], gpu=gpu, devices=len(own), gbit=gbit or gpu.far_gbit * len(own)))
+    table = {"gpu": hosts[0].gpu.name, "per_node": hosts[0].devices}
+    if links:
+        table["latency_us"] = max(link.latency_s for link in links) * 1e6
+    return with_hosts(cluster_of(table).model_copy(update={"far_share": TCP_SHARE}), hosts)

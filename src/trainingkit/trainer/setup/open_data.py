@@ -24,6 +24,11 @@ from trainingkit.tasks import open_corpus
 _OPENED: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
 
 
+PREPROCESSING_FOLDER = "preprocessing"
+DATA_INFO = "data_info.json"
+"""Written last, so its presence means that the folder is complete."""
+
+
 @contextlib.contextmanager
 def open_data_once() -> Iterator[None]:
     """Make `open_data` return the same corpus for the same settings, so that training reuses what the checks opened."""
@@ -53,11 +58,6 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     if recipe.lora.adapter and hasattr(tokenizer, "get_vocab"):
         SavedAdapter.open(recipe.lora.adapter, recipe.lora.adapter_revision).check_tokenizer(tokenizer)
     return opened[key]
-
-
-PREPROCESSING_FOLDER = "preprocessing"
-DATA_INFO = "data_info.json"
-"""Written last, so its presence means that the folder is complete."""
 
 
 def save_preprocessing(run: RunFolder, corpus: Corpus) -> None:

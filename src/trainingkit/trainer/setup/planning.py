@@ -50,6 +50,13 @@ BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56}
 SAMPLED_BATCHES = 32
 
 
+WARMUP_STEPS = 2
+"""Steps that are ignored after a start or a change of the codec, because they compile kernels and allocate buffers."""
+MIN_STEPS = 4
+MAX_STEPS = 200
+_Rank = tuple[StartRecord, dict[int, StepRecord]]
+
+
 def plan_recipe(
     recipe: Recipe,
     cluster: str | Path | Mapping[str, Any] | Cluster,
@@ -189,14 +196,6 @@ def _layout_filter(recipe: Recipe, model: nn.Module) -> Callable[[Layout], bool]
         return allowed(layout.shard_over, layout.tp, layout.pp, layout.ep, trained.name if trained else "1f1b")
 
     return accepts
-
-
-WARMUP_STEPS = 2
-"""Steps that are ignored after a start or a change of the codec, because they compile kernels and allocate buffers."""
-MIN_STEPS = 4
-MAX_STEPS = 200
-
-_Rank = tuple[StartRecord, dict[int, StepRecord]]
 
 
 def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:

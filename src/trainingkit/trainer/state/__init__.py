@@ -1,1 +1,1 @@
-"""What lasts for a whole run and holds no process group: `TrainState` and its components."""
+"""`TrainState`, which lasts for a whole run, and the components and values that a step works with."""

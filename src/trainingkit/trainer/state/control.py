@@ -24,28 +24,11 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.control import ControlSum, max_over_ranks
 from trainingkit.trainer.loss import mean_loss
 
-
-class StepReadback:
-    """Starts copying the losses of a step's micro-batches and their total number of tokens."""
-
-    def __init__(self, losses: Sequence[torch.Tensor], weights: Sequence[float], tokens: int | torch.Tensor) -> None:
-        self._losses = [_start_copy(loss) for loss in losses]
-        self._weights = list(weights)
-        self._tokens = _start_copy(tokens)
-
-    def wait(self) -> tuple[float, int]:
-        """Return the weighted mean loss and the number of tokens. Any thread may call this."""
-        return mean_loss([loss.wait() for loss in self._losses], self._weights), int(self._tokens.wait())
-
-
-def _start_copy(value: int | torch.Tensor) -> HostCopy:
-    """Copy a scalar. A tensor subclass, such as DTensor, is read at once, because it may need a collective."""
-    if type(value) is torch.Tensor:
-        return HostCopy(value)
-    return HostCopy(torch.tensor(float(value), dtype=torch.float64, device="cpu"))
-
-
 T = TypeVar("T")
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
+STOP_FILE_POLL_S = 0.25
+"""Seconds between checks for the stop file, which can be slow on a network file system."""
+BY_FILE = "the file stop"
 
 
 class Control(NamedTuple):
@@ -151,11 +134,6 @@ class ControlChannel:
         return self._loss_sum.finish()
 
 
-def _read_loss_and_tokens(readback: StepReadback, weight: float) -> list[float]:
-    loss, tokens = readback.wait()
-    return [loss * weight if weight else 0.0, tokens]
-
-
 class Collectives:
     """Blocking collectives over the current workers, for objects that outlive a process group.
 
@@ -195,14 +173,11 @@ class Collectives:
         self.sum(0.0)
 
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
-STOP_FILE_POLL_S = 0.25
-"""Seconds between checks for the stop file, which can be slow on a network file system."""
-BY_FILE = "the file stop"
-
-
 class StopRequest:
-    """Catches the stop signals and polls the stop file.
+    """Detects a request to interrupt the run after the current step: a signal, or the file `stop` in the run folder.
+
+    Schedulers send SIGTERM before preemption, and `sbatch --signal=USR1@120` sends SIGUSR1. A second SIGINT ends the
+    process immediately.
 
     Attributes:
         requested: The name of the signal, `BY_FILE`, the reason given to `request`, or None.
@@ -211,7 +186,7 @@ class StopRequest:
     def __init__(self) -> None:
         self.requested: str | None = None
         self._file: Path | None = None
-        self._looked_s = -STOP_FILE_POLL_S
+        self._polled_s = -STOP_FILE_POLL_S
         self._before: dict[int, Any] = {}
 
     def install(self, file: Path | None = None) -> None:
@@ -228,8 +203,8 @@ class StopRequest:
 
     def asked(self) -> bool:
         """Return whether a stop has been requested."""
-        if self.requested is None and self._file is not None and time.monotonic() - self._looked_s >= STOP_FILE_POLL_S:
-            self._looked_s = time.monotonic()
+        if self.requested is None and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
+            self._polled_s = time.monotonic()
             if self._file.exists():
                 self.requested = BY_FILE
         return self.requested is not None
@@ -244,3 +219,28 @@ class StopRequest:
         if number == signal.SIGINT and self.requested == signal.Signals.SIGINT.name:
             raise KeyboardInterrupt
         self.requested = signal.Signals(number).name
+
+
+class StepReadback:
+    """Brings a step's losses and token count from the GPU to the host without blocking the training thread."""
+
+    def __init__(self, losses: Sequence[torch.Tensor], weights: Sequence[float], tokens: int | torch.Tensor) -> None:
+        self._losses = [_start_copy(loss) for loss in losses]
+        self._weights = list(weights)
+        self._tokens = _start_copy(tokens)
+
+    def wait(self) -> tuple[float, int]:
+        """Return the weighted mean loss and the number of tokens. Any thread may call this."""
+        return mean_loss([loss.wait() for loss in self._losses], self._weights), int(self._tokens.wait())
+
+
+def _start_copy(value: int | torch.Tensor) -> HostCopy:
+    """Copy a scalar. A tensor subclass, such as DTensor, is read at once, because it may need a collective."""
+    if type(value) is torch.Tensor:
+        return HostCopy(value)
+    return HostCopy(torch.tensor(float(value), dtype=torch.float64, device="cpu"))
+
+
+def _read_loss_and_tokens(readback: StepReadback, weight: float) -> list[float]:
+    loss, tokens = readback.wait()
+    return [loss * weight if weight else 0.0, tokens]

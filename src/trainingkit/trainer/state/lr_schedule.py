@@ -27,6 +27,9 @@ PROGRESS = {"last_epoch", "_step_count", "_last_lr", "_get_lr_called_within_step
 Notify = Callable[[str, str], None]
 
 
+_CHANGED = "The script's learning-rate scheduler has changed since the run was saved"
+
+
 class LrSchedule(Protocol):
     """The interface of a learning-rate schedule, which PyTorch's LRScheduler satisfies."""
 
@@ -115,12 +118,12 @@ class ScriptSchedule:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the scheduler exactly, or fast-forward it if the script has changed its settings."""
-        earlier = "begun" not in state_dict  # an earlier version kept the scheduler's own state alone
-        saved = decode_arrays(state_dict if earlier else state_dict["scheduler"])
-        self._done = saved.get("last_epoch", 0) if earlier else state_dict["done"]
+        is_old_format = "begun" not in state_dict  # an earlier version kept the scheduler's own state alone
+        saved = decode_arrays(state_dict if is_old_format else state_dict["scheduler"])
+        self._done = saved.get("last_epoch", 0) if is_old_format else state_dict["done"]
         before, now = (
             (_settings(saved), _settings(self._initial_state))
-            if earlier
+            if is_old_format
             else (state_dict["begun"], self._initial_state)
         )
         changed = encode_arrays(before) != encode_arrays(now)
@@ -128,19 +131,19 @@ class ScriptSchedule:
             restored = self._group_settings()
             rates = [float(group["lr"]) for group in restored]
             self._fast_forward()
-            found = [float(group["lr"]) for group in self._optimizer.param_groups]
+            new_rates = [float(group["lr"]) for group in self._optimizer.param_groups]
             if changed or not all(
-                math.isclose(a, b, rel_tol=1e-6, abs_tol=1e-12) for a, b in zip(rates, found, strict=True)
+                math.isclose(a, b, rel_tol=1e-6, abs_tol=1e-12) for a, b in zip(rates, new_rates, strict=True)
             ):
                 differing = _describe_changed_settings(before, now)
                 self._notify(
                     "schedule",
-                    f"{_CHANGED}{differing}: the learning rate continues from {found[0]:.4g}, not {rates[0]:.4g}.",
+                    f"{_CHANGED}{differing}: the learning rate continues from {new_rates[0]:.4g}, not {rates[0]:.4g}.",
                 )
                 self._report_rising_rate()
                 return
             self._set_group_settings(restored)
-        if not earlier:
+        if not is_old_format:
             self._initial_state = state_dict["begun"]
         self._scheduler.load_state_dict(saved)
         self._report_rising_rate()
@@ -164,12 +167,9 @@ class ScriptSchedule:
         groups = self._optimizer.param_groups
         return [{name: copy.deepcopy(group[name]) for name in SET_BY_SCHEDULERS if name in group} for group in groups]
 
-    def _set_group_settings(self, kept: list[dict[str, Any]]) -> None:
-        for group, values in zip(self._optimizer.param_groups, kept, strict=True):
+    def _set_group_settings(self, settings: list[dict[str, Any]]) -> None:
+        for group, values in zip(self._optimizer.param_groups, settings, strict=True):
             group.update(copy.deepcopy(values))
-
-
-_CHANGED = "The script's learning-rate scheduler has changed since the run was saved"
 
 
 def _parts(scheduler: Any) -> Iterator[Any]:

@@ -120,8 +120,8 @@ class PhaseClock:
     def _read_pieces(self) -> list[tuple[str, str, float, float]]:
         pieces, self._pieces = self._pieces, []
         times = iter(self._clock.read([mark for _, _, *marks in pieces for mark in marks]) if pieces else ())
-        found = [(phase, name, next(times), next(times)) for phase, name, *_ in pieces]
-        return [piece for piece in found if piece[3] < math.inf]
+        timed = [(phase, name, next(times), next(times)) for phase, name, *_ in pieces]
+        return [piece for piece in timed if piece[3] < math.inf]
 
 
 def _split_pipeline_time(seconds: dict[str, float], pieces: list[tuple[str, str, float, float]]) -> None:

@@ -20,6 +20,11 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from trainingkit.device import gpu_rng_state, set_gpu_rng_state
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 
+SEARCHED_SUFFIXES = ("sampler", "dataset")
+"""Attributes whose names end like this are searched, whatever their type."""
+MAX_LIST_LENGTH = 64
+"""The longest list that is searched, such as the datasets of a ConcatDataset."""
+
 
 def generator_states() -> dict[str, Any]:
     """Return the raw states of the Python, NumPy, PyTorch and (if initialized) CUDA generators.
@@ -27,14 +32,14 @@ def generator_states() -> dict[str, Any]:
     The states can be compared with `==`. `rng_state_to_json` converts them to JSON.
     """
     name, keys, *rest = np.random.get_state(legacy=True)
-    found: dict[str, Any] = {
+    states: dict[str, Any] = {
         "python": random.getstate(),
         "numpy": (name, np.asarray(keys).tobytes(), *rest),
         "torch": torch.get_rng_state().numpy().tobytes(),
     }
     if (on_gpu := gpu_rng_state()) is not None:
-        found["cuda"] = on_gpu.numpy().tobytes()
-    return found
+        states["cuda"] = on_gpu.numpy().tobytes()
+    return states
 
 
 def rng_state_to_json(part: str, value: Any) -> Any:
@@ -85,11 +90,6 @@ def _unpack(text: str) -> torch.Tensor:
 
 _PACK = {"python": _pack_python, "numpy": _pack_numpy, "torch": _pack, "cuda": _pack}
 
-SEARCHED_SUFFIXES = ("sampler", "dataset")
-"""Attributes whose names end like this are searched, whatever their type."""
-MAX_LIST_LENGTH = 64
-"""The longest list that is searched, such as the datasets of a ConcatDataset."""
-
 
 class _StateAccessors(NamedTuple):
     get: Callable[[Any], Any]
@@ -118,24 +118,24 @@ GENERATOR_KINDS: dict[type, _StateAccessors] = {
 
 def find_generators(loader: Any) -> dict[str, Any]:
     """Return the generators of a loader, its samplers and its dataset, keyed by attribute path."""
-    found: dict[str, Any] = {}
+    generators: dict[str, Any] = {}
     seen: set[int] = set()
 
-    def search(thing: Any, name: str) -> None:
-        if id(thing) in seen:
+    def search(holder: Any, name: str) -> None:
+        if id(holder) in seen:
             return
-        seen.add(id(thing))
-        if isinstance(thing, tuple(GENERATOR_KINDS)):
-            found[name] = thing
-        elif isinstance(thing, (list, tuple)) and len(thing) <= MAX_LIST_LENGTH:
-            for index, part in enumerate(thing):
+        seen.add(id(holder))
+        if isinstance(holder, tuple(GENERATOR_KINDS)):
+            generators[name] = holder
+        elif isinstance(holder, (list, tuple)) and len(holder) <= MAX_LIST_LENGTH:
+            for index, part in enumerate(holder):
                 search(part, f"{name}.{index}")
-        elif thing is loader or isinstance(thing, (DataLoader, Dataset, Sampler)) or name.endswith(SEARCHED_SUFFIXES):
-            for own, value in getattr(thing, "__dict__", {}).items():
+        elif holder is loader or isinstance(holder, (DataLoader, Dataset, Sampler)) or name.endswith(SEARCHED_SUFFIXES):
+            for own, value in getattr(holder, "__dict__", {}).items():
                 search(value, f"{name}.{own}".lstrip("."))
 
     search(loader, "")
-    return found
+    return generators
 
 
 def get_states(generators: Mapping[str, Any]) -> dict[str, Any]:
@@ -143,20 +143,20 @@ def get_states(generators: Mapping[str, Any]) -> dict[str, Any]:
     return {name: _kind(own).get(own) for name, own in generators.items()}
 
 
-def set_states(generators: Mapping[str, Any], kept: Mapping[str, Any]) -> list[str]:
+def set_states(generators: Mapping[str, Any], states: Mapping[str, Any]) -> list[str]:
     """Restore the generators, and return the names of those that have no saved state."""
-    for name in generators.keys() & kept.keys():
-        _kind(generators[name]).put(generators[name], kept[name])
-    return sorted(generators.keys() - kept.keys())
+    for name in generators.keys() & states.keys():
+        _kind(generators[name]).put(generators[name], states[name])
+    return sorted(generators.keys() - states.keys())
 
 
 def iter_samplers(loader: Any) -> Iterator[Any]:
     """Yield each sampler and batch sampler of a loader once, outermost first."""
     waiting, seen = [loader], set[int]()
     while waiting:
-        thing = waiting.pop(0)
+        holder = waiting.pop(0)
         for name in ("sampler", "batch_sampler"):
-            inner = getattr(thing, name, None)
+            inner = getattr(holder, name, None)
             if inner is not None and id(inner) not in seen:
                 seen.add(id(inner))
                 waiting.append(inner)
@@ -167,8 +167,8 @@ def _kind(generator: Any) -> _StateAccessors:
     return next(kind for base, kind in GENERATOR_KINDS.items() if isinstance(generator, base))
 
 
-def _digest(kept: Mapping[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()
+def _digest(states: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(states, sort_keys=True).encode()).hexdigest()
 
 
 class LoaderGenerators:
@@ -197,13 +197,13 @@ class LoaderGenerators:
     def begin_pass(self, loader: Any) -> None:
         """Record the generators' states at the start of a new pass."""
         self._generators = find_generators(loader)
-        found = get_states(self._generators)
+        states = get_states(self._generators)
         if self._fresh is None:
-            self._fresh = _digest(found)
+            self._fresh = _digest(states)
         elif self._resumed:
-            if self._carries_over and _digest(found) == self._fresh and self._after:
+            if self._carries_over and _digest(states) == self._fresh and self._after:
                 set_states(self._generators, self._after)
-        elif self._after is not None and found != self._after:
+        elif self._after is not None and states != self._after:
             self._carries_over = False
         self._resumed, self._after = False, None
         self._start = get_states(self._generators)

@@ -47,13 +47,13 @@ def merge_spans(spans: Iterable[Span]) -> list[Span]:
     >>> merge_spans([(70, 72), (58, 60), (59, 62), (63, 63)])
     [(58, 63), (70, 72)]
     """
-    found: list[Span] = []
+    merged: list[Span] = []
     for first, last in sorted(spans):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = (found[-1][0], max(last, found[-1][1]))
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
         else:
-            found.append((first, last))
-    return found
+            merged.append((first, last))
+    return merged
 
 
 def to_relative_spans(spans: Iterable[Span]) -> list[Span]:
@@ -62,12 +62,12 @@ def to_relative_spans(spans: Iterable[Span]) -> list[Span]:
     >>> to_relative_spans([(58, 60), (70, 72)])
     [(58, 60), (67, 69)]
     """
-    found: list[Span] = []
-    gone = 0
+    converted: list[Span] = []
+    skipped = 0
     for first, last in merge_spans(spans):
-        found.append((first - gone, last - gone))
-        gone += last - first + 1
-    return found
+        converted.append((first - skipped, last - skipped))
+        skipped += last - first + 1
+    return converted
 
 
 def to_original_spans(spans: Iterable[Span]) -> list[Span]:
@@ -76,12 +76,12 @@ def to_original_spans(spans: Iterable[Span]) -> list[Span]:
     >>> to_original_spans([(58, 60), (67, 69)])
     [(58, 60), (70, 72)]
     """
-    found: list[Span] = []
-    gone = 0
+    converted: list[Span] = []
+    skipped = 0
     for first, last in sorted(spans):
-        found.append((first + gone, last + gone))
-        gone += last - first + 1
-    return found
+        converted.append((first + skipped, last + skipped))
+        skipped += last - first + 1
+    return converted
 
 
 def spans_after_rollback(spans: Iterable[Span], step: int, now: int) -> list[Span]:

@@ -262,7 +262,7 @@ def _data_paths(trained: TrainedModel) -> list[Path]:
     values = [trained.recipe.data.get(key) for key in ("path", "extra_paths", "validation_path")]
     names = [str(name) for value in values for name in (value if isinstance(value, list) else [value]) if name]
     paths = [user_path(name).absolute() for name in names]
-    return [*paths, *(found for path in paths if path.name for found in path.parent.glob(path.name))]
+    return [*paths, *(match for path in paths if path.name for match in path.parent.glob(path.name))]
 
 
 def _tokenizer_folder(trained: TrainedModel, base: Path | None) -> Path | None:

@@ -1,4 +1,4 @@
-"""Build a run's initial model, or load its trained model from a snapshot for evaluation and export."""
+"""Load a run's trained model from a snapshot, for evaluation and export."""
 
 from __future__ import annotations
 
@@ -69,21 +69,21 @@ def load_trained(
     """
     run = RunFolder.existing(path)
     recipe = load_run_recipe(run)
-    found = _find_best(run, step) if best else _find_snapshot(run, step)
+    snapshot = _find_best(run, step) if best else _find_snapshot(run, step)
     info = saved_data_info(run) or open_data(recipe).info
     if recipe.freezes_weights:
         model = build_initial_model(recipe, info)
     else:
         model = recipe.build_model(info, weights=False, deferred=True)
     cast_weights(model, recipe.precision.weights)
-    load_weights(found.path, model)
+    load_weights(snapshot.path, model)
     if deferred:
         if recipe.quantization:
             round_to_4bit(model, recipe.quantization)
         compute = ComputePrecision("fp32", device, model, weights=recipe.precision.weights)
     else:
         compute = prepare_local_model(model, recipe, device)
-    return TrainedModel(run, recipe, info, model.to(device), compute, found.step, device)
+    return TrainedModel(run, recipe, info, model.to(device), compute, snapshot.step, device)
 
 
 def evaluate_run(

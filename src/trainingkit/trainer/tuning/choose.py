@@ -34,6 +34,11 @@ from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
 from trainingkit.tuning.cache import describe_environment
 from trainingkit.tuning.choice import measure
 
+RUN_CHOICES: Registry[type[RunChoice]] = Registry("choice of a run", "trainingkit.trainer.tuning.kinds")
+MIN_MICRO_BATCHES = 200
+"""Runs with fewer micro-batches are not tuned, since estimating their duration already costs two."""
+T = TypeVar("T")
+
 
 class RunChoice(Protocol):
     """A tunable option that affects speed and rounding. A resumed run keeps its original selection."""
@@ -59,13 +64,6 @@ class RunChoice(Protocol):
     def take(self, name: str) -> str:
         """Apply the named candidate, falling back to the default if it fails. Return the name of the one applied."""
         ...
-
-
-RUN_CHOICES: Registry[type[RunChoice]] = Registry("choice of a run", "trainingkit.trainer.tuning.kinds")
-
-MIN_MICRO_BATCHES = 200
-"""Runs with fewer micro-batches are not tuned, since estimating their duration already costs two."""
-T = TypeVar("T")
 
 
 def choose_for_run(
@@ -132,14 +130,14 @@ class _RunTuner:
     def _apply(self, kind: RunChoice, choice: Choice, winner: Winner | None) -> None:
         """Apply the winner, or the default if there is none, and record it in the run folder."""
         name = winner.taken if winner is not None else choice.usual
-        taken: list[str] = []
+        applied: list[str] = []
         if self._session.group is None:
-            taken.append(kind.take(name))
+            applied.append(kind.take(name))
         else:
-            first_rank_first(self._session.group, lambda: taken.append(kind.take(name)))
+            first_rank_first(self._session.group, lambda: applied.append(kind.take(name)))
         if winner is None:
             return
-        if taken != [name]:
+        if applied != [name]:
             self._record_default(choice.name, f"{name} did not reproduce the first batch's gradients; see the log")
             return
         self._tuner.take(winner)

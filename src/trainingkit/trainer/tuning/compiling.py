@@ -21,6 +21,43 @@ from trainingkit.precision.matmuls import available_formats
 from trainingkit.trainer.session.session import Session
 
 
+def compile_blocks(model: nn.Module) -> None:
+    """Compile each block in its first training pass.
+
+    Shapes are dynamic from the start. Otherwise the code would depend on which batches a process has seen, and a
+    resumed run would round differently.
+    """
+    disable_kv_cache(model)  # a cache is indexed by layer, which would give every block its own graph
+    for block in model_blocks(model, outline_model(model)):
+        CompiledForward(block, partial(torch.compile, dynamic=True)).on = True
+
+
+def compile_obstacle(config: KitConfig, session: Session, model: nn.Module) -> str | None:
+    """Return why this rank cannot compile the model, or None."""
+    used = features_of(config, session.world_size) | format_features(config, session)
+    if outline_model(model) is None:
+        used.add(Feature.NO_BLOCKS)
+    unsupported = [feature.value for feature in NO_COMPILE.others if feature in used]
+    return "it does not support " + " or ".join(unsupported) if unsupported else missing_compiler(session.device)
+
+
+def format_features(config: KitConfig, session: Session) -> set[Feature]:
+    """Return `CHANGING_FORMATS` if layers are likely to change their number format after being compiled."""
+    precision = config.precision
+    changing = precision.compute == "loss-rate"
+    if precision.compute == "auto":
+        options = available_formats(session.device, session.compute, emulate=precision.emulate)
+        changing = any(option.product is not None for option in options)
+    return {Feature.CHANGING_FORMATS} if changing else set()
+
+
+def missing_compiler(device: torch.device) -> str | None:
+    """Return a reason if `torch.compile` lacks its compiler: C++ on a CPU, or C for Triton's launcher on a GPU."""
+    language, variable, usual = ("C++", "CXX", "g++") if device.type == "cpu" else ("C", "CC", "gcc")
+    compiler = (os.environ.get(variable, "").split() or [usual])[0]
+    return None if shutil.which(compiler) else f"there is no {language} compiler ({compiler})"
+
+
 class CompiledForward:
     """Wraps a module's forward with a compiled version.
 
@@ -62,40 +99,3 @@ class CompiledForward:
     def _has_wrapped_submodule(self) -> bool:
         """Return whether a submodule's forward is wrapped, for example to change its precision."""
         return any("forward" in each.__dict__ for each in self._module.modules() if each is not self._module)
-
-
-def compile_blocks(model: nn.Module) -> None:
-    """Compile each block in its first training pass.
-
-    Shapes are dynamic from the start. Otherwise the code would depend on which batches a process has seen, and a
-    resumed run would round differently.
-    """
-    disable_kv_cache(model)  # a cache is indexed by layer, which would give every block its own graph
-    for block in model_blocks(model, outline_model(model)):
-        CompiledForward(block, partial(torch.compile, dynamic=True)).on = True
-
-
-def compile_obstacle(config: KitConfig, session: Session, model: nn.Module) -> str | None:
-    """Return why this rank cannot compile the model, or None."""
-    used = features_of(config, session.world_size) | format_features(config, session)
-    if outline_model(model) is None:
-        used.add(Feature.NO_BLOCKS)
-    unsupported = [feature.value for feature in NO_COMPILE.others if feature in used]
-    return "it does not support " + " or ".join(unsupported) if unsupported else missing_compiler(session.device)
-
-
-def format_features(config: KitConfig, session: Session) -> set[Feature]:
-    """Return `CHANGING_FORMATS` if layers are likely to change their number format after being compiled."""
-    precision = config.precision
-    changing = precision.compute == "loss-rate"
-    if precision.compute == "auto":
-        options = available_formats(session.device, session.compute, emulate=precision.emulate)
-        changing = any(option.product is not None for option in options)
-    return {Feature.CHANGING_FORMATS} if changing else set()
-
-
-def missing_compiler(device: torch.device) -> str | None:
-    """Return a reason if `torch.compile` lacks its compiler: C++ on a CPU, or C for Triton's launcher on a GPU."""
-    language, variable, usual = ("C++", "CXX", "g++") if device.type == "cpu" else ("C", "CC", "gcc")
-    compiler = (os.environ.get(variable, "").split() or [usual])[0]
-    return None if shutil.which(compiler) else f"there is no {language} compiler ({compiler})"
