@@ -19,10 +19,15 @@ from trainingkit import cli
 from trainingkit.bench import suite
 from trainingkit.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
 from trainingkit.bench.result import read
+from trainingkit.bench.suite.frontier.tasks import resnet
+from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
+from trainingkit.core.errors import DataError
+from trainingkit.core.files import cache_folder
+from trainingkit.device import find_cuda
 
 UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.glob("bench/*.py")}
 NAMES = [name for name in benchmark_names() if name not in UNPORTED]
-NEEDS: dict[str, str] = {"advise": "can_lab"}
+NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
@@ -100,6 +105,20 @@ def test_help_does_not_import_what_it_only_lists(words: list[str], unwanted: str
     code = "import sys, trainingkit.cli\ntry:\n trainingkit.cli.main()\nfinally:\n print(*sys.modules, file=sys.stderr)"
     ended = subprocess.run([sys.executable, "-c", code, *words, "--help"], check=True, capture_output=True, text=True)
     assert [module for module in ended.stderr.split() if module.startswith(unwanted)] == []
+
+
+@pytest.fixture
+def has_gpu() -> None:
+    if not find_cuda().count:
+        pytest.skip("there is no GPU; `make test-gpu` runs this benchmark on simulated ones")
+
+
+@pytest.fixture
+def has_images() -> None:
+    try:
+        debian_folder(resnet.PACKAGE, resnet.FOLDER, cache_folder("frontier"))
+    except DataError as error:
+        pytest.skip(error.problem)
 
 
 @pytest.mark.slow

@@ -21,22 +21,24 @@ DEADLINE_S = 600
 pytestmark = pytest.mark.timeout(DEADLINE_S + 60)
 
 FAULTY_WORKER = """
-import os, pathlib, signal, sys
-from trainingkit.bench.suite.gpu import kernels, worker
-from trainingkit.launch.jobfolder import JobFolder
+import os, pathlib, signal
+from trainingkit.bench.suite import gpu
 
 def hang():
     pathlib.Path("hanging").touch()
     signal.pause()
 
-kernels.check_devices = hang
-kernels.check_bits = lambda workload: os.kill(os.getpid(), signal.SIGKILL)
-worker.main(JobFolder(pathlib.Path(sys.argv[1])))
+def run_check(job: gpu.CheckJob, worker: gpu.Worker) -> gpu.CheckResult:
+    from trainingkit.bench.suite.gpu import checks
+
+    checks.check_devices = hang
+    checks.check_bits = lambda workload: os.kill(os.getpid(), signal.SIGKILL)
+    return gpu.run_check(job, worker)
 """
 WITH_FAULTY_WORKER = """
+import faulty_worker
 from trainingkit import cli
-from trainingkit.bench.suite.gpu import run
-run.WORKER = "faulty_worker"
+faulty_worker.gpu.run_check = faulty_worker.run_check
 cli.main()
 """
 
@@ -106,7 +108,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [((), "no GPU to check"), (("--only", "speed"), "no such GPU check"), (("--minutes", "0"), "--minutes")],
+    [((), "no GPU to check"), (("--only", "speed"), "no choice called 'speed'"), (("--minutes", "0"), "--minutes")],
 )
 def test_a_refusal_keeps_the_previous_report(tmp_path: Path, options: tuple[str, ...], message: str) -> None:
     (tmp_path / "gpu-report.json").write_text("previous")

@@ -6,30 +6,26 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.bench.suite.precision.run import result_of
-from trainingkit.bench.suite.precision.spec import BenchSpec, Pair, PrecisionMeasurements
+from trainingkit.bench.suite.precision import PrecisionMeasurements, PrecisionSettings, summarize
 from trainingkit.bench.suite.precision.training import (
-    INSIDE,
-    PLAIN,
-    SAMPLED,
-    WATCHED,
-    cost_of_choosing,
+    Costs,
+    Pair,
+    SelectionTimes,
     decoder,
     flop_shares,
+    time_selection,
     train_pair,
 )
 from trainingkit.bench.suite.precision.useful_steps import UsefulSteps
 
-PAIRS = [Pair(model, seed, 2.0, 2.002, 0.86, {"fp8": 28}, 28) for model, seed in BenchSpec().trainings]
+PAIRS = [Pair(model, seed, 2.0, 2.002, 0.86, {"fp8": 28}, 28) for model in ("decoder", "vit") for seed in range(3)]
 MEMORY = {"fp32": {"activations": 80, "weights": 20}, "few bits": {"activations": 40, "weights": 15}}
 
 
 def test_figures_become_checks() -> None:
-    seconds = {PLAIN: [1.0] * 9, WATCHED: [1.001] * 9, SAMPLED: [1.257] * 9}
-    seconds |= {INSIDE.format(WATCHED): [0.001] * 9, INSIDE.format(SAMPLED): [0.129] * 9}
-    found = PrecisionMeasurements.from_json(PrecisionMeasurements(PAIRS, MEMORY, seconds).to_json())
+    selection = SelectionTimes([1.0] * 9, [1.001] * 9, [1.257] * 9, [0.001] * 9, [0.129] * 9)
     useful = UsefulSteps(300, {"nan": 10}, {"values": 100}, 340, 0.4, 0.6)
-    result = result_of(found, useful, command="c")
+    result = summarize(PrecisionSettings(), PrecisionMeasurements(PAIRS, Costs(MEMORY, selection, [], {}), useful))
     checks = {each.name: each for each in result.checks}
     assert checks["quality_gap"].value == pytest.approx(0.001)
     assert checks["low_share"].value == 0.86
@@ -39,8 +35,8 @@ def test_figures_become_checks() -> None:
     assert checks["useful_steps"].value == 1.45
     assert result.holds
     assert "not on this machine" in result.facts["speedup"]
-    found.bf16 = {"fp32": [2.0] * 9, "bf16": [1.0] * 9}
-    assert {each.name: each.value for each in result_of(found, useful, command="c").checks}["speedup"] == 2.0
+    fast = summarize(PrecisionSettings(), PrecisionMeasurements(PAIRS, Costs(MEMORY, selection, [2.0] * 9, {}), useful))
+    assert {each.name: each.value for each in fast.checks}["speedup"] == 2.0
 
 
 def test_both_trainings_of_a_pair_begin_alike_and_layers_go_down(tmp_path: Path) -> None:
@@ -56,7 +52,7 @@ def test_both_trainings_of_a_pair_begin_alike_and_layers_go_down(tmp_path: Path)
 
 
 def test_the_time_inside_of_choosing_is_a_part_of_the_step(tmp_path: Path) -> None:
-    seconds = cost_of_choosing(decoder("tiny", tmp_path), rounds=3)
-    for name in (WATCHED, SAMPLED):
-        assert all(0.0 < part < whole for part, whole in zip(seconds[INSIDE.format(name)], seconds[name], strict=True))
-    assert min(seconds[INSIDE.format(SAMPLED)]) > min(seconds[INSIDE.format(WATCHED)])
+    times = time_selection(decoder("tiny", tmp_path), rounds=3)
+    for inside, steps in ((times.inside_watched, times.watched), (times.inside_sampled, times.sampled)):
+        assert all(0.0 < part < whole for part, whole in zip(inside, steps, strict=True))
+    assert min(times.inside_sampled) > min(times.inside_watched)

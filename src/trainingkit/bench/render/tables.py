@@ -62,7 +62,8 @@ def rows_table(result: Result) -> Table:
         return _contenders(result)
     names = list(dict.fromkeys(name for row in result.rows for name in row))
     rows = tuple(tuple(_plain(name, row.get(name)) for name in names) for row in result.rows)
-    return Table("Rows", tuple(_shown(name).replace("_", " ") for name in names), rows, "" if rows else "No rows.")
+    columns = tuple(_shown(name).replace("_", " ") for name in names)
+    return Table(result.facts.get("title", "Rows"), columns, rows, "" if rows else "No rows.")
 
 
 def _shown(name: str) -> str:

@@ -23,10 +23,11 @@ from torch.nn.utils import parameters_to_vector
 from trainingkit.api import compress
 from trainingkit.bench import paired
 from trainingkit.bench.benchmark import Context
+from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.result import describe_aa
 from trainingkit.bench.suite import codec, finetune
 from trainingkit.bench.suite.finetune.contenders import INSTALL, require_trl
-from trainingkit.bench.suite.gpu.report import INT4, CheckResult, Workload, make_check_result
+from trainingkit.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
 from trainingkit.codec.kernel_checks import check_kernels
@@ -37,6 +38,44 @@ from trainingkit.device import compute_capability, find_cuda, gpu_name, set_curr
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.tuning.cache import gpu_driver_version
+
+CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
+VOCABULARY = 256
+COMPARED_STEP = 4
+"""The step whose gradients are compared. The first two steps are never compressed."""
+TRIAL_STEPS = 2
+TIMING_S = 30.0
+MAX_GRADIENT_ERROR = 0.4
+"""Rounding to int4 changes a gradient by 0.1 to 0.2 of its norm, and a stale or missing bucket by about 1."""
+
+STEPS = 8
+STOP_STEP = 3
+COUNTING_VOCABULARY = 64
+FP32_TOLERANCE = 1e-3
+MIXED_TOLERANCE = 2e-2
+FP32 = "precision.compute=fp32"
+SETTINGS = (
+    *("model.layers=2", "model.hidden=64", "model.feed_forward=128", "batch.size=4", "schedule.warmup_steps=1"),
+    *("data.kind=python", f"data.ref={__name__}:counting_rows", f"data.vocab_size={COUNTING_VOCABULARY}"),
+    *(f"run.steps={STEPS}", "run.device=cuda", "run.tune=false", "run.threads=1", "sync.codec=none", "balance=off"),
+)
+Rows = list[dict[str, torch.Tensor]]
+
+
+def run_named_check(name: str, folder: Path, *, quick: bool) -> CheckResult:
+    """Run one of `report.CHECKS` on this rank. Training runs go to `folder`."""
+    workload = QUICK if quick else FULL
+    checks = {
+        "devices": check_devices,
+        "kernels": lambda: check_bits(workload),
+        "bandwidth": lambda: measure_bandwidth(workload),
+        "steps": lambda: compare_steps(workload),
+        "training": lambda: check_against_cpu(folder),
+        "resume": lambda: check_resume(folder),
+        "sharding": lambda: check_sharding(folder),
+        "finetune": lambda: compare_with_trl(quick=quick),
+    }
+    return checks[name]()
 
 
 def check_devices() -> CheckResult:
@@ -77,18 +116,8 @@ def measure_bandwidth(workload: Workload) -> CheckResult:
     return make_check_result(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))
 
 
-CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
-VOCABULARY = 256
-COMPARED_STEP = 4
-"""The step whose gradients are compared. The first two steps are never compressed."""
-TRIAL_STEPS = 2
-TIMING_S = 30.0
-MAX_GRADIENT_ERROR = 0.4
-"""Rounding to int4 changes a gradient by 0.1 to 0.2 of its norm, and a stale or missing bucket by about 1."""
-
-
 class CodecReplica:
-    """This rank's copy of a small decoder, trained on random tokens with one codec."""
+    """This rank's replica of a small decoder, trained on random tokens with one codec."""
 
     def __init__(self, codec: str | None, workload: Workload, device: torch.device) -> None:
         from transformers import LlamaConfig, LlamaForCausalLM
@@ -104,13 +133,14 @@ class CodecReplica:
         )
         model: torch.nn.Module = LlamaForCausalLM(config)
         self._model = DistributedDataParallel(model.to(device))
-        self._optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)  # Equal weights make gradients comparable.
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)  # Equal weights make gradients comparable.
+        self._loop = StockLoop(self._model, optimizer)
         self._sync = compress(self._model, codec) if codec else None
         torch.manual_seed(dist.get_rank())
         self._tokens = torch.randint(VOCABULARY, (workload.batch, workload.seq_len)).to(device)
         self.time_steps(COMPARED_STEP)
         self.gradients = [p.grad.cpu() for p in model.parameters() if p.grad is not None]
-        self._optimizer.param_groups[0]["lr"] = 1e-4
+        optimizer.param_groups[0]["lr"] = 1e-4
         self.time_steps(workload.warmup_steps)
 
     def time_steps(self, count: int) -> float:
@@ -118,9 +148,7 @@ class CodecReplica:
         began_s = time.perf_counter()
         for _ in range(count):
             self._tokens = (self._tokens + 1) % VOCABULARY
-            self._optimizer.zero_grad()
-            self._model(input_ids=self._tokens, labels=self._tokens).loss.backward()
-            self._optimizer.step()
+            self._loop.step({"input_ids": self._tokens, "labels": self._tokens})
         synchronize(self._tokens.device)
         seconds = torch.tensor((time.perf_counter() - began_s) / count)
         dist.all_reduce(seconds, dist.ReduceOp.MAX)
@@ -141,7 +169,10 @@ class CodecReplica:
 
 
 def compare_steps(workload: Workload) -> CheckResult:
-    """Time the contenders in alternating trials. Only wrong gradients or unequal replicas fail the check."""
+    """Time the contenders in alternating trials. Only wrong gradients or unequal replicas fail the check.
+
+    With one GPU, both ranks share it over Gloo, because NCCL refuses two ranks on one device.
+    """
     gpus = find_cuda().count
     device = torch.device("cuda", find_place().rank % gpus)
     set_current_device(device)
@@ -173,20 +204,6 @@ def find_problems(rows: dict[str, dict[str, Any]]) -> list[str]:
         for name, row in rows.items()
         if not row["gradient_error"] <= MAX_GRADIENT_ERROR
     ]
-
-
-STEPS = 8
-STOP_STEP = 3
-COUNTING_VOCABULARY = 64
-FP32_TOLERANCE = 1e-3
-MIXED_TOLERANCE = 2e-2
-FP32 = "precision.compute=fp32"
-SETTINGS = (
-    *("model.layers=2", "model.hidden=64", "model.feed_forward=128", "batch.size=4", "schedule.warmup_steps=1"),
-    *("data.kind=python", f"data.ref={__name__}:counting_rows", f"data.vocab_size={COUNTING_VOCABULARY}"),
-    *(f"run.steps={STEPS}", "run.device=cuda", "run.tune=false", "run.threads=1", "sync.codec=none", "balance=off"),
-)
-Rows = list[dict[str, torch.Tensor]]
 
 
 def check_against_cpu(folder: Path) -> CheckResult:

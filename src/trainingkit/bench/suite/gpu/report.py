@@ -15,6 +15,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
 
 INT4 = "all|int4(block=64)"
+VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "PYTORCH_ALLOC_CONF", "CC")
+"""The only environment variables that the report includes, because it is meant to be shared."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +73,6 @@ class Workload:
 FULL = Workload(None, 256 << 20, layers=6, hidden=512, batch=8, seq_len=256, warmup_steps=30, rounds=15)
 QUICK = Workload((INT4,), 1 << 20, layers=1, hidden=64, batch=2, seq_len=16, warmup_steps=1, rounds=3)
 
-VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "PYTORCH_ALLOC_CONF", "CC")
-"""The only environment variables that the report includes, because it is meant to be shared."""
-
 
 class CheckResult(BaseModel):
     """The outcome of one check.
@@ -118,8 +117,10 @@ class Report(BaseModel):
             checks={name: CheckResult(status="not run") for name in names},
         )
 
-    def write(self, path: Path) -> None:
-        """Replace the file atomically. Raise `ConfigError` if it cannot be written."""
+    def write(self, path: Path | None) -> None:
+        """Replace the file atomically, if there is one. Raise `ConfigError` if it cannot be written."""
+        if path is None:
+            return
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(path, self.model_dump_json(indent=1) + "\n")

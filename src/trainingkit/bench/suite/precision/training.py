@@ -9,6 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,12 +21,16 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import cross_entropy
 from torch.utils.flop_counter import FlopCounterMode
 
+from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.paired import order
+from trainingkit.bench.stats import Interval, figure_interval
 from trainingkit.bench.suite.frontier.tasks import Job
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
 from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
 from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
-from trainingkit.bench.suite.precision.spec import Pair
+from trainingkit.bench.workers import Worker
+from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.core.files import cache_folder
 from trainingkit.data.batch import Batch
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.precision.build import build_compute
@@ -33,23 +38,141 @@ from trainingkit.precision.compute import ComputePrecision, choose_compute
 from trainingkit.precision.matmuls import FORMATS, FakeQuantized, FormatOption
 from trainingkit.precision.operands import LayerCall, OperandSamples
 from trainingkit.precision.override import FormatOverride
-from trainingkit.precision.policies import FormatChange, MeasuredPolicy, hidden_linear_layers
+from trainingkit.precision.policies import MEASURE_EVERY, FormatChange, MeasuredPolicy, hidden_linear_layers
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights, make_updates
 
+CPU = torch.device("cpu")
 HELD_OUT = 10_000
 """The number of validation images."""
+RATE, WARMUP, DECAY = 1e-3, 20, 0.1
+ROUNDS = 30
+"""The number of timed steps per contender."""
+FP32 = PrecisionSection(compute="fp32")
+AUTO = PrecisionSection(compute="auto", emulate=True)
+BF16_WEIGHTS = PrecisionSection(compute="bf16", weights="bf16")
+
+
+@dataclass(frozen=True)
+class PairsJob:
+    """The pairs of runs to train: their models' scale, and each one's model, seed and number of steps."""
+
+    scale: str
+    pairs: list[tuple[str, int, int]]
+
+
+@dataclass
+class Pair:
+    """One model trained in fp32 and in automatic precision, from the same weights and on the same batches.
+
+    Attributes:
+        fp32, auto: The final validation losses.
+        low: The fraction of matmul FLOPs that ran in fp8.
+        formats: The number of layers that ended in each format.
+        moves: The number of format changes.
+    """
+
+    model: str
+    seed: int
+    fp32: float
+    auto: float
+    low: float
+    formats: dict[str, int]
+    moves: int
+
+    @property
+    def gap(self) -> float:
+        """The relative increase of the loss over fp32."""
+        return self.auto / self.fp32 - 1.0
+
+
+@dataclass(frozen=True)
+class SelectionTimes:
+    """The CPU seconds of fp32 steps with and without format selection, in each round.
+
+    Comparing whole steps captures every effect but is noisy. Timing only the selection code is precise but misses side
+    effects such as cache misses. Both use process CPU time, so other programs have little influence.
+
+    Attributes:
+        plain: Steps without automatic precision.
+        watched, sampled: Steps with it, between samples and while it samples operands.
+        inside_watched, inside_sampled: The part of those steps that the selection code took.
+        every: One step in this many samples its operands.
+    """
+
+    plain: list[float]
+    watched: list[float]
+    sampled: list[float]
+    inside_watched: list[float]
+    inside_sampled: list[float]
+    every: int = MEASURE_EVERY
+
+    def step_cost(self) -> Interval:
+        """Estimate the overhead from ratios within each round, which cancel changes in machine speed."""
+        ratios = [np.divide(steps, self.plain).tolist() for steps in (self.watched, self.sampled)]
+        return figure_interval(ratios, lambda watched, sampled: watched - 1.0 + (sampled - watched) / self.every)
+
+    def inside_cost(self) -> Interval:
+        """Estimate the overhead from the time in the selection code."""
+        return figure_interval(
+            [self.plain, self.inside_watched, self.inside_sampled],
+            lambda plain, watched, sampled: watched / plain + (sampled - watched) / plain / self.every,
+        )
+
+
+@dataclass(frozen=True)
+class Costs:
+    """The decoder's memory and step times.
+
+    Attributes:
+        memory: Bytes by category, such as "activations", for fp32 and for low precision.
+        bf16_speedups: Each round's step time in fp32 divided by that in bf16. Empty if the CPU has no native bf16.
+        facts: The description of each model and its data.
+    """
+
+    memory: dict[str, dict[str, int]]
+    selection: SelectionTimes
+    bf16_speedups: list[float]
+    facts: dict[str, Any]
+
+
+def train_pairs(job: PairsJob, worker: Worker) -> list[Pair]:
+    """Train this worker's share of the pairs."""
+    assigned, models, pairs = job.pairs[worker.rank :: worker.world_size], _open_models(job.scale), []
+
+    def report(part: str, steps: int, step: int) -> None:
+        worker.report(f"training in fp32 and auto: {part}", (len(pairs) + step / steps) / len(assigned))
+
+    for name, seed, steps in assigned:
+        pairs.append(train_pair(name, models[name], seed, steps, partial(report, f"{name}, seed {seed}", steps)))
+    return pairs
+
+
+def measure_costs(scale: str, worker: Worker) -> Costs:
+    """Measure memory and time. No other worker may run meanwhile."""
+    models = _open_models(scale)
+    job, speedups = models["decoder"], []
+    worker.report("memory", 0.0)
+    memory = {"fp32": measure_memory(job, FP32, small=False), "few bits": measure_memory(job, BF16_WEIGHTS, small=True)}
+    worker.report("overhead of precision selection", 0.0)
+    selection = time_selection(job, ROUNDS)
+    if has_fast_bf16():
+        worker.report("bf16 against fp32", 0.0)
+        steps = {name: Training(job, 0, PrecisionSection(compute=name), ROUNDS).take for name in ("fp32", "bf16")}
+        seconds = _alternate(steps, ROUNDS, time.perf_counter)
+        speedups = np.divide(seconds["fp32"], seconds["bf16"]).tolist()
+    return Costs(memory, selection, speedups, {name: model.facts for name, model in models.items()})
+
+
+def _open_models(scale: str) -> dict[str, Job]:
+    cache = cache_folder("frontier")
+    return {"decoder": decoder(scale, cache), "vit": VitJob(scale, debian_folder(PACKAGE, FOLDER, cache))}
 
 
 def decoder(scale: str, cache: Path) -> Job:
     """Create the job that trains a 0.84M-parameter byte decoder on Python's standard library."""
     small = {"layers": 1, "hidden": 32, "feed_forward": 64, "seq_len": 16, "eval_windows": 8}
     return DecoderTask(**(small if scale == "tiny" else {})).open(cache)
-
-
-def vit(scale: str, cache: Path) -> Job:
-    """Create the job that trains a vision transformer on Fashion-MNIST."""
-    return VitJob(scale, debian_folder(PACKAGE, FOLDER, cache))
 
 
 class VitJob(ResnetJob):
@@ -64,7 +187,7 @@ class VitJob(ResnetJob):
         self._sizes = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 4, "num_attention_heads": 4}
         if scale == "tiny":
             self._sizes = {name: 1 if "layers" in name else size // 4 for name, size in self._sizes.items()}
-        self._spread = self._sizes["hidden_size"] ** -0.5
+        self._initializer_range = self._sizes["hidden_size"] ** -0.5
 
     def build(self, seed: int) -> nn.Module:
         """Create the model from a seed."""
@@ -76,7 +199,7 @@ class VitJob(ResnetJob):
             patch_size=7,
             num_channels=1,
             num_labels=CLASSES,
-            initializer_range=self._spread,
+            initializer_range=self._initializer_range,
             **self._sizes,
         )
         return ViTForImageClassification(config)
@@ -92,13 +215,6 @@ class VitJob(ResnetJob):
         return sum(float(self.loss(model, self.held_out(rows))) * len(rows) for rows in parts) / HELD_OUT
 
 
-MODELS = {"decoder": decoder, "vit": vit}
-
-CPU = torch.device("cpu")
-RATE, WARMUP, DECAY = 1e-3, 20, 0.1
-AUTO = PrecisionSection(compute="auto", emulate=True)
-
-
 class Training:
     """One model, its optimizer and its precision."""
 
@@ -107,22 +223,18 @@ class Training:
         self.model.train()
         self.compute = build_cpu_compute(section, self.model)
         self._job, self._seed = job, seed
-        self._optimizer = torch.optim.AdamW(self.model.parameters(), lr=RATE, weight_decay=DECAY, betas=(0.9, 0.99))
-        self._rate = torch.optim.lr_scheduler.LambdaLR(
-            self._optimizer,
-            lambda step: min((step + 1) / WARMUP, 0.5 + 0.5 * math.cos(math.pi * min(1.0, step / steps))),
+        self._loop = StockLoop(
+            self.model,
+            torch.optim.AdamW(self.model.parameters(), lr=RATE, weight_decay=DECAY, betas=(0.9, 0.99)),
+            loss=job.loss,
+            forward_context=lambda: self.compute.forward(),  # noqa: PLW0108 (`_enable_selection` replaces `compute`)
+            clip_norm=1.0,
+            lr_factor=lambda step: min((step + 1) / WARMUP, 0.5 + 0.5 * math.cos(math.pi * min(1.0, step / steps))),
         )
 
     def take(self, number: int) -> int:
         """Run one step and return the number of layers that changed format."""
-        batch = self._job.batch(number, self._seed)
-        self._optimizer.zero_grad()
-        with self.compute.forward():
-            loss = self._job.loss(self.model, batch)
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
-        self._optimizer.step()
-        self._rate.step()
+        loss = self._loop.step(self._job.batch(number, self._seed))
         return len(self.compute.after_step(loss.item(), committed=True))
 
 
@@ -133,8 +245,8 @@ def build_cpu_compute(section: PrecisionSection, model: nn.Module) -> ComputePre
 
 
 def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int], None]) -> Pair:
-    """Train in both precisions and return the results."""
-    plain, auto = (Training(job, seed, section, steps) for section in (PrecisionSection(compute="fp32"), AUTO))
+    """Train in fp32 and with `precision.compute = "auto"`, alternating between them at each step."""
+    plain, auto = (Training(job, seed, section, steps) for section in (FP32, AUTO))
     shares = flop_shares(job, job.build(seed))
     low, moves = 0.0, 0
     for step in range(steps):
@@ -182,7 +294,7 @@ def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[
             activations = counter.take()
         loss.backward()
         updates.step()
-    state = (value for held in optimizer.state.values() for value in held.values() if isinstance(value, torch.Tensor))
+    state = (value for each in optimizer.state.values() for value in each.values() if isinstance(value, torch.Tensor))
     return {
         "activations": activations,
         "weights": _bytes(model.parameters()),
@@ -215,14 +327,7 @@ def _bytes(tensors: Iterable[torch.Tensor]) -> int:
     return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
-PLAIN, WATCHED, SAMPLED = "plain", "watched", "sampled"
-"""Steps without automatic precision, with it between samples, and with it while sampling operands."""
-INSIDE = "{}, choosing alone"
-"""The label for the time spent in the format selection code alone."""
-FP32 = PrecisionSection(compute="fp32")
-
-
-class Stopwatch:
+class _Stopwatch:
     """Accumulates the CPU time spent in its context. `laps` holds the total of each trial."""
 
     def __init__(self) -> None:
@@ -241,10 +346,10 @@ class Stopwatch:
         self._sum = 0.0
 
 
-class TimedSamples(OperandSamples):
+class _TimedSamples(OperandSamples):
     """Times the sampling of operands in the forward and backward passes."""
 
-    def __init__(self, watch: Stopwatch) -> None:
+    def __init__(self, watch: _Stopwatch) -> None:
         super().__init__()
         self._watch = watch
 
@@ -254,10 +359,10 @@ class TimedSamples(OperandSamples):
             super().add(call, name, values)
 
 
-class TimedCompute(ComputePrecision):
+class _TimedCompute(ComputePrecision):
     """Times the format selection that runs between steps."""
 
-    watch: Stopwatch
+    watch: _Stopwatch
 
     def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
         """Update the formats and time the call."""
@@ -265,8 +370,8 @@ class TimedCompute(ComputePrecision):
             return super().after_step(loss, committed=committed)
 
 
-def take_turns(
-    contenders: Mapping[str, Callable[[int], object]], rounds: int, clock: Callable[[], float] = time.perf_counter
+def _alternate(
+    contenders: Mapping[str, Callable[[int], object]], rounds: int, clock: Callable[[], float]
 ) -> dict[str, list[float]]:
     """Return each contender's trial times, after one warm-up trial."""
     seconds: dict[str, list[float]] = {name: [] for name in contenders}
@@ -279,35 +384,35 @@ def take_turns(
     return seconds
 
 
-def cost_of_choosing(job: Job, rounds: int) -> dict[str, list[float]]:
+def time_selection(job: Job, rounds: int) -> SelectionTimes:
     """Time steps with and without format selection. All compute in fp32 to isolate its overhead."""
-    plain, watched, sampled = (Training(job, 0, FP32, rounds) for _ in range(3))
-    watches = {WATCHED: _enable_selection(watched, always=False), SAMPLED: _enable_selection(sampled, always=True)}
-    steps = {PLAIN: plain.take, WATCHED: watched.take, SAMPLED: sampled.take}
+    trainings = {name: Training(job, 0, FP32, rounds) for name in ("plain", "watched", "sampled")}
+    watches = {name: _enable_selection(trainings[name], always=name == "sampled") for name in ("watched", "sampled")}
 
     def take(name: str, number: int) -> None:
-        steps[name](number)
+        trainings[name].take(number)
         if name in watches:
             watches[name].lap()
 
-    seconds = take_turns({name: partial(take, name) for name in steps}, rounds, clock=time.process_time)
-    return seconds | {INSIDE.format(name): watch.laps[1:] for name, watch in watches.items()}
+    seconds = _alternate({name: partial(take, name) for name in trainings}, rounds, time.process_time)
+    inside = [watch.laps[1:] for watch in watches.values()]
+    return SelectionTimes(seconds["plain"], seconds["watched"], seconds["sampled"], inside[0], inside[1])
 
 
-def speed_of_bf16(job: Job, rounds: int) -> dict[str, list[float]]:
-    """Time alternating steps in fp32 and bf16."""
-    trainings = {name: Training(job, 0, PrecisionSection(compute=name), rounds) for name in ("fp32", "bf16")}
-    return take_turns({name: training.take for name, training in trainings.items()}, rounds)
-
-
-def _enable_selection(training: Training, *, always: bool) -> Stopwatch:
+def _enable_selection(training: Training, *, always: bool) -> _Stopwatch:
     """Enable a format selection that always keeps fp32, and return its stopwatch."""
-    watch = Stopwatch()
+    watch = _Stopwatch()
     overrides = {name: FormatOverride(layer, CPU) for name, layer in hidden_linear_layers(training.model).items()}
     options = [FormatOption("fp8", FakeQuantized(FORMATS["fp8"])), FormatOption("fp32")]
     policy = MeasuredPolicy(
-        overrides, options, "fp32", worst=list, least_db=1e9, due=lambda _: always, sampling=lambda: TimedSamples(watch)
+        overrides,
+        options,
+        "fp32",
+        worst=list,
+        least_db=1e9,
+        due=lambda _: always,
+        sampling=lambda: _TimedSamples(watch),
     )
-    training.compute = compute = TimedCompute("fp32", CPU, training.model, own=overrides, policy=policy)
+    training.compute = compute = _TimedCompute("fp32", CPU, training.model, own=overrides, policy=policy)
     compute.watch = watch
     return watch

@@ -38,7 +38,7 @@ RATE, CLIP = 3e-3, 1.0
 class UsefulSteps:
     """The results of one run with injected faults. `plain` refers to GradScaler.
 
-    Args:
+    Attributes:
         steps: The number of batches, including NaN batches.
         ours_lost, plain_lost: The number of skipped batches by type of fault.
         passes: The number of forward passes that TrainingKit ran.
@@ -85,8 +85,8 @@ def draw_faults(steps: int, seed: int) -> list[str]:
     """Return the fault to inject into each batch, or "" for none."""
     chances = torch.rand(steps, 3, generator=torch.Generator().manual_seed(seed)).tolist()
     faults = []
-    for step, (nothing, values, gradient) in enumerate(chances):
-        fault = NAN if nothing < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
+    for step, (nan, values, gradient) in enumerate(chances):
+        fault = NAN if nan < 1 / 50 else VALUES if values < 1 / 4 and step >= steps // 2 else ""
         faults.append(fault or (GRADIENT if gradient < 1 / 20 else ""))
     return faults
 
@@ -138,7 +138,7 @@ class Task:
         self.model.outlier.large = fault == VALUES
         return cross_entropy(model(batch[0]).float(), batch[1]) * FACTORS.get(fault, 1.0)
 
-    def last_loss(self) -> float:
+    def clean_loss(self) -> float:
         """Return the fp32 loss on clean samples."""
         with torch.no_grad():
             return float(self.loss(self.model, self.batch(4096), ""))
@@ -162,7 +162,7 @@ def _with_kit(faults: list[str], seed: int) -> tuple[Counter[str], int, float]:
                 kit.step(lambda model, batch, fault=fault: task.loss(model, batch, fault), task.batch())
                 lost[fault or CLEAN] += not _was_updated(task.model, before)
     passes = task.passes
-    return +lost, passes, task.last_loss()
+    return +lost, passes, task.clean_loss()
 
 
 def _with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float]:
@@ -178,7 +178,7 @@ def _with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float
         scaler.step(task.optimizer)
         scaler.update()
         lost[fault or CLEAN] += not _was_updated(task.model, before)
-    return +lost, task.last_loss()
+    return +lost, task.clean_loss()
 
 
 def _was_updated(model: Network, before: torch.Tensor) -> bool:
