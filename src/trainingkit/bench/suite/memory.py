@@ -273,7 +273,7 @@ def _train(job: TrainingJob, folder: Path) -> Peak:
             peak = lifetime_peak_bytes() - after_imports
             return Peak(peak, parameters=model.parameters, checkpointed=model.checkpointed)
         training = Training(open_session(recipe, run=run), recipe)
-        budget = training.kit._budget
+        budget = training.kit.parts()[1].budget
         for _ in range(STEPS if budget is None else BUDGET_STEPS):
             training.take(0 if training.kit.stopped else 1)
     except StepError as error:
@@ -293,8 +293,8 @@ class _ModelRecorder(Callback):
     def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
         from trainingkit.parallel.blocks import count_parameters
 
-        self.parameters = count_parameters(kit.local_model)
-        self.checkpointed = len(kit._budget.checkpointed) if kit._budget else 0
+        self.parameters, budget = count_parameters(kit.local_model), kit.parts()[1].budget
+        self.checkpointed = len(budget.checkpointed) if budget else 0
 
 
 def _time_round(training: Training, budget: MemoryBudget, number: int) -> float:
