@@ -181,7 +181,7 @@ def test_a_card_that_cannot_compute_costs_a_sentence(tmp_path: Any) -> None:
 
 @pytest.mark.slow
 def test_a_worker_that_fails_before_the_ranks_have_met_ends_the_others(tmp_path: Any) -> None:
-    lines = "if os.environ.get('RANK') == '1':\n    import torch\n    torch.cuda.is_available = lambda: 1 / 0\n"
+    lines = "import torch\ntorch.cuda.is_available = lambda: os.environ.get('RANK') == '1' and 1 / 0\n"
     (tmp_path / "sitecustomize.py").write_text("import os\n" + lines)
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     words = ["train", str(Path(__file__).parents[1] / "trainer" / "tiny.toml"), "--set", "sync.join_s=3000"]

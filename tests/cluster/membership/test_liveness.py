@@ -102,9 +102,9 @@ def test_a_closed_connection_alone_is_no_loss() -> None:
     store, told = HashStore(), threading.Event()
     first = PeerWatch(store, 0, address=LOCAL, on_lost=lambda _rank: told.set())
     second = PeerWatch(store, 1, address=LOCAL, on_lost=lambda _rank: None)
-    (idle,) = second._peers
-    idle.shutdown(socket.SHUT_RDWR)
-    until(lambda: second._peers and idle not in second._peers, deadline_s=10, what="a new connection")
+    (idle,) = second._connections
+    idle.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+    until(lambda: second._connections and idle not in second._connections, deadline_s=10, what="a new connection")
     assert first.lost is None and second.lost is None
     second.close(failed=True)
     assert told.wait(10) and first.lost == 1

@@ -1,9 +1,8 @@
 """Track which workers belong to a run while they fail, leave and join (docs/decisions/0029-membership.md).
 
-    heartbeats    every worker streams its `Status` to every other, over TCP connections that carry nothing else
+    liveness      notices workers that have exited or are silent, over TCP connections that carry nothing else
     roster        the rules by which workers agree on the next set of members, as pure functions
     membership    one worker's view: names silent peers, interrupts collectives, and waits for an agreement
-    elastic       the limits of a run, and what a launcher and its workers tell each other
 
 Tensors never use these connections. Each roster gets new torch.distributed process groups.
 """

@@ -1,14 +1,23 @@
-"""Find out whether the other workers are alive, on a thread that neither computes nor waits for collectives."""
+"""Find out whether the other workers are alive, on a thread that neither computes nor waits for collectives.
+
+Each worker listens on a port of its own. A peer has exited if that port refuses a connection; a closed connection alone
+proves nothing, because a proxy may have closed it. A peer is silent if nothing arrives, which a frozen process, a dead
+machine and a cut link have in common. `LivenessService` owns the thread and the sockets, and has two topologies:
+
+    Heartbeats    All pairs, so the cost grows with the square of the number of workers. It notices exits and silence,
+                  and carries the statuses by which an elastic run agrees on its members.
+    PeerWatch     A star of idle connections around rank 0, which suits any number of ranks. It notices only exits.
+"""
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import contextlib
 import json
 import math
 import os
 import secrets
-import selectors
 import socket
 import struct
 import threading
@@ -16,13 +25,13 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from pydantic import TypeAdapter
 
-from trainingkit.cluster.interface import source_address
+from trainingkit.cluster.interface import LOOPBACK, source_address
 from trainingkit.cluster.membership.roster import Member, Status
-from trainingkit.cluster.network import Address, connect, connect_stream, listen
+from trainingkit.cluster.network import Address, bound_address, connect, connect_stream, listen
 from trainingkit.compat.distributed import Store
 from trainingkit.core.errors import PeerLost, TrainingKitError
 from trainingkit.core.logging import LOG
@@ -35,7 +44,102 @@ MAX_LINE_BYTES = 4 << 20
 RETRY_S = (0.02, 0.5)
 """The initial and maximum delay before reconnecting."""
 
+CONNECT_S = 20.0
+HELLO_S = 2.0
+ENDING_S = 0.5
+"""The time that an exiting process may need to close all its sockets."""
+KEY = "peerwatch"
+"""The store key of rank 0's address and the job's token."""
+TOKEN_BYTES = 16
+LEFT = -1
+"""Sent instead of a lost rank's number when the sender exits normally."""
+
+_NUMBER = struct.Struct("!i")
+_HELLO = struct.Struct(f"!{TOKEN_BYTES}siH")
+"""The job's token, the sender's rank, and the port at which it listens."""
 _MEMBER, _STATUS = TypeAdapter(Member), TypeAdapter(Status)
+
+
+class LivenessService(abc.ABC):
+    """Serves this worker's port and its connections to peers, from an event loop on a thread of its own."""
+
+    def __init__(self, listener: socket.socket, *, name: str) -> None:
+        self._listener = listener
+        self._connections: set[asyncio.StreamWriter] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def start(self) -> None:
+        """Start the thread."""
+        reference = weakref.ref(self)
+        os.register_at_fork(after_in_child=lambda: (service := reference()) and service._release_sockets())
+        self._thread.start()
+
+    def stop(self, timeout_s: float | None = None) -> None:
+        """Stop the thread and close all sockets, which tells the peers that this worker has exited."""
+        self._call(self._loop.stop)
+        self._thread.join(timeout_s)
+
+    @abc.abstractmethod
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Handle a connection that a peer has opened. It is closed afterwards."""
+
+    async def _connect(self, address: Address, timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await connect_stream(address, max_line_bytes=MAX_LINE_BYTES)
+        self._connections.add(writer)
+        return reader, writer
+
+    def _disconnect(self, writer: asyncio.StreamWriter) -> None:
+        self._connections.discard(writer)
+        writer.transport.abort()
+
+    def _call(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Call a function on the service's thread."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(function, *arguments)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _run(self) -> None:
+        loop, servers = self._loop, list[asyncio.Server]()
+
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._connections.add(writer)
+            self._spawn(self._serve(reader, writer)).add_done_callback(lambda _task: self._disconnect(writer))
+
+        async def serve() -> None:
+            servers.append(await asyncio.start_server(accept, sock=self._listener, limit=MAX_LINE_BYTES))
+
+        async def finish() -> None:
+            for server in servers:  # first, because a peer tries this port when its connection ends
+                server.close()
+            self._listener.close()
+            while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks, timeout=TICK_S)
+            for writer in self._connections:
+                writer.transport.abort()
+            await asyncio.sleep(0)
+
+        self._spawn(serve())
+        loop.run_forever()
+        loop.run_until_complete(finish())
+        loop.close()
+
+    def _release_sockets(self) -> None:
+        """Release the sockets in a forked child, such as a loader worker, which could keep a dead worker's open."""
+        sockets = [self._listener, *(writer.get_extra_info("socket") for writer in self._connections)]
+        with open(os.devnull, "rb") as nothing:
+            for each in sockets:
+                if each is not None and each.fileno() >= 0:
+                    os.dup2(nothing.fileno(), each.fileno())
 
 
 @dataclass
@@ -56,8 +160,11 @@ class Peer:
     doubted_at: float | None = None
 
 
-class Heartbeats:
+class Heartbeats(LivenessService):
     """Publishes this worker's status, and collects those of all workers that it learns about.
+
+    A worker connects to each peer and sends its `Member` as one line of JSON. The peer answers with its `Status`, again
+    whenever that changes, and with an empty line as the heartbeat.
 
     Args:
         listener: A listening socket at the address in `status.member`.
@@ -71,25 +178,21 @@ class Heartbeats:
     def __init__(
         self, listener: socket.socket, status: Status, *, grace_s: float, on_change: Callable[[], None]
     ) -> None:
+        super().__init__(listener, name="heartbeats")
         self.status = status
         self.peers: dict[str, Peer] = {}
         self.changed = threading.Condition()
         self._grace_s = grace_s
         self._patience_s = min(10.0, max(1.5, grace_s / 4))
         self._on_change = on_change
-        self._listener = listener
         self._watchers: set[asyncio.StreamWriter] = set()
-        self._connections: set[asyncio.StreamWriter] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="heartbeats", daemon=True)
         self._ticked_at = time.monotonic()
 
     def start(self) -> None:
         """Start the thread, and watch the members of this worker's rosters."""
-        _close_in_forks(self)
+        self._call(lambda: self._spawn(self._tick()))
         self.watch(*self.status.candidates)
-        self._thread.start()
+        super().start()
 
     def heard(self) -> dict[str, Status]:
         """Return the statuses of the peers that have neither exited nor exceeded the grace period."""
@@ -126,44 +229,6 @@ class Heartbeats:
             with connection.makefile("rb") as file:
                 status = _STATUS.validate_json(file.readline(MAX_LINE_BYTES))
         self.watch(status.member, *status.candidates)
-
-    def close(self) -> None:
-        """Stop the thread and close all sockets, which tells the peers that this worker has exited."""
-        self._call(self._loop.stop)
-        self._thread.join()
-
-    def _call(self, function: Callable[..., object], *arguments: Any) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(function, *arguments)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    def _run(self) -> None:
-        loop, servers = self._loop, list[asyncio.Server]()
-
-        async def serve() -> None:
-            servers.append(await asyncio.start_server(self._accept, sock=self._listener, limit=MAX_LINE_BYTES))
-            await self._tick()
-
-        async def finish() -> None:
-            for server in servers:  # first, because a peer tries this port when its connection ends
-                server.close()
-            self._listener.close()
-            while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks, timeout=TICK_S)
-            for writer in self._connections:
-                writer.transport.abort()
-            await asyncio.sleep(0)
-
-        self._spawn(serve())
-        loop.run_forever()
-        loop.run_until_complete(finish())
-        loop.close()
 
     async def _tick(self) -> None:
         while True:
@@ -202,10 +267,6 @@ class Heartbeats:
             if not writer.is_closing():
                 writer.write(line + b"\n")
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._connections.add(writer)
-        self._spawn(self._serve(reader, writer))
-
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             with contextlib.suppress(OSError, ValueError):
@@ -217,8 +278,6 @@ class Heartbeats:
                 await reader.read(1)
         finally:
             self._watchers.discard(writer)
-            self._connections.discard(writer)
-            writer.transport.abort()
 
     async def _follow(self, peer: Peer) -> None:
         """Read a peer's heartbeats until it exits. A new connection escapes TCP's backoff after a link was cut."""
@@ -238,11 +297,7 @@ class Heartbeats:
 
     async def _read(self, peer: Peer) -> None:
         opened_at = time.monotonic()
-        async with asyncio.timeout(self._patience_s):
-            reader, writer = await connect_stream(
-                Address(peer.member.ip, peer.member.port), max_line_bytes=MAX_LINE_BYTES
-            )
-        self._connections.add(writer)
+        reader, writer = await self._connect(Address(peer.member.ip, peer.member.port), self._patience_s)
         try:
             writer.write(_MEMBER.dump_json(self.status.member) + b"\n")
             while (peer.doubted_at or -math.inf) <= opened_at:
@@ -255,8 +310,7 @@ class Heartbeats:
                 else:
                     self._receive(peer, _STATUS.validate_json(line) if line.strip() else None, opened_at)
         finally:
-            self._connections.discard(writer)
-            writer.transport.abort()
+            self._disconnect(writer)
 
     def _receive(self, peer: Peer, status: Status | None, opened_at: float) -> None:
         if status is not None and status.member.id != peer.member.id:
@@ -268,49 +322,18 @@ class Heartbeats:
             if status is not None:
                 self.watch(*status.candidates)
 
-    def _descriptors(self) -> list[int]:
-        sockets = [self._listener, *(writer.get_extra_info("socket") for writer in self._connections)]
-        return [each.fileno() for each in sockets if each is not None and each.fileno() >= 0]
 
+class PeerWatch(LivenessService):
+    """Detects within seconds that another rank's process has exited, until `close` is called. Every rank creates one.
 
-def _close_in_forks(heartbeats: Heartbeats) -> None:
-    """Release the sockets in forked children, such as loader workers, which would keep a dead worker's port open."""
-    known = weakref.ref(heartbeats)
-
-    def close() -> None:
-        if (there := known()) is not None:
-            with open(os.devnull, "rb") as nothing:
-                for descriptor in there._descriptors():
-                    os.dup2(nothing.fileno(), descriptor)
-
-    os.register_at_fork(after_in_child=close)
-
-
-CONNECT_S = 20.0
-HELLO_S = 2.0
-ENDING_S = 0.5
-"""The time that an exiting process may need to close all its sockets."""
-KEY = "peerwatch"
-TOKEN_BYTES = 16
-LEFT = -1
-"""Sent instead of a lost rank's number when the sender exits normally."""
-_NUMBER = struct.Struct("!i")
-_HELLO = struct.Struct(f"!{TOKEN_BYTES}siH")
-"""The job's token, the sender's rank, and the port at which it listens."""
-
-
-class _Peer(NamedTuple):
-    rank: int
-    host: str
-    port: int
-
-
-class PeerWatch:
-    """Monitors the other ranks until `close` is called. Every rank creates one.
+    Gloo detects this itself, but an NCCL collective with a dead rank blocks until its timeout. When a process dies, its
+    kernel closes its connection to rank 0, which notifies the others. There are no heartbeats, so a rank that compiles
+    for an hour or sits in a debugger is not considered lost. A host that loses power or its network is detected only by
+    the collective's timeout.
 
     Args:
         store: Publishes rank 0's address. It must not be shared with another `PeerWatch`.
-        address: The address at which other ranks reach this host. Only rank 0 uses it.
+        address: The IP address at which other ranks reach this host. Only rank 0 uses it.
         on_lost: Called once from a background thread with the lost rank, to abort pending collectives.
 
     Attributes:
@@ -321,21 +344,18 @@ class PeerWatch:
         self.lost: int | None = None
         self._rank = rank
         self._on_lost = on_lost
-        self._failed = False
-        self._peers: dict[socket.socket, _Peer] = {}
-        self._closing, self._close = socket.socketpair()
+        self._is_closed = False
         if rank == 0:
             self._token = secrets.token_bytes(TOKEN_BYTES)
-            self._listener = listen(Address(address, 0))
-            store.set(KEY, json.dumps([address, self._listener.getsockname()[1], self._token.hex()]))
+            super().__init__(listen(Address(address, 0)), name="peerwatch")
+            store.set(KEY, json.dumps([address, bound_address(self._listener).port, self._token.hex()]))
+            self.start()
         else:
             host, port, token = json.loads(store.get(KEY))
             self._token = bytes.fromhex(token)
-            self._listener = listen(Address(source_address(host) or "127.0.0.1", 0))
-            self._connect(_Peer(0, host, port))
-        _drop_in_forks(self)
-        self._thread = threading.Thread(target=self._watch, name="peerwatch", daemon=True)
-        self._thread.start()
+            super().__init__(listen(Address(source_address(host) or LOOPBACK, 0)), name="peerwatch")
+            self.start()
+            asyncio.run_coroutine_threadsafe(self._greet(Address(host, port)), self._loop).result()
 
     def check(self) -> None:
         """Raise `PeerLost` if a rank was lost."""
@@ -365,90 +385,52 @@ class PeerWatch:
         Args:
             failed: Report this rank as lost to the others, even if its process keeps running.
         """
-        self._failed = self._failed or failed
-        self._close.close()
-        self._thread.join(CONNECT_S)
+        if not (failed or self._is_closed):
+            self._call(self._send, LEFT)
+        self._is_closed = True
+        self.stop(CONNECT_S)  # `on_lost` may never return
 
-    def _connect(self, first: _Peer) -> socket.socket | None:
-        """Connect to rank 0."""
+    async def _greet(self, first: Address) -> None:
+        """Connect to rank 0, and watch it from then on."""
         try:
-            peer = connect(Address(first.host, first.port), timeout_s=CONNECT_S)
-            peer.sendall(_HELLO.pack(self._token, self._rank, self._listener.getsockname()[1]))
+            reader, writer = await self._connect(first, CONNECT_S)
         except OSError as error:
             LOG.warning("cannot reach rank 0 at %s: only timeouts will detect a lost rank (%s)", first.host, error)
-            return None
-        peer.settimeout(None)
-        self._peers[peer] = first
-        return peer
+            return
+        writer.write(_HELLO.pack(self._token, self._rank, bound_address(self._listener).port))
+        self._spawn(self._watch(0, first, reader, writer))
 
-    def _watch(self) -> None:
-        with selectors.DefaultSelector() as selector:
-            for known in (self._closing, *([self._listener] if self._rank == 0 else []), *self._peers):
-                selector.register(known, selectors.EVENT_READ)
-            while True:
-                for key, _ in selector.select():
-                    ready = key.fileobj
-                    assert isinstance(ready, socket.socket)
-                    if ready is self._closing:
-                        if not self._failed:
-                            self._send(LEFT)
-                        self._drop()
-                        return
-                    if ready is self._listener:
-                        joined = self._accept()
-                    else:
-                        selector.unregister(ready)
-                        joined = self._receive(ready)
-                    if joined is not None:
-                        selector.register(joined, selectors.EVENT_READ)
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError):
+            async with asyncio.timeout(HELLO_S):
+                token, rank, port = _HELLO.unpack(await reader.readexactly(_HELLO.size))
+            if secrets.compare_digest(token, self._token) and (origin := writer.get_extra_info("peername")):
+                await self._watch(rank, Address(origin[0], port), reader, writer)
 
-    def _accept(self) -> socket.socket | None:
-        """Accept a connection. Return None if it does not come from a rank of this job."""
-        peer, address = self._listener.accept()
-        peer.settimeout(HELLO_S)
-        hello = _read(peer, _HELLO.size)
-        token, rank, port = _HELLO.unpack(hello or bytes(_HELLO.size))
-        if not secrets.compare_digest(token, self._token):
-            peer.close()
-            return None
-        peer.settimeout(None)
-        self._peers[peer] = _Peer(rank, address[0], port)
-        return peer
-
-    def _receive(self, connection: socket.socket) -> socket.socket | None:
-        """Handle a closing connection: its rank has left, or rank 0 reports a lost rank.
-
-        Returns:
-            A new connection to rank 0, if rank 0 is still alive and only the connection was lost.
-        """
-        peer = self._peers.pop(connection)
-        with connection:
-            number = _read(connection, _NUMBER.size)
-        if self.lost is not None:
-            return None
-        if number is not None:
-            lost = _NUMBER.unpack(number)[0]
-        elif _has_ended(peer):
-            lost = peer.rank
-        else:
-            LOG.warning("the idle connection to rank %d was closed, but that rank is still running", peer.rank)
-            return self._connect(peer) if peer.rank == 0 else None
-        if lost != LEFT:
-            self.lost = lost
-            if self._rank == 0:
-                self._send(lost)
-            self._on_lost(lost)
-        return None
+    async def _watch(
+        self, rank: int, address: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Wait for the end of a connection: its rank has left or died, or rank 0 reports a lost rank."""
+        lost = None
+        with contextlib.suppress(OSError, EOFError):
+            (lost,) = _NUMBER.unpack(await reader.readexactly(_NUMBER.size))
+        self._disconnect(writer)
+        if self.lost is not None or lost == LEFT:
+            return
+        if lost is None and not _has_exited(address):
+            LOG.warning("the idle connection to rank %d was closed, but that rank is still running", rank)
+            if rank == 0:
+                await self._greet(address)
+            return
+        self.lost = rank if lost is None else lost
+        if self._rank == 0:
+            self._send(self.lost)
+        self._on_lost(self.lost)
 
     def _send(self, number: int) -> None:
-        for peer in self._peers:
-            with contextlib.suppress(OSError):
-                peer.sendall(_NUMBER.pack(number))
-
-    def _drop(self) -> None:
-        """Close all sockets, the listening one first, because peers probe it when a connection ends."""
-        for each in (self._listener, self._closing, self._close, *self._peers):
-            each.close()
+        for writer in self._connections:
+            if not writer.is_closing():
+                writer.write(_NUMBER.pack(number))
 
 
 def lost_rank_error(rank: int) -> PeerLost:
@@ -460,11 +442,14 @@ def lost_rank_error(rank: int) -> PeerLost:
     )
 
 
-def _has_ended(peer: _Peer) -> bool:
-    """Return whether a rank's port refuses connections. A timeout is not a refusal."""
+def _has_exited(address: Address) -> bool:
+    """Return whether a rank's port refuses connections. A timeout is not a refusal.
+
+    This blocks on purpose: the event loop's timeouts also expire while another thread holds the GIL.
+    """
     for _ in range(3):
         try:
-            with connect(Address(peer.host, peer.port), timeout_s=CONNECT_S) as probe:
+            with connect(address, timeout_s=CONNECT_S) as probe:
                 probe.settimeout(ENDING_S)
                 probe.recv(1)
         except ConnectionRefusedError:
@@ -474,23 +459,3 @@ def _has_ended(peer: _Peer) -> bool:
         except OSError:
             continue
     return False
-
-
-def _read(peer: socket.socket, count: int) -> bytes | None:
-    """Read an exact number of bytes, or return None if the connection closes first."""
-    found = b""
-    with contextlib.suppress(OSError):
-        while len(found) < count and (more := peer.recv(count - len(found))):
-            found += more
-    return found if len(found) == count else None
-
-
-def _drop_in_forks(watch: PeerWatch) -> None:
-    """Close the sockets in forked children, such as loader workers, which could keep a dead rank's open."""
-    known = weakref.ref(watch)
-
-    def close() -> None:
-        if (there := known()) is not None:
-            there._drop()
-
-    os.register_at_fork(after_in_child=close)

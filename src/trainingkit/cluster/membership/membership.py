@@ -197,7 +197,7 @@ class Membership:
     def start_over(self) -> None:
         """Become a new worker that is not a member, after the others have dropped this one."""
         known = [peer.member for peer in self._beats.peers.values() if not peer.exited]
-        self._beats.close()
+        self._beats.stop()
         self._named.clear()
         self._beats = self._listen()
         self._beats.watch(*known)
@@ -309,7 +309,7 @@ class Membership:
 
     def close(self) -> None:
         """Leave the run. Safe to call twice."""
-        self._beats.close()
+        self._beats.stop()
         GROUP_SOCKETS.reset(enabled=False)
 
     def _listen(self) -> Heartbeats:
