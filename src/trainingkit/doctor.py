@@ -201,7 +201,8 @@ def measure_links(
         speed, endpoint = LinkSpeed(sender, receiver), endpoints[sender]
         if receiver == group.index and endpoint.address is not None:
             try:
-                speed = LinkSpeed(sender, receiver, *measure_download(endpoint.address, endpoint.token))
+                rate_bps, round_trips_s = measure_download(endpoint.address, endpoint.token)
+                speed = LinkSpeed(sender, receiver, rate_bps, min(round_trips_s))
             except OSError as error:
                 speed = LinkSpeed(sender, receiver, error=error.strerror or str(error))
         speeds.append(parse_body(LinkSpeed, group.gather_from_all(asdict(speed))[receiver]))

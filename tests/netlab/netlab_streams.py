@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Sequence
 
 from ranks import until
-from trainingkit.netlab import HostProcess, Lab
-from trainingkit.netlab.measure import TRANSFER
+from trainingkit.netlab import HostProcess, Lab, measure
 
 DEADLINE_S = 20.0
 
 
-def start_stream(lab: Lab, source: int, target: int, port: int) -> tuple[HostProcess, HostProcess]:
+def start_stream(lab: Lab, source: int, target: int) -> tuple[HostProcess, HostProcess]:
     """Send from source to target as fast as TCP goes, until both are killed."""
-    script = [sys.executable, "-I", "-S", str(TRANSFER)]
-    receiver = lab.run(target, [*script, "receive", str(port), "0", "60", "0"], stdout=subprocess.PIPE)
-    assert receiver.stdout is not None
-    assert receiver.stdout.readline() == b"ready\n"
-    sender = lab.run(source, [*script, "send", lab.address(target), str(port), "0"], stdout=subprocess.DEVNULL)
-    return receiver, sender
+    return measure.start_stream(lab, source, target, warm_s=0, seconds=60, pings=0)
 
 
 def end_stream(stream: tuple[HostProcess, HostProcess]) -> None:

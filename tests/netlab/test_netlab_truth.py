@@ -62,7 +62,7 @@ def test_a_transfer_reaches_the_stated_rate_in_both_directions(rate: str, rate_b
 def test_unequal_links_and_a_change_in_mid_run():
     with Lab(LabSpec(hosts=3, links=("100mbit", "unshaped", "20mbit"))) as lab:
         assert_true_to(20e6, lambda: measure_pair(lab, 1, 2, seconds=1.2).payload_bps)
-        stream = start_stream(lab, 1, 0, 5000)
+        stream = start_stream(lab, 1, 0)
         wait_for_bytes(lab, 0, 1_000_000)
         assert_true_to(100e6, lambda: received_bps(lab, [0], 8_000_000))
         lab.set_rate(0, "10mbit")
@@ -79,7 +79,7 @@ def test_unequal_links_and_a_change_in_mid_run():
 def test_islands_share_the_slower_link():
     with Lab(LabSpec(hosts=4, link="100mbit", islands=(2, 2), between="20mbit")) as lab:
         assert_true_to(100e6, lambda: measure_pair(lab, 0, 1, seconds=0.7).payload_bps)
-        streams = [start_stream(lab, 0, 2, 5000), start_stream(lab, 1, 3, 5001)]
+        streams = [start_stream(lab, 0, 2), start_stream(lab, 1, 3)]
         wait_for_bytes(lab, 2, 200_000)
         wait_for_bytes(lab, 3, 200_000)
         assert_true_to(20e6, lambda: received_bps(lab, [2, 3], 2_500_000))
@@ -93,7 +93,7 @@ def test_islands_share_the_slower_link():
 def test_a_round_trip_takes_twice_the_delay_and_the_rate_stays():
     with Lab(LabSpec(hosts=2, link="100mbit", delay_s=0.02)) as lab:
         assert_round_trip(0.040, lab, 0, 1)
-        streams = [start_stream(lab, 0, 1, 5000 + each) for each in range(4)]
+        streams = [start_stream(lab, 0, 1) for _ in range(4)]
         wait_for_bytes(lab, 1, 6_000_000)
         assert_true_to(100e6, lambda: received_bps(lab, [1], 12_000_000))
         for stream in streams:
@@ -150,7 +150,7 @@ def test_the_interface_counts_what_was_sent(plain_lab: Lab):
 @pytest.mark.slow
 def test_two_labs_do_not_meet_and_do_not_slow_each_other():
     with Lab(LabSpec(hosts=2, link="50mbit")) as one, Lab(LabSpec(hosts=2, link="20mbit")) as two:
-        streams = [(one, start_stream(one, 0, 1, 5000)), (two, start_stream(two, 0, 1, 5000))]
+        streams = [(one, start_stream(one, 0, 1)), (two, start_stream(two, 0, 1))]
         wait_for_bytes(one, 1, 500_000)
         wait_for_bytes(two, 1, 500_000)
         assert_true_to(50e6, lambda: received_bps(one, [1], 4_000_000))

@@ -13,8 +13,12 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.messages import max_over_ranks
-from trainingkit.cluster.probe.collectives import COLLECTIVE_TRIES, AllReduceTiming, measure_collectives
+from trainingkit.cluster.probe.collectives import (
+    COLLECTIVE_TRIES,
+    AllReduceTiming,
+    measure_collectives,
+    measure_tiny_all_reduce,
+)
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.units import parse_seconds
 from trainingkit.netlab.spec import parse_rate
@@ -24,7 +28,6 @@ TCP_SHARE = 1448 / 1514
 """The fraction of a full Ethernet frame that is TCP payload."""
 STATED = "told"
 """Marks a link that the user specified instead of measuring it."""
-PINGS = 9
 
 
 def stated_link(rate: str, delay: str) -> Link | None:
@@ -46,7 +49,7 @@ def wire_bps(link: Link) -> float:
 def measure_link(group: dist.ProcessGroup) -> tuple[Link, float]:
     """Measure the link and the CPU seconds per byte. All ranks must call this, and get the same result."""
     ranks = dist.get_world_size(group)
-    tiny_s = _time_tiny_all_reduce(group)
+    tiny_s = measure_tiny_all_reduce(group)
     before = time.process_time()
     collectives = measure_collectives(group)
     spent_s = time.process_time() - before
@@ -60,14 +63,3 @@ def link_of(collectives: Sequence[AllReduceTiming], tiny_s: float, ranks: int) -
     """Derive the bandwidth from the largest all-reduce and `tiny_s`, the duration of a minimal one."""
     biggest = max(collectives, key=lambda each: each.n_bytes)
     return Link(ring_bytes(biggest.n_bytes, ranks) / max(biggest.seconds - tiny_s, biggest.seconds / 2), tiny_s)
-
-
-def _time_tiny_all_reduce(group: dist.ProcessGroup) -> float:
-    """Time a one-element all-reduce. It uses the lower quartile, because a late peer only ever adds time."""
-    value = torch.zeros(1, dtype=torch.float64)
-    tries = []
-    for _ in range(PINGS):
-        begin = time.perf_counter()
-        dist.all_reduce(value, group=group)
-        tries.append(time.perf_counter() - begin)
-    return max_over_ranks(group, sorted(tries)[PINGS // 4])[0]

@@ -13,14 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from trainingkit.cli.output import print_table, write_json_file
-from trainingkit.cli.recipe_options import (
-    Flag,
-    OtherData,
-    OtherModel,
-    Settings,
-    recipe_overrides,
-    workers_overrides,
-)
+from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides, workers_overrides
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
 

@@ -9,12 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter, validators
 
-from trainingkit.cli.recipe_options import (
-    OtherData,
-    OtherModel,
-    Settings,
-    recipe_overrides,
-)
+from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
 
 if TYPE_CHECKING:
     from trainingkit.trainer.memory.check import MemoryFit

@@ -7,13 +7,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trainingkit.cli.recipe_options import (
-    Flag,
-    OtherData,
-    OtherModel,
-    Settings,
-    recipe_overrides,
-)
+from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe

@@ -8,11 +8,12 @@ Launchers open sockets before they configure PyTorch's logging, so this module l
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import re
 import socket
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+import threading
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from trainingkit.compat.distributed import Store, TCPStore
 
 DEFAULT_PORT = 29400
+ACCEPT_POLL_S = 0.05
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[\w.-]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
@@ -81,6 +83,40 @@ def listen(address: Address, *, or_free_port: bool = False, backlog: int | None 
 def bound_address(listener: socket.socket) -> Address:
     """Return the address at which other hosts reach a socket from `listen`."""
     return Address(*listener.getsockname()[:2])
+
+
+class ThreadedServer:
+    """Accepts connections in the background, and answers each on a thread of its own.
+
+    Args:
+        listener: A socket from `listen`, which the server then owns.
+        answer: Receives a connection and the peer's IP address. It may raise OSError, and need not close anything.
+    """
+
+    def __init__(self, listener: socket.socket, answer: Callable[[socket.socket, str], None], *, name: str) -> None:
+        self.address = bound_address(listener)
+        self._closing = threading.Event()
+        self._listener = listener
+        self._answer = answer
+        listener.settimeout(ACCEPT_POLL_S)
+        self._thread = threading.Thread(target=self._accept, name=name, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._closing.set()
+        self._thread.join()
+        self._listener.close()
+
+    def _accept(self) -> None:
+        while not self._closing.is_set():
+            with contextlib.suppress(OSError):
+                connection, peer = self._listener.accept()
+                threading.Thread(target=self._handle, args=(connection, peer[0]), daemon=True).start()
+
+    def _handle(self, connection: socket.socket, peer_ip: str) -> None:
+        with connection, contextlib.suppress(OSError):
+            self._answer(connection, peer_ip)
 
 
 def connect(address: Address, *, timeout_s: float) -> socket.socket:
@@ -173,7 +209,7 @@ def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: fl
     return gloo_as_group(ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s)), timeout_s)
 
 
-def _interface_to(store: Store, backend: str) -> AbstractContextManager[None]:
+def _interface_to(store: Store, backend: str) -> contextlib.AbstractContextManager[None]:
     """Return a context in which new groups use the interface that routes to the store's host."""
     from trainingkit.compat.distributed import master_address
 

@@ -27,7 +27,7 @@ from typing import Any
 
 from trainingkit.cluster.channel import CLOSED, MAX_LINE_BYTES, Channel, Message, encode, parse_body, printable
 from trainingkit.cluster.interface import host_addresses
-from trainingkit.cluster.network import Address, bound_address, connect, listen
+from trainingkit.cluster.network import Address, ThreadedServer, bound_address, connect, listen
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.units import format_seconds
 from trainingkit.core.version import __version__
@@ -42,7 +42,6 @@ DOCTOR = "doctor"
 
 Notify = Callable[[str], None]
 
-ACCEPT_POLL_S = 0.2
 ANSWER_S = 10.0
 
 
@@ -241,36 +240,25 @@ class JoinServer:
     """
 
     def __init__(self, address: Address, offer: Callable[[], Any], on_offer: Callable[[str], None]) -> None:
-        self._listener = listen(address, or_free_port=True)
-        self._listener.settimeout(ACCEPT_POLL_S)
-        self.address = bound_address(self._listener)
         self._offer = offer
         self._on_offer = on_offer
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._accept, name="trainingkit-join-server", daemon=True)
-        self._thread.start()
+        self._server = ThreadedServer(listen(address, or_free_port=True), self._answer, name="trainingkit-join-server")
+        self.address = self._server.address
 
     def close(self) -> None:
         """Stop listening."""
         self._closing.set()
-        self._thread.join()
-        self._listener.close()
+        self._server.close()
 
-    def _accept(self) -> None:
-        while not self._closing.is_set():
-            with contextlib.suppress(OSError):
-                connection, peer = self._listener.accept()
-                threading.Thread(target=self._answer, args=(connection, peer[0]), daemon=True).start()
-
-    def _answer(self, connection: socket.socket, peer: str) -> None:
-        with connection, contextlib.suppress(OSError):
-            while (offer := self._offer()) is None:
-                if self._closing.wait(ACCEPT_POLL_S):
-                    return
-            connection.settimeout(ANSWER_S)
-            connection.sendall(encode("offer", [socket.gethostname(), __version__, offer]))
-            if connection.recv(4096):  # closing with the unread hello would reset the connection
-                self._on_offer(peer)
+    def _answer(self, connection: socket.socket, peer_ip: str) -> None:
+        while (offer := self._offer()) is None:
+            if self._closing.wait(POLL_S):
+                return
+        connection.settimeout(ANSWER_S)
+        connection.sendall(encode("offer", [socket.gethostname(), __version__, offer]))
+        if connection.recv(4096):  # closing with the unread hello would reset the connection
+            self._on_offer(peer_ip)
 
 
 def _listen(address: Address) -> socket.socket:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
+import statistics
 import subprocess
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 from typing import IO
 
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab.lab import Lab
 from trainingkit.netlab.process import HostProcess
 
-TRANSFER = Path(__file__).with_name("transfer.py")
-PORT = 24000
+PROBE = "trainingkit.cluster.probe.tcp"
 PINGS = 5
 WARM_S = 0.1
 WARM_ROUND_TRIPS = 8
@@ -44,14 +43,17 @@ def measure_pair(lab: Lab, source: int, target: int, *, seconds: float = 0.5, pi
     """
     round_trip_s = 2 * (lab.spec.delay_s + lab.spec.between_delay_s)
     warm_s = WARM_S + WARM_ROUND_TRIPS * round_trip_s
-    receiver = _start(lab, target, "receive", PORT, warm_s, seconds, pings)
-    assert receiver.stdout is not None
-    if receiver.stdout.readline() != b"ready\n":
+    limit_s = SETTLE_S + warm_s + seconds + pings * round_trip_s
+    sender, receiver = start_stream(lab, source, target, warm_s=warm_s, seconds=seconds, pings=pings)
+    try:
+        lab.wait([receiver], limit_s)
+    finally:
+        _end(sender)
+    if receiver.returncode != 0:
         raise _measurement_error(receiver)
-    sender = _start(lab, source, "send", lab.address(target), PORT, pings)
-    lab.wait([receiver, sender], SETTLE_S + warm_s + seconds + pings * round_trip_s)
-    counted, timed = _result_of(receiver), _result_of(sender)
-    return PairRate(8 * counted["n_bytes"] / max(counted["seconds"], 1e-9), timed["round_trip_s"])
+    rate_bps, round_trips_s = json.loads(_text(receiver.stdout))
+    receiver.close()
+    return PairRate(rate_bps, statistics.median(round_trips_s or [0.0]))
 
 
 def measure_rates(lab: Lab, *, seconds: float = 0.5) -> RateMatrix:
@@ -65,28 +67,36 @@ def measure_rates(lab: Lab, *, seconds: float = 0.5) -> RateMatrix:
     return RateMatrix(tuple(rows))
 
 
+def start_stream(
+    lab: Lab, source: int, target: int, *, warm_s: float, seconds: float, pings: int
+) -> tuple[HostProcess, HostProcess]:
+    """Start the sender and the receiver of a measurement. The sender runs until it is killed."""
+    sender = _start(lab, source, "serve", lab.address(source), SETTLE_S + warm_s + seconds)
+    assert sender.stdout is not None
+    if not (port_and_token := sender.stdout.readline().decode().split()):
+        raise _measurement_error(sender)
+    return sender, _start(lab, target, "download", lab.address(source), *port_and_token, warm_s, seconds, pings)
+
+
 def _start(lab: Lab, host: int, *arguments: object) -> HostProcess:
-    argv = [sys.executable, "-I", "-S", str(TRANSFER), *map(str, arguments)]
+    argv = [sys.executable, "-P", "-m", PROBE, *map(str, arguments)]
     return lab.run(host, argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-def _result_of(process: HostProcess) -> dict[str, float]:
-    if process.returncode != 0:
-        raise _measurement_error(process)
-    text = _text(process.stdout)
-    process.close()
-    return json.loads(text)
-
-
-def _measurement_error(process: HostProcess) -> ClusterError:
+def _end(process: HostProcess) -> str:
+    """Kill a process, and return its stderr."""
     process.kill()
     process.wait()
     text = _text(process.stderr)
     process.close()
+    return text
+
+
+def _measurement_error(process: HostProcess) -> ClusterError:
     return ClusterError(
         "A measurement between two hosts failed.",
         field=f"host {process.host}",
-        found=text.strip(),
+        found=_end(process).strip(),
         next_step="Try again; if it fails again, give the link less delay or loss.",
     )
 

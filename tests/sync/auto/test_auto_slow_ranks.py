@@ -230,13 +230,13 @@ def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
     """Probe a link of `rate` bytes per second, on which rank 1 always arrives early. Also return the time taken."""
     seconds: list[float] = []
 
-    def timed(_group: Any, size: int, _device: Any) -> float:
-        seconds.append(0.04 + size * 4 / 3 / rate)
+    def timed(_group: Any, values: torch.Tensor) -> float:
+        seconds.append(0.04 + values.nbytes * 4 / 3 / rate)
         return seconds[-1] + (context.rank == 1)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(link_probe, "host_key", lambda: hosts[context.rank])
-        patch.setattr(link_probe, "_all_reduce_s", timed)
+        patch.setattr("trainingkit.cluster.probe.collectives._time_all_reduce", timed)
         return probe_network(context.group, context.group, 300_000_000, torch.device("cpu")), sum(seconds)
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -21,11 +21,17 @@ import torch.distributed as dist
 from trainingkit.cluster.islands import FEWEST_RANKS, DetectedIslands, Islands, find_islands, transfer_seconds
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.device import synchronize
 
 BLOCKS = 8
 COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
 COLLECTIVE_TRIES = 3
 COLLECTIVE_LIMIT_S = 3.0
+TINY_TRIES = 9
+GROWTH_FIRST_BYTES = 256 << 10
+GROWTH_ENOUGH_S = 0.35
+"""A transfer this long is not dominated by TCP's slow start or a token bucket's burst."""
+MAX_GROWTH = 8.0
 
 ISLAND_SWEEPS = 3
 ISLAND_BUDGET_S = 15.0
@@ -103,10 +109,42 @@ def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
         if timings and COLLECTIVE_TRIES * timings[-1].seconds * n_bytes / timings[-1].n_bytes > COLLECTIVE_LIMIT_S:
             break
         values = torch.ones(n_bytes // 4)
-        tries = [_timed_all_reduce(group, values) for _ in range(COLLECTIVE_TRIES)]
+        tries = [_time_all_reduce(group, values) for _ in range(COLLECTIVE_TRIES)]
         seconds = max_over_ranks(group, statistics.median(tries))[0]
         timings.append(AllReduceTiming(n_bytes, seconds, 8 * n_bytes / seconds))
     return timings
+
+
+def measure_tiny_all_reduce(group: dist.ProcessGroup) -> float:
+    """Time a one-element all-reduce. It uses the lower quartile, because a late peer only ever adds time."""
+    value = torch.zeros(1, dtype=torch.float64)
+    tries = sorted(_time_all_reduce(group, value) for _ in range(TINY_TRIES))
+    return max_over_ranks(group, tries[TINY_TRIES // 4])[0]
+
+
+def measure_growing_all_reduces(
+    group: dist.ProcessGroup, most_bytes: int, device: torch.device, min_over_ranks: Callable[[float], float]
+) -> tuple[int, float, float]:
+    """Time all-reduces of growing size, until one is long enough to show the bandwidth. All ranks must call this.
+
+    Args:
+        min_over_ranks: Returns the shortest of the ranks' times. It counts, because the others also waited for a peer.
+
+    Returns:
+        The last size in bytes, its seconds beyond the latency, and the latency of an all-reduce in seconds.
+    """
+
+    def time_s(n_bytes: int) -> float:
+        return _time_all_reduce(group, torch.zeros(max(1, n_bytes // 4), dtype=torch.float32, device=device))
+
+    latency_s = min_over_ranks(min(time_s(4) for _ in range(2)))  # the first one may set up connections
+    size = min(GROWTH_FIRST_BYTES, most_bytes)
+    while True:
+        total_s = min_over_ranks(time_s(size))
+        seconds = max(total_s - latency_s, total_s / 4)
+        if seconds >= GROWTH_ENOUGH_S or size >= most_bytes:
+            return size, seconds, latency_s
+        size = min(most_bytes, round(size * min(MAX_GROWTH, 1.5 * GROWTH_ENOUGH_S / seconds)))
 
 
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
@@ -122,69 +160,6 @@ def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEf
         else:
             links.append(PairLink(source, target, latency_s, _receive_until_enough(group, source, effort)))
     return links
-
-
-def _ping(group: dist.ProcessGroup, peer: int, pings: int) -> float:
-    """Measure half the median round trip, and send the result to the peer."""
-    byte = torch.zeros(1, dtype=torch.float64)
-    trips = []
-    for _ in range(pings):
-        before = time.perf_counter()
-        dist.send(byte, group=group, group_dst=peer)
-        dist.recv(byte, group=group, group_src=peer)
-        trips.append(time.perf_counter() - before)
-    latency_s = statistics.median(trips[2:]) / 2
-    dist.send(torch.tensor([latency_s], dtype=torch.float64), group=group, group_dst=peer)
-    return latency_s
-
-
-def _pong(group: dist.ProcessGroup, peer: int, pings: int) -> float:
-    value = torch.zeros(1, dtype=torch.float64)
-    for _ in range(pings):
-        dist.recv(value, group=group, group_src=peer)
-        dist.send(value, group=group, group_dst=peer)
-    dist.recv(value, group=group, group_src=peer)
-    return float(value)
-
-
-def _send_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> None:
-    """Send transfers of the sizes that the receiver asks for; zero ends it."""
-    wanted = torch.tensor([effort.first_bytes])
-    while n_bytes := int(wanted):
-        block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
-        for _ in range(BLOCKS):
-            dist.send(block, group=group, group_dst=peer)
-        dist.recv(wanted, group=group, group_src=peer)
-
-
-def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> float:
-    """Double the transfer size until it can be timed, and return the best rate in bits per second."""
-    n_bytes, rates = effort.first_bytes, list[float]()
-    while n_bytes:
-        later_s = _receive(group, peer, n_bytes)
-        if 2 * later_s >= effort.enough_s or n_bytes >= effort.most_bytes:
-            rates.append(4 * n_bytes / max(later_s, 1e-9))
-            n_bytes = 0 if len(rates) == effort.transfers else n_bytes
-        else:
-            n_bytes *= 2
-        dist.send(torch.tensor([n_bytes]), group=group, group_dst=peer)
-    return max(rates)
-
-
-def _receive(group: dist.ProcessGroup, peer: int, n_bytes: int) -> float:
-    """Receive one transfer and return the duration of its second half."""
-    block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
-    times = []
-    for _ in range(BLOCKS):
-        dist.recv(block, group=group, group_src=peer)
-        times.append(time.perf_counter())
-    return times[-1] - times[BLOCKS // 2 - 1]
-
-
-def _timed_all_reduce(group: dist.ProcessGroup, values: torch.Tensor) -> float:
-    before = time.perf_counter()
-    dist.all_reduce(values, group=group)
-    return time.perf_counter() - before
 
 
 def gather_links(group: dist.ProcessGroup, own: list[PairLink]) -> list[PairLink]:
@@ -271,6 +246,71 @@ def tournament(ranks: int) -> list[list[tuple[int, int]]]:
         rounds.append([(min(pair), max(pair)) for pair in pairs if max(pair) < ranks])
         seats = [seats[0], seats[-1], *seats[1:-1]]
     return rounds
+
+
+def _time_all_reduce(group: dist.ProcessGroup, values: torch.Tensor) -> float:
+    synchronize(values.device)
+    begin = time.perf_counter()
+    dist.all_reduce(values, group=group)
+    synchronize(values.device)
+    return time.perf_counter() - begin
+
+
+def _ping(group: dist.ProcessGroup, peer: int, pings: int) -> float:
+    """Measure half the median round trip, and send the result to the peer."""
+    byte = torch.zeros(1, dtype=torch.float64)
+    trips = []
+    for _ in range(pings):
+        before = time.perf_counter()
+        dist.send(byte, group=group, group_dst=peer)
+        dist.recv(byte, group=group, group_src=peer)
+        trips.append(time.perf_counter() - before)
+    latency_s = statistics.median(trips[2:]) / 2
+    dist.send(torch.tensor([latency_s], dtype=torch.float64), group=group, group_dst=peer)
+    return latency_s
+
+
+def _pong(group: dist.ProcessGroup, peer: int, pings: int) -> float:
+    value = torch.zeros(1, dtype=torch.float64)
+    for _ in range(pings):
+        dist.recv(value, group=group, group_src=peer)
+        dist.send(value, group=group, group_dst=peer)
+    dist.recv(value, group=group, group_src=peer)
+    return float(value)
+
+
+def _send_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> None:
+    """Send transfers of the sizes that the receiver asks for; zero ends it."""
+    wanted = torch.tensor([effort.first_bytes])
+    while n_bytes := int(wanted):
+        block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
+        for _ in range(BLOCKS):
+            dist.send(block, group=group, group_dst=peer)
+        dist.recv(wanted, group=group, group_src=peer)
+
+
+def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> float:
+    """Double the transfer size until it can be timed, and return the best rate in bits per second."""
+    n_bytes, rates = effort.first_bytes, list[float]()
+    while n_bytes:
+        later_s = _receive(group, peer, n_bytes)
+        if 2 * later_s >= effort.enough_s or n_bytes >= effort.most_bytes:
+            rates.append(4 * n_bytes / max(later_s, 1e-9))
+            n_bytes = 0 if len(rates) == effort.transfers else n_bytes
+        else:
+            n_bytes *= 2
+        dist.send(torch.tensor([n_bytes]), group=group, group_dst=peer)
+    return max(rates)
+
+
+def _receive(group: dist.ProcessGroup, peer: int, n_bytes: int) -> float:
+    """Receive one transfer and return the duration of its second half."""
+    block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
+    times = []
+    for _ in range(BLOCKS):
+        dist.recv(block, group=group, group_src=peer)
+        times.append(time.perf_counter())
+    return times[-1] - times[BLOCKS // 2 - 1]
 
 
 def _on_one_host(group: dist.ProcessGroup) -> bool:

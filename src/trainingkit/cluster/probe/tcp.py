@@ -1,21 +1,26 @@
 """Test one TCP link between two hosts, without torch.distributed, which hangs on the links that need diagnosis.
 
 A `LinkServer` greets each client with its token and the address that the connection came from. It then echoes `PING`,
-and answers `STREAM` with data until the client disconnects.
+and answers `STREAM` with data until the client disconnects. netlab runs the two sides on its hosts as programs:
+
+    serve IP SECONDS                                prints the port and the token, and serves until it is killed
+    download IP PORT TOKEN WARMUP_S SECONDS PINGS   prints the result of `measure_download` as JSON
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import socket
-import socketserver
+import sys
 import threading
 import time
 import uuid
 from collections.abc import Iterator
 
-from trainingkit.cluster.network import Address, connect
+from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
+from trainingkit.core.logging import print_line
 
 TIMEOUT_S = 20.0
 PING, STREAM = b"p", b"s"
@@ -29,31 +34,35 @@ GREETING_BYTES = 128
 class LinkServer:
     """Answers link tests on a random port of one address, as Gloo and NCCL would listen.
 
+    Args:
+        stream_s: The longest time for which it sends to one client.
+
     Attributes:
         token: Distinguishes this server from another machine with the same private address.
     """
 
-    def __init__(self, ip: str) -> None:
-        self.token = token = uuid.uuid4().hex
-
-        class Server(socketserver.ThreadingTCPServer):
-            address_family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-            daemon_threads = True
-            request_queue_size = socket.SOMAXCONN
-
-        class Handler(socketserver.BaseRequestHandler):
-            def handle(self) -> None:
-                with contextlib.suppress(OSError):
-                    _answer(self.request, f"{token} {self.client_address[0]}\n")
-
-        self._server = Server((ip, 0), Handler)
-        self.address = Address(ip, self._server.server_address[1])
-        threading.Thread(target=self._server.serve_forever, args=(0.05,), name="trainingkit-links", daemon=True).start()
+    def __init__(self, ip: str, *, stream_s: float = TIMEOUT_S) -> None:
+        self.token = uuid.uuid4().hex
+        self._stream_s = stream_s
+        self._server = ThreadedServer(
+            listen(Address(ip, 0), backlog=socket.SOMAXCONN), self._answer, name="trainingkit-links"
+        )
+        self.address = Address(ip, self._server.address.port)
 
     def close(self) -> None:
         """Stop listening."""
-        self._server.shutdown()
-        self._server.server_close()
+        self._server.close()
+
+    def _answer(self, connection: socket.socket, peer_ip: str) -> None:
+        connection.settimeout(TIMEOUT_S)
+        connection.sendall(f"{self.token} {peer_ip}\n".encode())
+        while (request := connection.recv(1)) == PING:
+            connection.sendall(PING)
+        if request == STREAM:
+            chunk = os.urandom(CHUNK_BYTES)  # random, as a tunnel may compress
+            deadline = time.monotonic() + self._stream_s
+            while time.monotonic() < deadline:
+                connection.send(chunk)
 
 
 def translated_address(address: Address, token: str) -> str:
@@ -66,36 +75,27 @@ def translated_address(address: Address, token: str) -> str:
         return "" if seen_as == connection.getsockname()[0] else seen_as
 
 
-def measure_download(address: Address, token: str) -> tuple[float, float]:
-    """Return the bits per second that one TCP stream receives from a server, and the round-trip time in seconds.
+def measure_download(
+    address: Address, token: str, warmup_s: float = WARMUP_S, seconds: float = MEASURE_S, pings: int = PINGS
+) -> tuple[float, list[float]]:
+    """Return the bits per second that one TCP stream receives from a server, and each round-trip time in seconds.
 
     Raises:
         OSError: If the connection fails or stalls.
     """
     with _connect(address, token) as (connection, _):
-        round_trip_s = min(_ping(connection) for _ in range(PINGS))
+        round_trips_s = [_ping(connection) for _ in range(pings)]
         connection.sendall(STREAM)
-        _receive_rate(connection, WARMUP_S)
-        return _receive_rate(connection, MEASURE_S), round_trip_s
-
-
-def _answer(connection: socket.socket, greeting: str) -> None:
-    connection.settimeout(TIMEOUT_S)
-    connection.sendall(greeting.encode())
-    while (request := connection.recv(1)) == PING:
-        connection.sendall(PING)
-    if request == STREAM:
-        chunk, deadline = os.urandom(CHUNK_BYTES), time.monotonic() + TIMEOUT_S  # random, as a tunnel may compress
-        while time.monotonic() < deadline:
-            connection.send(chunk)
+        _receive_rate(connection, warmup_s)
+        return _receive_rate(connection, seconds), round_trips_s
 
 
 @contextlib.contextmanager
 def _connect(address: Address, token: str) -> Iterator[tuple[socket.socket, str]]:
     with connect(address, timeout_s=TIMEOUT_S) as connection:
         with connection.makefile("rb") as file:
-            found, _, seen_as = file.readline(GREETING_BYTES).decode(errors="replace").strip().partition(" ")
-        if found != token:
+            answer, _, seen_as = file.readline(GREETING_BYTES).decode(errors="replace").strip().partition(" ")
+        if answer != token:
             raise ConnectionError("another program or machine answered")
         yield connection, seen_as
 
@@ -118,3 +118,17 @@ def _receive(connection: socket.socket) -> int:
     if data := connection.recv(CHUNK_BYTES):
         return len(data)
     raise ConnectionError("the connection was closed")
+
+
+def main(role: str, ip: str, *arguments: str) -> None:
+    """Run one side of a link test."""
+    if role == "serve":
+        server = LinkServer(ip, stream_s=float(arguments[0]))
+        print_line(f"{server.address.port} {server.token}")
+        threading.Event().wait()  # until it is killed
+    port, token, warmup_s, seconds, pings = arguments
+    print_line(json.dumps(measure_download(Address(ip, int(port)), token, float(warmup_s), float(seconds), int(pings))))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
