@@ -43,7 +43,7 @@ DEAREST = (
     "parallel/test_train.py",
     "cli/test_cli_finetune.py",
     "ranks/test_pool.py",
-    "cluster/test_probe.py",
+    "cluster/probe/test_probe.py",
     "sync/gradients/test_faults.py",
     "sync/gradients/test_wire_bytes.py",
     "trainer/checkpoint/test_separate_disks.py",

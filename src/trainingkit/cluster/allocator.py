@@ -1,7 +1,7 @@
 """Configure glibc's allocator to reuse freed memory instead of returning it to the kernel.
 
 A training step on the CPU frees and allocates the same gradients and activations again and again. By default glibc
-returns large ones to the kernel, which zeroes new pages for the next step: tens of thousands of page faults a step.
+returns large ones to the kernel, which zeroes new pages for the next step: tens of thousands of page faults per step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def keep_freed_memory() -> bool:
     Returns:
         Whether the settings were applied. C libraries other than glibc are not changed.
     """
-    return _set(LARGEST_MMAP_THRESHOLD, NEVER)
+    return _set_thresholds(LARGEST_MMAP_THRESHOLD, NEVER)
 
 
 def keep_all_freed_memory() -> None:
@@ -46,7 +46,7 @@ def return_freed_memory() -> bool:
     Returns:
         Whether the settings were applied.
     """
-    return _set(SMALLEST_RETURNED, SMALLEST_RETURNED)
+    return _set_thresholds(SMALLEST_RETURNED, SMALLEST_RETURNED)
 
 
 def return_free_pages() -> None:
@@ -55,11 +55,11 @@ def return_free_pages() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def _set(mmap_threshold: int, trim_threshold: int) -> bool:
+def _set_thresholds(mmap_threshold: int, trim_threshold: int) -> bool:
     if platform.libc_ver()[0] != "glibc":
         return False
     mallopt = ctypes.CDLL(None).mallopt
-    taken = bool(mallopt(M_MMAP_THRESHOLD, mmap_threshold)) and bool(mallopt(M_TRIM_THRESHOLD, trim_threshold))
-    if not taken:
+    applied = bool(mallopt(M_MMAP_THRESHOLD, mmap_threshold)) and bool(mallopt(M_TRIM_THRESHOLD, trim_threshold))
+    if not applied:
         LOG.warning("the allocator rejected its settings; steps may spend time on page faults")
-    return taken
+    return applied

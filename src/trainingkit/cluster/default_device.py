@@ -19,7 +19,7 @@ from trainingkit.compat.tensors import default_device_is_set
 Function = TypeVar("Function", bound=Callable[..., Any])
 _CPU = torch.device("cpu")
 _SCRIPT = threading.local()
-_AS_IT_IS = contextlib.nullcontext()
+_UNCHANGED = contextlib.nullcontext()
 
 
 class cpu_default_device:
@@ -45,15 +45,15 @@ class cpu_default_device:
         """Wrap a function so that it runs in this context."""
 
         @functools.wraps(function)
-        def called(*args: Any, **kwargs: Any) -> Any:
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
             if not default_device_is_set():
                 return function(*args, **kwargs)
             with cpu_default_device():
                 return function(*args, **kwargs)
 
-        return cast(Function, called)
+        return cast(Function, wrapper)
 
 
 def script_default_device() -> contextlib.AbstractContextManager[object]:
     """Restore the script's default device while its code is called from inside `cpu_default_device`."""
-    return getattr(_SCRIPT, "device", None) or _AS_IT_IS
+    return getattr(_SCRIPT, "device", None) or _UNCHANGED

@@ -12,6 +12,7 @@ from trainingkit.device import peak_allocated_bytes, reset_peak_allocated
 STATUS = Path("/proc/self/status")
 PEAKS = Path("/proc/self/clear_refs")
 FORGET_PEAK = "5"
+"""Writing this to `PEAKS` resets the peak resident size; see proc(5)."""
 _highest = {"VmHWM": 0}
 
 

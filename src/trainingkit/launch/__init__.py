@@ -1,1 +1,12 @@
-"""Start a run's workers on one host or several, and supervise them until the run ends."""
+"""Start a run's workers on one host or several, and supervise them until the run ends.
+
+    start, hosts               prepare a run on one host, or agree on it with other hosts
+    checks, worker_count       refuse bad input before any worker starts, and fit the workers to the GPUs
+    lobby, offer, host_group   the connections between launchers, and the recipe that they share
+    supervisor, verdicts       launch the workers, judge how they ended, and restart them
+    pool, fork_server          start the worker processes, and forward signals to them
+    elastic                    replace single workers of a run that continues without them
+    host_record, jobfolder     files through which a launcher informs a later one, or a tool its workers
+
+Only the launcher's process needs this package. What workers need to find and watch each other is in `cluster`.
+"""

@@ -63,8 +63,8 @@ class JobFolder:
         if not self.progress.exists():
             return [], start
         data = self.progress.read_bytes()[start:]
-        whole = data[: data.rfind(b"\n") + 1]
-        return [json.loads(line) for line in whole.splitlines()], start + len(whole)
+        complete = data[: data.rfind(b"\n") + 1]
+        return [json.loads(line) for line in complete.splitlines()], start + len(complete)
 
     def request_rate(self, rate: str, *, timeout_s: float) -> None:
         """Ask the command to change the rate of all links, and wait. Raise `ClusterError` on timeout."""
@@ -86,10 +86,10 @@ class JobFolder:
 
     def follow(self, on_report: OnReport, is_over: Callable[[], bool]) -> None:
         """Forward rank 0's reports until the job ends."""
-        place, over = 0, False
+        offset, over = 0, False
         while not over:
             over = is_over()
-            lines, place = self.reports(place)
+            lines, offset = self.reports(offset)
             for line in lines:
                 on_report(**line)
             if not over:
@@ -97,7 +97,7 @@ class JobFolder:
 
     @contextlib.contextmanager
     def followed(self, on_report: OnReport) -> Iterator[None]:
-        """Forward reports from a background thread, because `cluster.launch` needs the main thread for signals."""
+        """Forward reports from a background thread, because a `WorkerPool` needs the main thread for signals."""
         over = threading.Event()
         thread = threading.Thread(target=self.follow, args=(on_report, over.is_set), name="progress", daemon=True)
         thread.start()

@@ -30,7 +30,7 @@ from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.trainer.session.agreement import settings_fingerprint
 
-_NEVER_TAKEN = ("workers", "trackers")
+_NEVER_SHARED = ("workers", "trackers")
 _KEPT_ON_RESUME = (
     "run.threads",
     "run.device",
@@ -72,7 +72,7 @@ class Offer:
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:
     """Return the resolved recipe without the settings that stay on this host. Tracker URIs may contain passwords."""
-    return {key: value for key, value in tomllib.loads(resolved_text(recipe)).items() if key not in _NEVER_TAKEN}
+    return {key: value for key, value in tomllib.loads(resolved_text(recipe)).items() if key not in _NEVER_SHARED}
 
 
 def local_run_folder(offer: Offer, folder: Path | None) -> RunFolder:
@@ -102,24 +102,28 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
         _refuse_code(offer.recipe)
     resumed = has_snapshots(run) and run.recipe.is_file()
     stored = toml.apply_overrides(toml.load(run.recipe), as_saved(run)) if resumed else {}
-    table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_TAKEN}
-    table |= {key: stored[key] for key in _NEVER_TAKEN if key in stored}
-    kept = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
+    table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_SHARED}
+    table |= {key: stored[key] for key in _NEVER_SHARED if key in stored}
+    local = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
     typed = flatten(toml.apply_overrides({}, overrides))
     previous = input_paths(stored)
     if "data.path" in typed:  # `--data` names all of this host's data
         table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
     per_host = bool(flatten(table).get("data.per_host"))
     inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in typed}
-    found = {key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()}
-    kept |= with_inputs_at(table, found)
+    located = {
+        key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()
+    }
+    local |= with_inputs_at(table, located)
     for section in ("model", "data"):
         key = f"{section}.path"
-        if key in previous and key not in kept and input_exists(previous[key]):
-            kept[key] = str(previous[key])  # a local copy that replaced a Hub name
-        if (typed | kept).get(key, flatten(table).get(key)) != flatten(table).get(key):
+        if key in previous and key not in local and input_exists(previous[key]):
+            local[key] = str(previous[key])  # a local copy that replaced a Hub name
+        if (typed | local).get(key, flatten(table).get(key)) != flatten(table).get(key):
             table[section] = {name: value for name, value in table.get(section, {}).items() if name != "revision"}
-    table = toml.apply_overrides(table, [*as_overrides(kept), *overrides, *as_overrides({"run.folder": str(run.root)})])
+    table = toml.apply_overrides(
+        table, [*as_overrides(local), *overrides, *as_overrides({"run.folder": str(run.root)})]
+    )
     recipe = resolve_recipe(check(Recipe, table, options=True))
     if resumed:
         _check_same_run(check(Recipe, stored), recipe, run)
@@ -143,15 +147,15 @@ def _locate(key: str, path: Path, previous: Path | None, *, per_host: bool) -> P
         return previous
     # Per-host data is not compared with the first host's, so the first host must not choose it from the whole disk.
     at_same_path = not (per_host and key.startswith("data.")) and input_exists(path)
-    found = find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
-    if found is None:
+    located = find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
+    if located is None:
         raise ConfigError(
             f"Cannot find {path.name!r} on this host.",
             field=key,
             found=f"nothing in {Path.cwd()}; the first host reads {str(path)!r}",
             next_step=f"Copy it here and join again, or join with {_PATH_OPTIONS.get(key, f'--set {key}=')}PATH.",
         )
-    return found
+    return located
 
 
 def _check_same_run(stored: Recipe, offered: Recipe, run: RunFolder) -> None:

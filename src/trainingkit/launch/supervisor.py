@@ -23,11 +23,7 @@ from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.network import DEFAULT_PORT, Address, serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
-from trainingkit.config.compatibility import (
-    continues_in_process,
-    restart_hosts,
-    restart_world_size,
-)
+from trainingkit.config.compatibility import continues_in_process, restart_hosts, restart_world_size
 from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import decisions, exitcodes, outcome
 from trainingkit.core.logging import print_line

@@ -1,0 +1,37 @@
+"""The pool stops its workers on request, however they were started, and leaves the launcher as it found it."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+from ranks import until
+from trainingkit.launch.pool import AGENT_SIGNALS, LaunchResult, WorkerPool, launch
+
+WAIT_FOREVER = ("-S", "-c", "import signal; signal.pause()")
+
+
+def test_a_signal_before_the_agent_runs_starts_no_worker(tmp_path: Path) -> None:
+    started = tmp_path / "started"
+    with WorkerPool(("-S", "-c", f"open({str(started)!r}, 'w')"), 1, threads=1, grace_s=1) as pool:
+        signal.raise_signal(signal.SIGTERM)
+        assert pool.run_together(bool) == LaunchResult(signal=signal.SIGTERM)
+    assert not started.exists()
+
+
+def test_a_signal_is_forwarded_to_workers_that_were_started_singly() -> None:
+    with WorkerPool(WAIT_FOREVER, 1, threads=1, grace_s=60) as pool:
+        pool.start(0, {})
+        signal.raise_signal(signal.SIGUSR1)
+        (worker,) = until(pool.poll, deadline_s=60, what="the end of the worker")
+    assert (pool.signal, worker.process.poll()) == (signal.SIGUSR1, -signal.SIGUSR1)
+
+
+def test_workers_that_the_launcher_kills_have_not_crashed_and_nothing_stays_changed() -> None:
+    def launcher_state() -> tuple[object, ...]:
+        return dict(os.environ), [signal.getsignal(number) for number in (signal.SIGINT, *AGENT_SIGNALS)]
+
+    before = launcher_state()
+    assert launch(WAIT_FOREVER, workers=2, threads=1, grace_s=1, should_kill=lambda: True) == LaunchResult()
+    assert launcher_state() == before
