@@ -1,7 +1,7 @@
 """Compressed all-reduce. Each rank encodes, shard owners sum in rank order, and all ranks decode the same bytes.
 
 A `Round` needs only a codec and two Gloo groups, so it works without a model or the trainer. This example simulates
-three ranks in one process (see `memory`). Real ranks use one `communicator.Communicator` per group.
+three ranks in one process (see `in_process`). Real ranks use one `communicator.Communicator` per group.
 
     >>> import torch
     >>> from trainingkit.cluster.islands import Islands

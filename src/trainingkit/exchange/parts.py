@@ -27,7 +27,7 @@ class Residuals:
     Args:
         own: [owners * shard] fp32, the error of this rank's messages.
         reply: [shard] fp32, the error from re-encoding the mean as its owner, or None. Snapshots call it `answer`.
-        kept: Whether the last commit kept some old residuals (see `exchange.inherited`).
+        kept: Whether the last commit kept some old residuals (for `InheritedResiduals` in the hierarchical exchange).
     """
 
     own: torch.Tensor

@@ -49,20 +49,20 @@ class StageClock:
         is assigned to one kind, so their sum never exceeds the step's actual wait.
         """
         with self._lock:
-            found = {kind: list(intervals) for kind, intervals in self._intervals.items()}
-        hidden = {kind: _union_length([(b, min(e, at_s)) for b, e in pairs]) for kind, pairs in found.items()}
+            by_kind = {kind: list(intervals) for kind, intervals in self._intervals.items()}
+        hidden = {kind: _union_length([(b, min(e, at_s)) for b, e in pairs]) for kind, pairs in by_kind.items()}
         exposed: dict[str, float] = {}
         so_far: list[Interval] = []
         for kind in KINDS:
             before = _union_length(so_far)
-            so_far += [(max(begin, at_s), end) for begin, end in found[kind]]
+            so_far += [(max(begin, at_s), end) for begin, end in by_kind[kind]]
             exposed[kind] = _union_length(so_far) - before
         return hidden, exposed
 
     def intervals(self) -> tuple[tuple[str, float, float], ...]:
         """Return the kind, start and end of each interval, as `time.perf_counter` values."""
         with self._lock:
-            return tuple((kind, *interval) for kind, found in self._intervals.items() for interval in found)
+            return tuple((kind, *interval) for kind, pairs in self._intervals.items() for interval in pairs)
 
     def reset(self) -> None:
         """Clear the intervals at the start of a step."""

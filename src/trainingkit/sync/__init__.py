@@ -1,13 +1,17 @@
 """Synchronization: when ranks exchange gradients or weights, and how strongly they are compressed.
 
-contract, build, section    The `Sync` interface, its factory and the `[sync]` settings.
-compressed                  Compresses gradients during backward. `compressed_buckets` traces one bucket.
-plain, single_process       Uncompressed DDP, and training without other ranks.
-every                       Local steps, with a sync round every H steps.
-policy, auto                Choose the compression level of each step. "auto" does so by measurement.
-switching                   Switches between gradient exchange and local steps during a run.
-alignment, drift            Make the replicas equal at the start, and check that they stay equal.
-script                      Detects the steps of a user's training loop for `compress`.
+Each line imports only from the lines below it.
+
+    build, replay          Build a synchronizer for a codec, and decode recorded messages outside a run.
+    local_steps/           Local steps with a sync round every H steps, and the switch to and from them.
+    gradients/             Gradient exchange at every step, compressed or plain.
+    contract, protocols    `Sync`, the interface for scripts, and the members that only the trainer uses.
+    script/, transport     Detect and check the steps of a user's loop; set up process groups and codecs.
+    footprint, alignment   Compute a synchronizer's memory; make the replicas equal at the start.
+    auto/                  The compression levels, and the policies that choose one for each step.
+    section, every         The `[sync]` settings, and the codec strings for local steps.
+    control, hooks         Small messages between ranks; module hooks that survive copying.
+    parameters             Which parameters are trained, used and compressed.
 """
 
 from trainingkit.sync.section import SyncSection as SyncSection

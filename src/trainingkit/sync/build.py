@@ -129,7 +129,7 @@ def build_sync(
         warmup_steps: Number of initial steps sent in 8 bits. The default is 40 for a sparse codec, 10 for a normalized
             codec of at most 3 bits, and otherwise 0.
         timeout_s: Timeout of one collective.
-        normalise: Divide matrix gradients by the root of their second moment before encoding (`sync.second_moment`).
+        normalise: Divide matrix gradients by the root of their second moment before encoding.
         islands: Groups of ranks that share a fast network, or "off". "auto" measures the links if there are at least
             four ranks on several hosts.
         auto: Limits for the codec "auto".
@@ -138,7 +138,7 @@ def build_sync(
             unless `auto.for_script` is set.
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
-        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.placement`).
+        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if

@@ -66,11 +66,11 @@ class ControlSum:
 
 def max_over_ranks(group: dist.ProcessGroup | None, values: Sequence[float]) -> list[float]:
     """Return the maximum of each value over all ranks. Raise PeerLost if a peer has failed."""
-    found = torch.tensor(values, dtype=torch.float64)
+    maxima = torch.tensor(values, dtype=torch.float64)
     if group is not None:
         with detect_lost_peers():
-            dist.all_reduce(found, op=dist.ReduceOp.MAX, group=group)
-    return found.tolist()
+            dist.all_reduce(maxima, op=dist.ReduceOp.MAX, group=group)
+    return maxima.tolist()
 
 
 class detect_lost_peers:

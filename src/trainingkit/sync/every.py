@@ -37,6 +37,84 @@ AUTO = "auto"
 """Chooses the exchange algorithm from the number of ranks and their islands."""
 
 
+class Every(Section):
+    """The settings of local steps.
+
+    Args:
+        steps: H, the number of steps between rounds.
+        delay: If 1, a round is applied when the next one starts, so that it overlaps with training.
+        tau: Steps between starting and applying a round. With 0, training waits for the round.
+        fragments: Number of layer groups, whose rounds start H / fragments steps apart.
+        outer_lr: The outer learning rate. With 1 and no momentum, the ranks' weights are averaged.
+        outer_momentum: The outer optimizer's momentum.
+        nesterov: Use Nesterov momentum, as in torch.optim.SGD.
+        decay: Factor applied to the error-feedback residual after each round. The lost amount is reported.
+        embeddings: Also compress embeddings and the output head with the codec, instead of bf16.
+        exchange: The exchange algorithm, or "auto" to choose it from the number of ranks.
+    """
+
+    steps: int = Field(ge=1)
+    delay: int = Field(default=0, ge=0, le=1)
+    tau: int = Field(default=0, ge=0)
+    fragments: int = Field(default=1, ge=1)
+    outer_lr: float = Field(default=1.0, gt=0)
+    outer_momentum: float = Field(default=0.0, ge=0, lt=1)
+    nesterov: bool = False
+    decay: float = Field(default=1.0, gt=0, le=1)
+    embeddings: bool = False
+    exchange: str = AUTO
+
+    @property
+    def lag(self) -> int:
+        """Steps from the start of a round until it is applied."""
+        return self.steps if self.delay else self.tau
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether the outer step simply averages the ranks' weights."""
+        return self.outer_lr == 1.0 and self.outer_momentum == 0.0
+
+    def offset(self, fragment: int) -> int:
+        """Return the step count modulo H at which a fragment's rounds start."""
+        return fragment * self.steps // self.fragments
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> Self:
+        for wrong, problem, name, expected, remedy in (
+            (
+                self.delay and self.tau,
+                "delay and tau cannot both be set.",
+                "tau",
+                "either delay=1 or tau=...",
+                "Remove one of them.",
+            ),
+            (
+                self.tau > self.steps,
+                "A round must be applied before the next one starts.",
+                "tau",
+                f"at most {self.steps}, the steps between two rounds",
+                "Lower tau, or raise the steps.",
+            ),
+            (
+                self.fragments > self.steps,
+                "There are more fragments than steps between two rounds.",
+                "fragments",
+                f"at most {self.steps}, so that each has a step of its own",
+                "Lower fragments, or raise the steps.",
+            ),
+            (
+                self.nesterov and not self.outer_momentum,
+                "nesterov requires outer_momentum.",
+                "nesterov",
+                "outer_momentum above 0, for example 0.9",
+                "Set outer_momentum, or remove nesterov.",
+            ),
+        ):
+            if wrong:
+                raise ValueError(problem) from _option_error(problem, name, getattr(self, name), expected, remedy)
+        return self
+
+
 @dataclass(frozen=True)
 class EverySpec:
     """The settings of local steps and the codec for matrices. Without a codec, everything is sent in fp32."""
@@ -119,119 +197,67 @@ def _show(every: Every) -> str:
     return f"{NAME}({', '.join(texts)})"
 
 
-class Every(Section):
-    """The settings of local steps.
-
-    Args:
-        steps: H, the number of steps between rounds.
-        delay: If 1, a round is applied when the next one starts, so that it overlaps with training.
-        tau: Steps between starting and applying a round. With 0, training waits for the round.
-        fragments: Number of layer groups, whose rounds start H / fragments steps apart.
-        outer_lr: The outer learning rate. With 1 and no momentum, the ranks' weights are averaged.
-        outer_momentum: The outer optimizer's momentum.
-        nesterov: Use Nesterov momentum, as in torch.optim.SGD.
-        decay: Factor applied to the error-feedback residual after each round. The lost amount is reported.
-        embeddings: Also compress embeddings and the output head with the codec, instead of bf16.
-        exchange: The exchange algorithm, or "auto" to choose it from the number of ranks.
-    """
-
-    steps: int = Field(ge=1)
-    delay: int = Field(default=0, ge=0, le=1)
-    tau: int = Field(default=0, ge=0)
-    fragments: int = Field(default=1, ge=1)
-    outer_lr: float = Field(default=1.0, gt=0)
-    outer_momentum: float = Field(default=0.0, ge=0, lt=1)
-    nesterov: bool = False
-    decay: float = Field(default=1.0, gt=0, le=1)
-    embeddings: bool = False
-    exchange: str = AUTO
-
-    @property
-    def lag(self) -> int:
-        """Steps from the start of a round until it is applied."""
-        return self.steps if self.delay else self.tau
-
-    @property
-    def is_mean(self) -> bool:
-        """Whether the outer step simply averages the ranks' weights."""
-        return self.outer_lr == 1.0 and self.outer_momentum == 0.0
-
-    def offset(self, fragment: int) -> int:
-        """Return the step count modulo H at which a fragment's rounds start."""
-        return fragment * self.steps // self.fragments
-
-    @model_validator(mode="after")
-    def _fits_together(self) -> Self:
-        for wrong, problem, name, expected, remedy in (
-            (
-                self.delay and self.tau,
-                "delay and tau cannot both be set.",
-                "tau",
-                "either delay=1 or tau=...",
-                "Remove one of them.",
-            ),
-            (
-                self.tau > self.steps,
-                "A round must be applied before the next one starts.",
-                "tau",
-                f"at most {self.steps}, the steps between two rounds",
-                "Lower tau, or raise the steps.",
-            ),
-            (
-                self.fragments > self.steps,
-                "There are more fragments than steps between two rounds.",
-                "fragments",
-                f"at most {self.steps}, so that each has a step of its own",
-                "Lower fragments, or raise the steps.",
-            ),
-            (
-                self.nesterov and not self.outer_momentum,
-                "nesterov requires outer_momentum.",
-                "nesterov",
-                "outer_momentum above 0, for example 0.9",
-                "Set outer_momentum, or remove nesterov.",
-            ),
-        ):
-            if wrong:
-                raise ValueError(problem) from _option_error(problem, name, getattr(self, name), expected, remedy)
-        return self
-
-
 def _option_error(problem: str, name: str, found: Any, expected: str, remedy: str) -> ConfigError:
     return ConfigError(problem, field=f"every.{name}", found=found, expected=expected, next_step=remedy)
 
 
 @PRESETS.register("local-sgd")
 def local_sgd() -> str:
-    """Return the settings for plain weight averaging."""
+    """Return the settings of Local SGD, which averages the weights in fp32.
+
+    Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019, arXiv:1805.09767. The paper does not prescribe
+    the number of steps.
+    """
     return "every(8)|none"
 
 
 @PRESETS.register("diloco")
 def diloco() -> str:
-    """Return the published settings."""
+    """Return the published settings of DiLoCo: 500 steps of AdamW, then Nesterov on the mean of the fp32 differences.
+
+    Douillard et al., "Distributed Low-Communication Training of Language Models", 2023, arXiv:2311.08105.
+    """
     return "every(500, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|none"
 
 
 @PRESETS.register("intellect-1")
 def intellect_1() -> str:
-    """Return the published outer optimizer with int8 updates."""
+    """Return the settings of INTELLECT-1: DiLoCo with 100 local steps and 8-bit updates.
+
+    Jaghouar et al., "INTELLECT-1 Technical Report", 2024, arXiv:2412.01152. The report uses 256 bins over six standard
+    deviations without error feedback. This preset uses absmax int8 blocks with error feedback.
+    """
     return "every(100, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|all|int8"
 
 
 @PRESETS.register("streaming-diloco")
 def streaming_diloco() -> str:
-    """Return settings with four fragments, which corresponds to a twelve-layer model in the paper."""
+    """Return the settings of Streaming DiLoCo: fragments of strided layers, applied 5 steps after they are sent.
+
+    Douillard et al., "Streaming DiLoCo with overlapping communication", 2025, arXiv:2501.18512. Four fragments
+    correspond to a twelve-layer model there. The paper uses fp4 without error feedback and mixes the local and global
+    weights equally. This preset uses int4 blocks with error feedback, and adds the whole correction to the local ones.
+    """
     return "every(100, tau=5, fragments=4, outer_lr=0.4, outer_momentum=0.9, nesterov=true)|all|int4"
 
 
 @PRESETS.register("muloco-outer")
 def muloco_outer() -> str:
-    """Return the published outer optimizer, with error feedback that decays by 0.9."""
+    """Return the published outer optimizer of MuLoCo, with error feedback that decays by 0.9.
+
+    Therien et al., "MuLoCo: Muon is a practical inner optimizer for DiLoCo", 2025, arXiv:2505.23725. This preset covers
+    only the outer loop, so choose Muon as the optimizer in the recipe. It uses 4 bits, because `int2` is coarser than
+    the paper's 2-bit format.
+    """
     return "every(30, outer_lr=0.8, outer_momentum=0.9, nesterov=true, decay=0.9)|all|int4"
 
 
 @PRESETS.register("sparseloco")
 def sparseloco() -> str:
-    """Return settings with a density within the 1 to 3% that large published runs used."""
+    """Return the settings of SparseLoCo: the largest 1.56% of each chunk in 2 bits, and no outer momentum.
+
+    Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025, arXiv:2508.15706. Large published
+    runs used densities of 1 to 3%. Unlike the paper, this preset sends vectors in bf16 and uses ternary `int2` instead
+    of a lookup table. Shard owners also sparsify the sum again, unless `exchange=gather` is set.
+    """
     return "every(30, decay=0.95, embeddings=true)|topk(density=0.015625, chunk=4096)|int2"

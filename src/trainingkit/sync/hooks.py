@@ -34,8 +34,8 @@ def nothing(*_: Any) -> None:
 class _NotCopied:
     """Holds an object, and turns into None when copied or pickled."""
 
-    def __init__(self, held: object) -> None:
-        self.held = held
+    def __init__(self, target: object) -> None:
+        self.target = target
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(None), ()
@@ -52,4 +52,4 @@ def register_bucket_hook(ddp: DistributedDataParallel, on_bucket: Callable[[Any]
 
 
 def _hand_over(receiver, bucket):  # no annotations, because DDP's signature check rejects postponed ones
-    return receiver.held()(bucket)
+    return receiver.target()(bucket)

@@ -71,8 +71,8 @@ def trainable_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
 
 def sparse_names(model: nn.Module) -> list[str]:
     """Return the names of embeddings with sparse gradients, which cannot be compressed."""
-    found = ((name, m) for name, m in model.named_modules() if isinstance(m, EMBEDDINGS))
-    return [name for name, module in found if module.sparse and module.weight.requires_grad]
+    tables = ((name, m) for name, m in model.named_modules() if isinstance(m, EMBEDDINGS))
+    return [name for name, module in tables if module.sparse and module.weight.requires_grad]
 
 
 def unsupported_names(model: nn.Module) -> list[str]:

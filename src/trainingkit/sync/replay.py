@@ -68,7 +68,7 @@ def apply_round(
     fragment: int,
     rows: Sequence[torch.Tensor],
 ) -> None:
-    """Take a sync round's outer step on `agreed` (see `sync.every.state`), in place.
+    """Take a sync round's outer step on `agreed` (see `sync.local_steps.state`), in place.
 
     Args:
         wire_format: That of the `LocalStepsSync` which exchanged the messages.

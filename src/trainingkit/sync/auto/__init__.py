@@ -1,13 +1,11 @@
 """The codec "auto", which picks the least lossy compression level whose traffic overlaps with compute.
 
-policy           Gives the synchronizer the level of each step.
-controller       Decides, using `observations` of past steps and a `forecast` for every level.
-link_probe       Measures the link before the first step.
-trusted_rate     Keeps small messages from overstating the link speed.
-first_steps      Chooses the first levels on a slow link.
-levels           Lists the available levels. `released_levels` has those of runs that began in version 0.1.
-level_changes    Records which level was chosen at which step.
-advice           Makes the same forecast before training, for `trainingkit advise`.
+policy            Gives the synchronizer the level of each step, also for a fixed codec or a replay.
+controller        Decides, using `observations` of past steps and a `forecast` for every level.
+measurement       Times each step. `link_probe` measures the link before the first one.
+levels            Lists the available levels, and records which was chosen at which step.
+bucket_formats    Chooses a number format for each bucket within a level's bytes.
+advice            Makes the same forecast before training, for `trainingkit advise`.
 """
 
 from trainingkit.sync.auto.levels import LEVELS as LEVELS

@@ -167,17 +167,17 @@ def advise(
 
 
 def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> LevelForecast:
-    found = forecast(situation.window, situation.link, load)
-    step_s = found.step_s + situation.rest_s
+    predicted = forecast(situation.window, situation.link, load)
+    step_s = predicted.step_s + situation.rest_s
     return LevelForecast(
         level=level,
         sent_bytes=load.step_bytes,
         step_s=step_s,
-        exposed_s=found.exposed_s,
+        exposed_s=predicted.exposed_s,
         code_s=load.code_s,
         vs_plain=plain_s / step_s,
         kept_share=situation.none_s / step_s,
-        hides=found.exposed_s <= HIDDEN_SHARE * step_s,
+        hides=predicted.exposed_s <= HIDDEN_SHARE * step_s,
         allowed=allowed,
     )
 
@@ -209,13 +209,13 @@ def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
 
 def _sentences(rows: Sequence[LevelForecast], best: int, situation: JobProfile) -> list[str]:
     chosen = rows[best]
-    kept = f"{chosen.kept_share:.0%} of the speed without any exchange"
+    speed = f"{chosen.kept_share:.0%} of the speed without any exchange"
     if chosen.level.codec == PLAIN:
-        return [f"Your link is fast enough: plain DDP keeps {kept}. Compression does not pay here."]
+        return [f"Your link is fast enough: plain DDP keeps {speed}. Compression does not pay here."]
     plain = next(row for row in rows if row.level.codec == PLAIN)
     text = (
         f"Take {chosen.level}: a step of {format_seconds(chosen.step_s)} instead of {format_seconds(plain.step_s)}, "
-        f"{chosen.vs_plain:.2g} times as fast as plain DDP, {kept}; "
+        f"{chosen.vs_plain:.2g} times as fast as plain DDP, {speed}; "
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
     text += LOCAL_STEPS if chosen.level.local_steps else ""

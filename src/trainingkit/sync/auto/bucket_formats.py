@@ -69,6 +69,16 @@ CANDIDATES = tuple(ERRORS)
 MIN_GAIN = 0.03
 """Formats change only if that reduces the expected error by at least this fraction."""
 
+SAMPLE_EVERY = 8
+FIRST_STEPS = 10
+RENEW_STEPS = 50
+FADE = 0.5
+"""The factor applied to earlier samples after each choice."""
+WIDE = 256
+NARROW = 64
+SAMPLE_BLOCKS = 64
+"""Number of evenly spaced 256-element blocks in a sample."""
+
 
 @dataclass(frozen=True)
 class ValueStats:
@@ -96,11 +106,11 @@ class ValueStats:
         """Estimate the statistics before encoding from those of decoded values. Only `int2` changes the peaks."""
         if codec not in DECODED_SPREADS or not self.energy > 0:
             return self
-        found, knots = self.spread / self.energy, DECODED_SPREADS[codec][::-1]
-        spread = self.energy * interpolate(found, knots, SPREADS[::-1])
+        decoded, knots = self.spread / self.energy, DECODED_SPREADS[codec][::-1]
+        spread = self.energy * interpolate(decoded, knots, SPREADS[::-1])
         if codec != INT2:
             return replace(self, spread=spread)
-        return replace(self, peaks=self.energy * interpolate(found, knots, CRESTS[::-1]), spread=spread)
+        return replace(self, peaks=self.energy * interpolate(decoded, knots, CRESTS[::-1]), spread=spread)
 
     def down_weight(self, share: float) -> ValueStats:
         """Return the statistics down-weighted by `share`."""
@@ -129,11 +139,129 @@ class BucketErrors:
         return self.energy * interpolate(self.crest, CRESTS, ERRORS[codec])
 
     @staticmethod
-    def from_sample(look: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
+    def from_sample(stats: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
         """Extrapolate a sample's statistics to a bucket of `elements` elements."""
         own = {codec: costs[codec] for codec in CANDIDATES}
-        each = look.energy / look.count
-        return BucketErrors(each * elements, look.peaks / look.energy, look.spread / look.energy, own)
+        each = stats.energy / stats.count
+        return BucketErrors(each * elements, stats.peaks / stats.energy, stats.spread / stats.energy, own)
+
+
+@dataclass(frozen=True)
+class BucketId:
+    """Identifies a bucket by the name of its first matrix and the total element count of its matrices."""
+
+    name: str
+    elements: int
+
+
+NO_MATRICES = BucketId("", 0)
+"""The ID of a bucket that has no matrices."""
+
+
+class BucketFormats:
+    """Chooses each bucket's codec. If `active` is false, all buckets use the level's codec.
+
+    Attributes:
+        on_choice: Called on every rank when a bucket's format changes.
+    """
+
+    def __init__(self, *, active: bool) -> None:
+        self.active = active
+        self.on_choice: Callable[[FormatChoice], None] = _log
+        self._level: Level | None = None
+        self._chosen: dict[BucketId, str] = {}
+        self._known: dict[BucketId, ValueStats] = {}
+        self._normalised = False
+        self._since = 0
+        self._fresh: dict[BucketId, ValueStats] = {}
+
+    def codec(self, place: BucketId, level: Level) -> str:
+        """Return a bucket's codec. A bucket that is new since the last choice gets the smallest one in use."""
+        if level != self._level or not self._chosen:
+            return level.codec
+        return self._chosen.get(place) or min(self._chosen.values(), key=CANDIDATES.index)
+
+    def samples(self, step: int) -> bool:
+        """Return whether the zero-based `step` is sampled."""
+        return self.active and step % SAMPLE_EVERY == 0 and step >= self._since + LEARN_STEPS
+
+    def add_sample(self, place: BucketId, stats: ValueStats) -> None:
+        """Record statistics of a bucket's normalized mean gradient. Runs on the queue's last thread."""
+        self._fresh[place] = stats
+
+    def step_done(
+        self, step: int, level: Level, following: Level, costs: dict[BucketId, dict[str, int]], *, committed: bool
+    ) -> None:
+        """Add a finished step's samples, and choose new formats if that is due. All ranks must call this.
+
+        Args:
+            step: Number of steps finished so far.
+            level: The finished step's level.
+            following: The next step's level.
+            costs: Each bucket's message size by codec.
+        """
+        if level.normalise != self._normalised:
+            self._known, self._normalised, self._since = {}, level.normalise, step - 1
+        elif committed:
+            for place, stats in self._fresh.items():
+                self._known[place] = self._known.get(place, ValueStats()) + stats
+        self._fresh = {}
+        if self._is_due(step, following, costs):
+            self._choose(step, following, costs)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the number of buckets per codec, or an empty dict if inactive."""
+        counts: dict[str, int] = {}
+        for codec in self._chosen.values():
+            counts[codec] = counts.get(codec, 0) + 1
+        return {"adaptive": counts} if self.active else {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return JSON-serializable state, which is empty if inactive."""
+        if not self.active:
+            return {}
+        return {
+            "rung": [self._level.codec, self._level.normalise] if self._level else None,
+            "normalised": self._normalised,
+            "since": self._since,
+            "chosen": [[place.name, place.elements, codec] for place, codec in self._chosen.items()],
+            "known": [[place.name, place.elements, *astuple(stats)] for place, stats in self._known.items()],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the choices and statistics. An empty state resets them."""
+        if not self.active:
+            return
+        level = state.get("rung")
+        self._level = Level(str(level[0]), bool(level[1])) if level else None
+        self._normalised = bool(state.get("normalised", False))
+        self._since = int(state.get("since", 0))
+        self._chosen = {BucketId(name, elements): codec for name, elements, codec in state.get("chosen", [])}
+        self._known = {BucketId(name, elements): ValueStats(*sums) for name, elements, *sums in state.get("known", [])}
+        self._fresh = {}
+
+    def _is_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
+        if not costs or not supports_bucket_formats(level) or level.normalise != self._normalised:
+            return False
+        if step < FIRST_STEPS or not self._list_sampled_buckets(costs):
+            return False
+        return step % RENEW_STEPS == 0 or level != self._level or costs.keys() != self._chosen.keys()
+
+    def _choose(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
+        """Choose new formats. Buckets whose samples were all zero keep the level's codec."""
+        sampled = self._list_sampled_buckets(costs)
+        buckets = [BucketErrors.from_sample(self._known[place], place.elements, costs[place]) for place in sampled]
+        before = {place: self.codec(place, level) for place in costs}
+        codecs = choose_formats(buckets, level.codec, [before[place] for place in sampled])
+        self._level = level
+        self._known = {place: self._known[place].down_weight(FADE) for place in sampled}
+        self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(sampled, codecs, strict=True))}
+        if self._chosen != before:
+            named = {place.name: codec for place, codec in self._chosen.items()}
+            self.on_choice(FormatChoice(step, named, _explain_choice(buckets, codecs, level.codec)))
+
+    def _list_sampled_buckets(self, costs: dict[BucketId, dict[str, int]]) -> list[BucketId]:
+        return [place for place in costs if self._known.get(place, ValueStats()).energy > 0]
 
 
 def supports_bucket_formats(level: Level) -> bool:
@@ -175,11 +303,11 @@ def choose_formats(buckets: Sequence[BucketErrors], base: str, before: Sequence[
     """
     budget = total_bytes(buckets, [base] * len(buckets))
     chosen = _choose_greedily(buckets, budget)
-    kept = list(before) if total_bytes(buckets, before) <= budget else [base] * len(buckets)
+    current = list(before) if total_bytes(buckets, before) <= budget else [base] * len(buckets)
     return (
         chosen
-        if total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, kept)
-        else kept
+        if total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, current)
+        else current
     )
 
 
@@ -190,10 +318,10 @@ def total_bytes(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
 
 def total_expected_error(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
     """Return the total expected squared error."""
-    found = 0.0
+    error = 0.0
     for each, codec in zip(buckets, codecs, strict=True):
-        found += each.error(codec)
-    return found
+        error += each.error(codec)
+    return error
 
 
 def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> float:
@@ -237,139 +365,10 @@ def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) ->
     return min(steps, default=None)
 
 
-SAMPLE_EVERY = 8
-FIRST_STEPS = 10
-RENEW_STEPS = 50
-FADE = 0.5
-"""The factor applied to earlier samples after each choice."""
-WIDE = 256
-NARROW = 64
-SAMPLE_BLOCKS = 64
-"""Number of evenly spaced 256-element blocks in a sample."""
-
-
-@dataclass(frozen=True)
-class BucketId:
-    """Identifies a bucket by the name of its first matrix and the total element count of its matrices."""
-
-    name: str
-    elements: int
-
-
-NO_MATRICES = BucketId("", 0)
-"""The ID of a bucket that has no matrices."""
-
-
-class BucketFormats:
-    """Chooses each bucket's codec. If `active` is false, all buckets use the level's codec.
-
-    Attributes:
-        on_choice: Called on every rank when a bucket's format changes.
-    """
-
-    def __init__(self, *, active: bool) -> None:
-        self.active = active
-        self.on_choice: Callable[[FormatChoice], None] = _log
-        self._level: Level | None = None
-        self._chosen: dict[BucketId, str] = {}
-        self._known: dict[BucketId, ValueStats] = {}
-        self._normalised = False
-        self._since = 0
-        self._fresh: dict[BucketId, ValueStats] = {}
-
-    def codec(self, place: BucketId, level: Level) -> str:
-        """Return a bucket's codec. A bucket that is new since the last choice gets the smallest one in use."""
-        if level != self._level or not self._chosen:
-            return level.codec
-        return self._chosen.get(place) or min(self._chosen.values(), key=CANDIDATES.index)
-
-    def samples(self, step: int) -> bool:
-        """Return whether the zero-based `step` is sampled."""
-        return self.active and step % SAMPLE_EVERY == 0 and step >= self._since + LEARN_STEPS
-
-    def add_sample(self, place: BucketId, shape: ValueStats) -> None:
-        """Record statistics of a bucket's normalized mean gradient. Runs on the queue's last thread."""
-        self._fresh[place] = shape
-
-    def step_done(
-        self, step: int, level: Level, following: Level, costs: dict[BucketId, dict[str, int]], *, committed: bool
-    ) -> None:
-        """Add a finished step's samples, and choose new formats if that is due. All ranks must call this.
-
-        Args:
-            step: Number of steps finished so far.
-            level: The finished step's level.
-            following: The next step's level.
-            costs: Each bucket's message size by codec.
-        """
-        if level.normalise != self._normalised:
-            self._known, self._normalised, self._since = {}, level.normalise, step - 1
-        elif committed:
-            for place, shape in self._fresh.items():
-                self._known[place] = self._known.get(place, ValueStats()) + shape
-        self._fresh = {}
-        if self._is_due(step, following, costs):
-            self._choose(step, following, costs)
-
-    def describe(self) -> dict[str, Any]:
-        """Return the number of buckets per codec, or an empty dict if inactive."""
-        counts: dict[str, int] = {}
-        for codec in self._chosen.values():
-            counts[codec] = counts.get(codec, 0) + 1
-        return {"adaptive": counts} if self.active else {}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return JSON-serializable state, which is empty if inactive."""
-        if not self.active:
-            return {}
-        return {
-            "rung": [self._level.codec, self._level.normalise] if self._level else None,
-            "normalised": self._normalised,
-            "since": self._since,
-            "chosen": [[place.name, place.elements, codec] for place, codec in self._chosen.items()],
-            "known": [[place.name, place.elements, *astuple(shape)] for place, shape in self._known.items()],
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the choices and statistics. An empty state resets them."""
-        if not self.active:
-            return
-        level = state.get("rung")
-        self._level = Level(str(level[0]), bool(level[1])) if level else None
-        self._normalised = bool(state.get("normalised", False))
-        self._since = int(state.get("since", 0))
-        self._chosen = {BucketId(name, elements): codec for name, elements, codec in state.get("chosen", [])}
-        self._known = {BucketId(name, elements): ValueStats(*sums) for name, elements, *sums in state.get("known", [])}
-        self._fresh = {}
-
-    def _is_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
-        if not costs or not supports_bucket_formats(level) or level.normalise != self._normalised:
-            return False
-        if step < FIRST_STEPS or not self._list_sampled_buckets(costs):
-            return False
-        return step % RENEW_STEPS == 0 or level != self._level or costs.keys() != self._chosen.keys()
-
-    def _choose(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
-        """Choose new formats. Buckets whose samples were all zero keep the level's codec."""
-        seen = self._list_sampled_buckets(costs)
-        buckets = [BucketErrors.from_sample(self._known[place], place.elements, costs[place]) for place in seen]
-        before = {place: self.codec(place, level) for place in costs}
-        found = choose_formats(buckets, level.codec, [before[place] for place in seen])
-        self._level = level
-        self._known = {place: self._known[place].down_weight(FADE) for place in seen}
-        self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(seen, found, strict=True))}
-        if self._chosen != before:
-            named = {place.name: codec for place, codec in self._chosen.items()}
-            self.on_choice(FormatChoice(step, named, _explain_choice(buckets, found, level.codec)))
-
-    def _list_sampled_buckets(self, costs: dict[BucketId, dict[str, int]]) -> list[BucketId]:
-        return [place for place in costs if self._known.get(place, ValueStats()).energy > 0]
-
-
-def _explain_choice(buckets: Sequence[BucketErrors], found: Sequence[str], base: str) -> str:
+def _explain_choice(buckets: Sequence[BucketErrors], codecs: Sequence[str], base: str) -> str:
     same = [base] * len(buckets)
-    error = total_expected_error(buckets, found) / total_expected_error(buckets, same)
-    size = total_bytes(buckets, found) / total_bytes(buckets, same)
+    error = total_expected_error(buckets, codecs) / total_expected_error(buckets, same)
+    size = total_bytes(buckets, codecs) / total_bytes(buckets, same)
     return f"{error:.0%} of the expected error of {base} in all buckets, in {size:.1%} of its bytes"
 
 
@@ -402,12 +401,12 @@ def sample_blocks(pieces: Sequence[Piece], elements: int) -> Tensor:
     blocks = elements // WIDE
     wanted = min(blocks, SAMPLE_BLOCKS)
     numbers = torch.tensor([i * blocks // wanted for i in range(wanted)], dtype=torch.long)
-    found = [torch.zeros(0, WIDE)]
+    samples = [torch.zeros(0, WIDE)]
     for piece in pieces:
         first, count = piece.start // WIDE, piece.tensor.numel() // WIDE
         here = numbers[(numbers >= first) & (numbers < first + count)] - first
-        found.append(piece.tensor[: count * WIDE].view(-1, WIDE)[here].cpu())
-    return torch.cat(found)
+        samples.append(piece.tensor[: count * WIDE].view(-1, WIDE)[here].cpu())
+    return torch.cat(samples)
 
 
 def _row_sums(values: Tensor) -> Tensor:

@@ -1,6 +1,6 @@
 """The controller that decides when to change the compression level.
 
-On a slow link it leaves the initial level within the first steps (`first_steps`). While searching, it measures the
+On a slow link it leaves the initial level within the first steps (`FirstSteps`). While searching, it measures the
 current level for a few steps and forecasts the others. It tries the levels that may be as fast, including plain DDP,
 and settles on the least lossy one that is nearly the fastest, counting the extra steps that each level needs.
 
@@ -163,32 +163,32 @@ class Controller:
         """Whether the search is over."""
         return self._observations.settled
 
-    def observe(self, step: int, seen: Measurement) -> LevelChange | None:
+    def observe(self, step: int, measurement: Measurement) -> LevelChange | None:
         """Record a step's measurement, and return the resulting level change, if any.
 
         Args:
             step: Number of steps finished so far.
-            seen: The measurement combined over ranks. During local steps it has timings only once per round.
+            measurement: The measurement combined over ranks. During local steps it has timings only once per round.
         """
         self._expire_bans(step)
-        self._steady = self._steady + 1 if seen.committed else 0
+        self._steady = self._steady + 1 if measurement.committed else 0
         if self._first_steps is not None:
-            return self._leave_initial_level(step, self._limit_rate(seen), self._first_steps)
+            return self._leave_initial_level(step, self._limit_rate(measurement), self._first_steps)
         if self._skip > 0:
             self._skip -= 1
             return None
-        return self._check_guards(step, seen) or self._take_timings(step, self._limit_rate(seen))
+        return self._check_guards(step, measurement) or self._take_timings(step, self._limit_rate(measurement))
 
-    def _limit_rate(self, seen: Measurement) -> Measurement:
+    def _limit_rate(self, measurement: Measurement) -> Measurement:
         loads = self.loads()
         is_large = loads is not None and loads[self.index].sent_bytes >= TRUSTED_BYTES
-        return self._trusted_rate.limit(seen, trusted=is_large or self.level.codec == PLAIN)
+        return self._trusted_rate.limit(measurement, trusted=is_large or self.level.codec == PLAIN)
 
-    def _take_timings(self, step: int, seen: Measurement) -> LevelChange | None:
-        if seen.rate <= 0 or seen.window_s <= 0:
+    def _take_timings(self, step: int, measurement: Measurement) -> LevelChange | None:
+        if measurement.rate <= 0 or measurement.window_s <= 0:
             return None
         observations = self._observations
-        if observations.take(seen):
+        if observations.take(measurement):
             return (
                 self._restart_search(step)
                 if observations.has_changed and (observations.is_slower or not self._is_resting(step))
@@ -205,13 +205,13 @@ class Controller:
             self._observations.settled, self._observations.tries = False, 0
         self._barred = barred
 
-    def _check_guards(self, step: int, seen: Measurement) -> LevelChange | None:
+    def _check_guards(self, step: int, measurement: Measurement) -> LevelChange | None:
         """Leave a level that exceeds the limits, or step back one level if a guard trips."""
         if not (self._lifted or self._is_allowed(self.index)):
             return self._change(step, self._clamp_to_limits(self.index), "the level exceeds the new compression limits")
         if self.level.low_rank:  # each message covers a small subspace by design, and the residual keeps the rest
-            seen = replace(seen, cosine=UNKNOWN)
-        complaint = self._guards.check_step(seen) if seen.committed else None
+            measurement = replace(measurement, cosine=UNKNOWN)
+        complaint = self._guards.check_step(measurement) if measurement.committed else None
         if complaint is None:
             return None
         self._steady, self._guards = 0, StabilityGuards()
@@ -234,10 +234,10 @@ class Controller:
 
     def seconds_on(self, link: Link) -> list[float] | None:
         """Forecast each level's step time on a different link. Levels beyond the limits get infinity."""
-        found = self._estimates.on(link, self._observations, self.index)
-        if found is None:
+        forecasts = self._estimates.on(link, self._observations, self.index)
+        if forecasts is None:
             return None
-        return [each.step_s if self._is_allowed(index) else math.inf for index, each in enumerate(found)]
+        return [each.step_s if self._is_allowed(index) else math.inf for index, each in enumerate(forecasts)]
 
     def choose(self, times: Sequence[float | None]) -> int:
         """Return the index of the least lossy level that is nearly the fastest.
@@ -311,9 +311,9 @@ class Controller:
     def _begin_first_steps(self) -> FirstSteps | None:
         return FirstSteps(self.network.slow_link) if self.network.slow_link is not None else None
 
-    def _leave_initial_level(self, step: int, seen: Measurement, first: FirstSteps) -> LevelChange | None:
+    def _leave_initial_level(self, step: int, measurement: Measurement, first: FirstSteps) -> LevelChange | None:
         """Decide on the forecast from a single step, and change the level only for a clear gain."""
-        sample = first.sample(seen, self.level)
+        sample = first.sample(measurement, self.level)
         self._observations = Observations(samples=[sample] if sample is not None else [])
         times, target = self._times(step), self.index
         if times is not None:
@@ -342,7 +342,7 @@ class Controller:
         network, step_s = self.network, times[index]
         if self._one_host is not None or network.host_ranks == network.ranks or step_s is None:
             return
-        alone_s = median(self._observations.samples, lambda seen: seen.window_s) * network.ranks / network.host_ranks
+        alone_s = median(self._observations.samples, lambda each: each.window_s) * network.ranks / network.host_ranks
         extra = self.levels[index].extra_steps
         if alone_s * (1.0 + HOLD) < step_s * (1.0 + extra):
             more = f", counting {extra:.0%} more steps to make up for compression" if extra else ""
@@ -373,10 +373,15 @@ class Controller:
 
     def _level_to_try(self, times: Sequence[float | None], target: int) -> int:
         known = LevelTimes(self.levels, self.index, weight_step_times(self.levels, times), self._observations.measured)
-        chosen, found = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
-        if chosen != target or target not in self._observations.measured or not self._try_local_steps or found is None:
+        chosen, forecasts = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
+        if (
+            chosen != target
+            or target not in self._observations.measured
+            or not self._try_local_steps
+            or forecasts is None
+        ):
             return chosen
-        return local_steps_to_try(known, target, found)
+        return local_steps_to_try(known, target, forecasts)
 
     def _monitor(self, step: int) -> LevelChange | None:
         observations = self._observations
@@ -404,19 +409,19 @@ class Controller:
 
     def _times(self, step: int) -> list[float | None] | None:
         """Return each level's step time: measured under the current conditions if possible, otherwise forecast."""
-        found = self.forecasts()
-        if found is None:
+        forecasts = self.forecasts()
+        if forecasts is None:
             return None
         here = self._observations.measured.get(self.index)
-        bias = here / found[self.index].step_s if here is not None else 1.0
+        bias = here / forecasts[self.index].step_s if here is not None else 1.0
         barred = min(self._barred, default=len(self.levels))
         stays_local = self._must_stay_local()
-        is_slow = found[0].exposed_s > SLOW_S  # shorter waits are often scheduling noise, and not worth extra steps
+        is_slow = forecasts[0].exposed_s > SLOW_S  # shorter waits are often scheduling noise, and not worth extra steps
         times: list[float | None] = []
         for index, level in enumerate(self.levels):
             reachable = (level.local_steps or not stays_local) and (level.is_mild or is_slow)
             allowed = index == self.index or (self._is_allowed(index) and index < barred and reachable)
-            times.append(self._observations.measured.get(index, found[index].step_s * bias) if allowed else None)
+            times.append(self._observations.measured.get(index, forecasts[index].step_s * bias) if allowed else None)
         return times
 
     def _must_stay_local(self) -> bool:

@@ -29,6 +29,13 @@ from dataclasses import dataclass
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.sync.auto.levels import PLAIN, Level
 
+SLACK = 0.02
+"""A level counts as fast enough if its step time is within this fraction of the shortest."""
+TRIAL_MARGIN = 0.15
+"""A less lossy level is measured if its forecast is within this fraction of the best step time."""
+PLAIN_TRIAL_MARGIN = 0.35
+"""The wider trial margin for plain DDP, since codecs can slow compute in ways that the timers miss."""
+
 
 @dataclass(frozen=True)
 class Link:
@@ -130,14 +137,6 @@ def _local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forec
     wire_s = load.trips * link.latency_s + load.sent_bytes * load.stretch / link.bytes_per_s
     exposed_s = max(0.0, wire_s + tail_s - load.lag * spent_s) / load.every
     return Forecast(spent_s + exposed_s, exposed_s)
-
-
-SLACK = 0.02
-"""A level counts as fast enough if its step time is within this fraction of the shortest."""
-TRIAL_MARGIN = 0.15
-"""A less lossy level is measured if its forecast is within this fraction of the best step time."""
-PLAIN_TRIAL_MARGIN = 0.35
-"""The wider trial margin for plain DDP, since codecs can slow compute in ways that the timers miss."""
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,14 @@ MILD_EVERY = 4
 LOCAL_STEPS_WORTH = 0.2
 """The extra steps of the mildest local steps, as a fraction (docs/decisions/0014-every-in-auto.md)."""
 
+CHOICE = "rung"
+"""The key for a compression level in stored files and states."""
+VALUES = "values"
+CONTINUED = "rung.continued"
+"""Marks a resume from a snapshot, which cancels the changes recorded after that step."""
+LEARN_STEPS = 5
+"""Steps sent with `START` after normalization begins, until the second moment suits a coarser codec."""
+
 
 @dataclass(frozen=True)
 class Level:
@@ -40,7 +48,7 @@ class Level:
 
     Args:
         codec: A codec string, or `PLAIN`.
-        normalise: Divide gradients by the root of their second moment (`sync.second_moment`).
+        normalise: Divide gradients by the root of their second moment before encoding.
         every: Steps between sync rounds, or 1 to exchange gradients at every step.
         tau: Steps between starting and applying a round.
         extra_steps: The estimated fraction of additional steps that it needs to reach the same loss as plain DDP.
@@ -143,38 +151,8 @@ LOCAL_STEPS = (
 """The levels with local steps. A delay of one step hides part of a round and has no measurable cost."""
 
 
-def all_levels(max_every: int | None = None) -> tuple[Level, ...]:
-    """Return all levels with at most `max_every` steps between exchanges, least lossy first."""
-    levels = (level for level in (*LEVELS, *LOCAL_STEPS) if level.every <= (max_every or MAX_EVERY))
-    return tuple(sorted(levels, key=lambda level: level.extra_steps))
-
-
-def within_limits(level: Level, *, max_ratio: float | None = None, min_density: float | None = None) -> bool:
-    """Return whether a run may use the level before it has proved stable. None sets no limit."""
-    return (max_ratio is None or level.ratio <= max_ratio) and (min_density is None or level.density >= min_density)
-
-
-def initial_level(*, max_ratio: float | None, min_density: float | None) -> Level:
-    """Return the initial level unless the link is slow: the strongest compression within the limits, up to `START`.
-
-    Raises:
-        ConfigError: If the limits exclude even plain DDP.
-    """
-    start = LEVELS.index(Level(START))
-    for level in reversed(LEVELS[: start + 1]):
-        if within_limits(level, max_ratio=max_ratio, min_density=min_density):
-            return level
-    too_low = max_ratio is not None and max_ratio < 1.0
-    name, found = ("max_ratio", max_ratio) if too_low else ("min_density", min_density)
-    raise ConfigError(
-        "These limits allow no compression level, not even plain DDP, which sends every element in fp32.",
-        field=f"sync.{name}",
-        found=found,
-        expected="at least 1" if name == "max_ratio" else "at most 1",
-        next_step=f"Leave {name} out.",
-    )
-
-
+# The levels and limits of "auto" in version 0.1. A run that began there keeps them, and its embeddings stay in bf16.
+# Do not change these values: stored snapshots, journals and decision logs depend on them.
 RELEASED_MAX_RATIO = 10.0
 RELEASED_MIN_DENSITY = 0.05
 RELEASED_MAX_EVERY = 4
@@ -197,23 +175,46 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 """Identifies "auto" in a journal. Each recorded message names its own codec, so new levels need no entry."""
 
 
+def all_levels(max_every: int | None = None) -> tuple[Level, ...]:
+    """Return all levels with at most `max_every` steps between exchanges, least lossy first."""
+    levels = (level for level in (*LEVELS, *LOCAL_STEPS) if level.every <= (max_every or MAX_EVERY))
+    return tuple(sorted(levels, key=lambda level: level.extra_steps))
+
+
+def within_limits(level: Level, *, max_ratio: float | None = None, min_density: float | None = None) -> bool:
+    """Return whether a run may use the level before it has proved stable. None sets no limit."""
+    return (max_ratio is None or level.ratio <= max_ratio) and (min_density is None or level.density >= min_density)
+
+
+def initial_level(*, max_ratio: float | None, min_density: float | None) -> Level:
+    """Return the initial level unless the link is slow: the strongest compression within the limits, up to `START`.
+
+    Raises:
+        ConfigError: If the limits exclude even plain DDP.
+    """
+    start = LEVELS.index(Level(START))
+    for level in reversed(LEVELS[: start + 1]):
+        if within_limits(level, max_ratio=max_ratio, min_density=min_density):
+            return level
+    too_low = max_ratio is not None and max_ratio < 1.0
+    name, limit = ("max_ratio", max_ratio) if too_low else ("min_density", min_density)
+    raise ConfigError(
+        "These limits allow no compression level, not even plain DDP, which sends every element in fp32.",
+        field=f"sync.{name}",
+        found=limit,
+        expected="at least 1" if name == "max_ratio" else "at most 1",
+        next_step=f"Leave {name} out.",
+    )
+
+
 def released_levels(max_every: int | None = None) -> tuple[Level, ...]:
-    """Return the levels with at most `max_every` steps between exchanges, least lossy first."""
+    """Return the levels of version 0.1 with at most `max_every` steps between exchanges, least lossy first."""
     return tuple(level for level in _RELEASED_LEVELS if level.every <= (max_every or RELEASED_MAX_EVERY))
 
 
 def is_released(level: Level) -> bool:
     """Return whether version 0.1 could choose this level."""
     return level in _RELEASED_LEVELS
-
-
-CHOICE = "rung"
-"""The key for a compression level in stored files and states."""
-VALUES = "values"
-CONTINUED = "rung.continued"
-"""Marks a resume from a snapshot, which cancels the changes recorded after that step."""
-LEARN_STEPS = 5
-"""Steps sent with `START` after normalization begins, until the second moment suits a coarser codec."""
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,9 @@ RATE_SHARE = 0.75
 LATENCY_SHARE = 0.25
 LEAST_S = 1e-6
 
+SAMPLE_EVERY = 4
+SAMPLE_ELEMENTS = 1 << 16
+
 
 @dataclass(frozen=True)
 class Measurement:
@@ -47,7 +50,7 @@ class Measurement:
         window_s: Time from the start of forward to the last gradient.
         hide_s: Time from the first bucket to the last.
         exposed_s: Time from the last gradient to the end of the exchange.
-        code_s: Total encoding and decoding time. Plain DDP on a GPU reports an estimate (`sync.auto.codec_probe`).
+        code_s: Total encoding and decoding time. Plain DDP on a GPU reports an estimate (`codec_seconds`).
         rate: Link speed in bytes per second.
         latency_s: Latency of one collective.
         loss: The loss on this rank's samples.
@@ -130,11 +133,11 @@ def fit_link(transfers: Sequence[Transfer]) -> Link | None:
 
 def _select_unqueued_transfers(transfers: Sequence[Transfer]) -> list[Transfer]:
     """Return the transfers that began on an idle link. The others also waited for earlier ones."""
-    found, busy_until_s = list[Transfer](), -math.inf
+    unqueued, busy_until_s = list[Transfer](), -math.inf
     for each in sorted(transfers):
-        found += [each] if each.begin_s >= busy_until_s else []
+        unqueued += [each] if each.begin_s >= busy_until_s else []
         busy_until_s = max(busy_until_s, each.end_s)
-    return found
+    return unqueued
 
 
 def busy_periods(transfers: Sequence[Transfer]) -> list[Transfer]:
@@ -160,10 +163,6 @@ def _rate(busy: Sequence[Transfer], latency_s: float) -> float:
         if passed >= wanted:
             return rate
     return rates[-1][0]
-
-
-SAMPLE_EVERY = 4
-SAMPLE_ELEMENTS = 1 << 16
 
 
 @dataclass
@@ -248,9 +247,9 @@ class StepTimer:
 
     def sample(self, part: Part) -> None:
         """Measure the compression error of a part that has just been encoded."""
-        cosine, kept = compression_fidelity(part)
+        cosine, energy_share = compression_fidelity(part)
         self._cosine = cosine if self._cosine == UNKNOWN else min(cosine, self._cosine)
-        self._kept = kept if self._kept == UNKNOWN else min(kept, self._kept)
+        self._kept = energy_share if self._kept == UNKNOWN else min(energy_share, self._kept)
 
     def measurement(self, *, loss: float, committed: bool) -> Measurement:
         """Return the measurements of the finished step."""
@@ -317,14 +316,14 @@ def compression_fidelity(part: Part) -> tuple[float, float]:
     piece = part.values.pieces[0]
     n = min(SAMPLE_ELEMENTS, piece.tensor.numel())
     elements = slice(piece.start, piece.start + n)
-    wanted = piece.tensor[:n] + part.residuals.own[elements]
-    kept = wanted - part.residuals.own_next[elements]
-    wanted_energy, kept_energy = float(wanted.dot(wanted)), float(kept.dot(kept))
-    if not wanted_energy > 0.0 or not math.isfinite(wanted_energy):
+    original = piece.tensor[:n] + part.residuals.own[elements]
+    decoded = original - part.residuals.own_next[elements]
+    original_energy, decoded_energy = float(original.dot(original)), float(decoded.dot(decoded))
+    if not original_energy > 0.0 or not math.isfinite(original_energy):
         return 1.0, 1.0
-    if not kept_energy > 0.0:
+    if not decoded_energy > 0.0:
         return 0.0, 0.0
-    return float(wanted.dot(kept)) / math.sqrt(wanted_energy * kept_energy), kept_energy / wanted_energy
+    return float(original.dot(decoded)) / math.sqrt(original_energy * decoded_energy), decoded_energy / original_energy
 
 
 @dataclass
@@ -339,7 +338,11 @@ class _Sums:
 
 
 class RoundTimer:
-    """Accumulates the timings of local steps, and reports their means once per round."""
+    """Accumulates the timings of local steps, and reports their means once per round.
+
+    As in `StepTimer`, a step's window runs from its first forward pass to its last gradient. Time that the training
+    thread spends on a round between two steps counts as exposed communication.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self._clock = device_clock(next(module.parameters()).device)

@@ -42,6 +42,30 @@ SLOWDOWN = 0.15
 HIDE_SHARE = 0.5
 """The assumed fraction of a step available for overlap, until a gradient exchange has measured it."""
 
+ASSUMED_STEP = ComputeWindow(compute_s=1.0, hide_s=0.5, shared=0.0)
+FIRST_STEPS = 5
+"""The number of steps after each of which the level may change at once."""
+STEPS_BEFORE_FINAL = 3
+"""The steps that are measured before a switch that cannot be corrected later."""
+CLEAR_GAIN = 0.15
+"""Such a change must be forecast to gain this fraction. Smaller gains are left to the regular search."""
+COLD_WAIT = 0.25
+"""The very first step is used only if it waited for the network for this fraction of its compute time."""
+
+TRUSTED_BYTES = 1 << 20
+"""The minimum size of a compressed exchange whose rate is trusted. An all-reduce waits for a reply, and always is."""
+TRUSTED_SAMPLES = 3
+"""The number of trusted measurements that are kept, so that one outlier cannot set the limit."""
+MAX_UNTRUSTED_STEPS = 500
+"""After this many steps without a trusted measurement the limit is dropped, so that a faster link is noticed."""
+
+DEVIATIONS = 6.0
+RISE = 1.1
+LOSS_DECAY = 0.98
+MIN_STEPS = 20
+MIN_COSINE = 0.3
+LOW_COSINE_SAMPLES = 3
+
 
 @dataclass
 class Observations:
@@ -63,13 +87,13 @@ class Observations:
     settled: bool = False
     outliers: list[Measurement] = field(default_factory=list)
 
-    def take(self, seen: Measurement) -> bool:
+    def take(self, sample: Measurement) -> bool:
         """Record a step, and return whether it is an outlier."""
-        if self._is_outlier(seen):
-            self.outliers = [*self.outliers, seen][-RECENT:]
+        if self._is_outlier(sample):
+            self.outliers = [*self.outliers, sample][-RECENT:]
             return True
         self.outliers = []
-        self.samples = [*self.samples, seen][-RECENT:]
+        self.samples = [*self.samples, sample][-RECENT:]
         return False
 
     @property
@@ -98,45 +122,13 @@ class Observations:
         """Return the median link speed and latency, or None without samples."""
         if not self.samples:
             return None
-        return Link(median(self.samples, _rate), max(0.0, median(self.samples, lambda seen: seen.latency_s)))
+        return Link(median(self.samples, _rate), max(0.0, median(self.samples, lambda sample: sample.latency_s)))
 
-    def _is_outlier(self, seen: Measurement) -> bool:
+    def _is_outlier(self, sample: Measurement) -> bool:
         if len(self.samples) < SAMPLES:
             return False
         rate, window_s = median(self.samples, _rate), median(self.samples, _window_s)
-        return _differ(seen.rate, rate) or _differ(seen.window_s, window_s)
-
-
-def median(samples: Sequence[Measurement], figure: Callable[[Measurement], float]) -> float:
-    """Return the median of one quantity over several steps."""
-    return float(statistics.median(figure(seen) for seen in samples))
-
-
-def format_rate(bytes_per_s: float) -> str:
-    """Format a rate in Mbit/s or Gbit/s.
-
-    >>> mbit(12.5e6), mbit(5.8e9)
-    ('100 Mbit/s', '46.4 Gbit/s')
-    """
-    rate = bytes_per_s * 8e-6
-    return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
-
-
-def _step_s(seen: Measurement) -> float:
-    return seen.step_s
-
-
-def _rate(seen: Measurement) -> float:
-    return seen.rate
-
-
-def _window_s(seen: Measurement) -> float:
-    return seen.window_s
-
-
-def _differ(one: float, other: float) -> bool:
-    """Return whether two positive values differ by more than the factor `DRIFT`."""
-    return one > DRIFT * other or other > DRIFT * one
+        return _differ(sample.rate, rate) or _differ(sample.window_s, window_s)
 
 
 class Estimates:
@@ -184,7 +176,7 @@ class Estimates:
             return
         self._code_s[index] = median(observations.samples, _code_s)
         if not self._levels[index].local_steps:
-            self._hide_share = median(observations.samples, lambda seen: seen.hide_s / seen.window_s)
+            self._hide_share = median(observations.samples, lambda sample: sample.hide_s / sample.window_s)
 
     def _forecast_on_link(
         self, window: ComputeWindow, link: Link, observations: Observations, index: int, loads: Sequence[ExchangeLoad]
@@ -201,7 +193,7 @@ class Estimates:
         load = loads[at]
         if self._levels[at].codec == PLAIN:
             return replace(load, code_s=0.0)
-        here = [seen for seen in observations.samples if seen.code_s != UNKNOWN]
+        here = [sample for sample in observations.samples if sample.code_s != UNKNOWN]
         coded_here = here and (self._levels[index].codec != PLAIN or median(here, _code_s) > 0.0)
         dearer = self._levels[at].code_cost / self._levels[index].code_cost
         known = self._code_s.get(at) or (median(here, _code_s) * dearer if coded_here else load.code_s)
@@ -213,25 +205,10 @@ class Estimates:
         if not samples:
             return None
         code_s = 0.0 if level.codec == PLAIN else max(0.0, median(samples, _code_s)) / level.every
-        window_s = median(samples, lambda seen: seen.window_s)
+        window_s = median(samples, lambda sample: sample.window_s)
         compute_s = max(window_s / 2, window_s - self._shared * code_s)
-        hide_s = self._hide_share * window_s if level.local_steps else median(samples, lambda seen: seen.hide_s)
+        hide_s = self._hide_share * window_s if level.local_steps else median(samples, lambda sample: sample.hide_s)
         return ComputeWindow(compute_s, hide_s * compute_s / window_s, self._shared)
-
-
-def _code_s(seen: Measurement) -> float:
-    return seen.code_s
-
-
-ASSUMED_STEP = ComputeWindow(compute_s=1.0, hide_s=0.5, shared=0.0)
-FIRST_STEPS = 5
-"""The number of steps after each of which the level may change at once."""
-STEPS_BEFORE_FINAL = 3
-"""The steps that are measured before a switch that cannot be corrected later."""
-CLEAR_GAIN = 0.15
-"""Such a change must be forecast to gain this fraction. Smaller gains are left to the regular search."""
-COLD_WAIT = 0.25
-"""The very first step is used only if it waited for the network for this fraction of its compute time."""
 
 
 def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, plain_bytes: float) -> int:
@@ -246,6 +223,11 @@ def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, pl
 @dataclass
 class FirstSteps:
     """Turns the measurements of the first steps into samples, although warm-up makes these steps too slow.
+
+    On a slow link, waiting for a full measurement would take minutes. The first step therefore uses the best gradient
+    level for the probed link and an assumed step time (`first_level`). Each of the next steps can then move straight to
+    the best level for the shortest step time so far. A run never starts with local steps, because entering them is free
+    and leaving them is not.
 
     Args:
         link: The probed link. Small messages understate the rate, so the higher of both measurements counts.
@@ -266,34 +248,29 @@ class FirstSteps:
         """Whether the regular search should take over."""
         return self.steps >= FIRST_STEPS
 
-    def sample(self, seen: Measurement, level: Level) -> Measurement | None:
+    def sample(self, measurement: Measurement, level: Level) -> Measurement | None:
         """Count a step, and return its measurement with the best values so far. Return None if it tells nothing."""
         self.steps += 1
-        if seen.window_s <= 0 or (self.is_cold and seen.exposed_s < COLD_WAIT * seen.window_s):
+        if measurement.window_s <= 0 or (self.is_cold and measurement.exposed_s < COLD_WAIT * measurement.window_s):
             return None
-        self.window_s = min(self.window_s, seen.window_s)
+        self.window_s = min(self.window_s, measurement.window_s)
         if not level.local_steps:  # local steps encode only once per round
-            self.code_s = seen.code_s / level.code_cost
+            self.code_s = measurement.code_s / level.code_cost
         return replace(
-            seen,
+            measurement,
             window_s=self.window_s,
-            hide_s=seen.hide_s * self.window_s / seen.window_s,
+            hide_s=measurement.hide_s * self.window_s / measurement.window_s,
             code_s=self.code_s * level.code_cost,
-            rate=max(seen.rate, self.link.bytes_per_s),
+            rate=max(measurement.rate, self.link.bytes_per_s),
             latency_s=self.link.latency_s,
         )
 
 
-TRUSTED_BYTES = 1 << 20
-"""The minimum size of a compressed exchange whose rate is trusted. An all-reduce waits for a reply, and always is."""
-TRUSTED_SAMPLES = 3
-"""The number of trusted measurements that are kept, so that one outlier cannot set the limit."""
-MAX_UNTRUSTED_STEPS = 500
-"""After this many steps without a trusted measurement the limit is dropped, so that a faster link is noticed."""
-
-
 class TrustedRate:
     """Limits the rate that a small exchange reports to the median of the latest trusted measurements.
+
+    A message that fits into the socket buffers, or into a traffic shaper's burst, appears to arrive instantly. Without
+    a limit, the controller would return to plain DDP on a slow link once its messages became small.
 
     Args:
         probed: The link that was probed before the first step, if it was slow.
@@ -303,61 +280,96 @@ class TrustedRate:
         self._rates = deque([probed.bytes_per_s] if probed else [], maxlen=TRUSTED_SAMPLES)
         self._steps = 0
 
-    def limit(self, seen: Measurement, *, trusted: bool) -> Measurement:
+    def limit(self, sample: Measurement, *, trusted: bool) -> Measurement:
         """Record a step's measurement, and return it with a rate that trusted measurements support."""
         self._steps += 1
-        if trusted and seen.rate > 0:
-            self._rates.append(seen.rate)
+        if trusted and sample.rate > 0:
+            self._rates.append(sample.rate)
             self._steps = 0
-            return seen
+            return sample
         if self._steps > MAX_UNTRUSTED_STEPS:
             self._rates.clear()
-        return replace(seen, rate=min(seen.rate, statistics.median(self._rates))) if self._rates else seen
-
-
-DEVIATIONS = 6.0
-RISE = 1.1
-LOSS_DECAY = 0.98
-MIN_STEPS = 20
-MIN_COSINE = 0.3
-LOW_COSINE_SAMPLES = 3
+        return replace(sample, rate=min(sample.rate, statistics.median(self._rates))) if self._rates else sample
 
 
 @dataclass
 class StabilityGuards:
-    """Moving averages over committed steps. All ranks feed them the same combined measurements."""
+    """Detects harmful compression, so that the controller can step back one level.
+
+    A loss is a spike if it exceeds both mean + 6 standard deviations and 1.1 times the mean, using moving averages over
+    about 50 committed steps. Compression is too lossy if the cosine similarity between gradients and decoded messages
+    stays below 0.3. All ranks feed the guards the same combined measurements.
+    """
 
     mean: float = 0.0
     square: float = 0.0
     steps: int = 0
     low: int = 0
 
-    def check_step(self, seen: Measurement) -> str | None:
+    def check_step(self, sample: Measurement) -> str | None:
         """Update the averages, and return a description of the step's problem, or None."""
-        return self._spike(seen) or self._low_similarity(seen)
+        return self._spike(sample) or self._low_similarity(sample)
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state."""
         return asdict(self)
 
-    def _spike(self, seen: Measurement) -> str | None:
-        if seen.loss == UNKNOWN or not math.isfinite(seen.loss):
+    def _spike(self, sample: Measurement) -> str | None:
+        if sample.loss == UNKNOWN or not math.isfinite(sample.loss):
             return None
         deviation = math.sqrt(max(0.0, self.square - self.mean * self.mean))
         limit = max(self.mean + DEVIATIONS * deviation, RISE * self.mean)
-        if self.steps >= MIN_STEPS and seen.loss > limit:
-            return f"the loss jumped to {seen.loss:.4g}, where {self.mean:.4g} was usual"
+        if self.steps >= MIN_STEPS and sample.loss > limit:
+            return f"the loss jumped to {sample.loss:.4g}, where {self.mean:.4g} was usual"
         share = max(1.0 - LOSS_DECAY, 1.0 / (self.steps + 1))
-        self.mean += share * (seen.loss - self.mean)
-        self.square += share * (seen.loss * seen.loss - self.square)
+        self.mean += share * (sample.loss - self.mean)
+        self.square += share * (sample.loss * sample.loss - self.square)
         self.steps += 1
         return None
 
-    def _low_similarity(self, seen: Measurement) -> str | None:
-        if seen.cosine == UNKNOWN:
+    def _low_similarity(self, sample: Measurement) -> str | None:
+        if sample.cosine == UNKNOWN:
             return None
-        self.low = self.low + 1 if seen.cosine < MIN_COSINE else 0
+        self.low = self.low + 1 if sample.cosine < MIN_COSINE else 0
         if self.low < LOW_COSINE_SAMPLES:
             return None
         self.low = 0
-        return f"compression distorts the gradients too much (cosine {seen.cosine:.2f}, energy kept {seen.kept:.2f})"
+        return (
+            f"compression distorts the gradients too much (cosine {sample.cosine:.2f}, energy kept {sample.kept:.2f})"
+        )
+
+
+def median(samples: Sequence[Measurement], figure: Callable[[Measurement], float]) -> float:
+    """Return the median of one quantity over several steps."""
+    return float(statistics.median(figure(sample) for sample in samples))
+
+
+def format_rate(bytes_per_s: float) -> str:
+    """Format a rate in Mbit/s or Gbit/s.
+
+    >>> mbit(12.5e6), mbit(5.8e9)
+    ('100 Mbit/s', '46.4 Gbit/s')
+    """
+    rate = bytes_per_s * 8e-6
+    return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
+
+
+def _step_s(sample: Measurement) -> float:
+    return sample.step_s
+
+
+def _rate(sample: Measurement) -> float:
+    return sample.rate
+
+
+def _window_s(sample: Measurement) -> float:
+    return sample.window_s
+
+
+def _code_s(sample: Measurement) -> float:
+    return sample.code_s
+
+
+def _differ(one: float, other: float) -> bool:
+    """Return whether two positive values differ by more than the factor `DRIFT`."""
+    return one > DRIFT * other or other > DRIFT * one

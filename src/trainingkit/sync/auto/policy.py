@@ -171,7 +171,7 @@ class AutoPolicy(Policy):
     The first steps on a slow link wait for the measurements instead.
 
     Args:
-        released: The controller for a state that version 0.1 saved (`sync.auto.released_levels`).
+        released: The controller for a state that version 0.1 saved (`released_levels`).
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
         embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
@@ -404,7 +404,7 @@ class AutoSettings:
         max_every: Maximum steps between exchanges. None allows `levels.MAX_EVERY`, but only for a large speedup.
         replay: The `decisions.jsonl` of a run whose level changes are replayed.
         shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
-        for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`sync.switching.script`).
+        for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`ScriptSwitchingSync`).
     """
 
     max_ratio: float | None = None

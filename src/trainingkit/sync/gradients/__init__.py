@@ -1,1 +1,9 @@
-"""Gradient exchange at every step."""
+"""Gradient exchange at every step. Start with `compressed`, then follow a bucket in `bucket_exchange`.
+
+compressed         The synchronizer that compresses gradients during backward.
+bucket_exchange    Sends one step's buckets, compressed or plain.
+buckets            Keeps the buckets of a model. `bucket_parts` divides one of them between codecs.
+residuals          Saves, loads and redistributes the error feedback.
+plain              The synchronizers for uncompressed DDP and for a single process.
+step_ddp           The trainer's DDP wrapper.
+"""

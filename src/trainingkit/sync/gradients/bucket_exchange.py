@@ -65,7 +65,7 @@ class CompressedBuckets:
     Attributes:
         open: The buckets sent so far in this step.
         finite: False if a result contained NaN or Inf.
-        tap: Optional callback that records each bucket's messages (see `sync.gradient_messages`).
+        tap: Optional callback that records each bucket's messages (see `sync.protocols.GradientMessages`).
     """
 
     def __init__(
@@ -109,10 +109,10 @@ class CompressedBuckets:
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
         return sent.future.then(lambda done: done.wait())
 
-    def commit(self, kept: Container[str] = ()) -> None:
-        """Keep the step's new residuals. Parameters named in `kept` retain their old ones."""
+    def commit(self, unapplied: Container[str] = ()) -> None:
+        """Keep the step's new residuals. Parameters named in `unapplied` retain their old ones."""
         for bucket in self.open:
-            bucket.commit(self._buckets.owner, kept)
+            bucket.commit(self._buckets.owner, unapplied)
 
     def forget(self) -> None:
         """Reset the per-step state."""
@@ -188,30 +188,27 @@ class PlainBuckets:
     """Exchanges the uncompressed buckets of one step, and flushes leftover residuals with them.
 
     Args:
-        ranks: Number of ranks.
-        rank: Index of the shard that this rank owns.
+        group: DDP's process group. Like DDP, this class uses it on the hook's thread.
+        timer: Times every all-reduce.
 
     Attributes:
         finite: False if a bucket that included residuals came back with NaN or Inf.
+        sent_bytes: Bytes that this rank has sent so far, assuming a ring all-reduce.
     """
 
-    def __init__(self, reduce: PlainAllReduce, buckets: Buckets, timer: StepTimer, *, ranks: int, rank: int) -> None:
+    def __init__(self, group: dist.ProcessGroup, buckets: Buckets, timer: StepTimer) -> None:
         self.finite = True
-        self._reduce = reduce
+        self.sent_bytes = 0
+        self._group = group
         self._buckets = buckets
         self._timer = timer
-        self._ranks = ranks
-        self._rank = rank
+        self._ranks = dist.get_world_size(group)
+        self._rank = buckets.owner
         self._factor = 1.0
-        self._usual = 1.0
+        self._reference_weight = 1.0
         self._correction: Future[torch.Tensor] | None = None
         self._added: list[BucketShape] = []
         self._adds_residuals = False
-
-    @property
-    def sent_bytes(self) -> int:
-        """The bytes that this rank has sent so far, assuming a ring all-reduce."""
-        return self._reduce.sent_bytes
 
     def begin(self, weight: float | None, device: torch.device, *, waits: bool) -> None:
         """Start the exchange of a step.
@@ -228,12 +225,12 @@ class PlainBuckets:
         if weight is None:
             return
         if waits:
-            weights = self._reduce.agreed_weights(weight, device)
-            self._factor = self._reduce.factor(weights)
-            self._usual = weights[0] if weights[0] > 0.0 else 1.0
+            weights = self._gather_weights(weight, device)
+            self._factor = mean_factors(weights)[dist.get_rank(self._group)]
+            self._reference_weight = weights[0] if weights[0] > 0.0 else 1.0
             return
-        self._factor = weight / self._usual
-        self._correction = self._reduce.correction(self._factor, device)
+        self._factor = weight / self._reference_weight
+        self._correction = self._start_correction(device)
 
     def send(
         self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float], add_residuals: bool
@@ -250,18 +247,18 @@ class PlainBuckets:
             for part in bucket.parts:
                 _add_residuals(part, buffer, scale=scale(), factor=self._factor, ranks=self._ranks, rank=self._rank)
             self._added.append(shape)
-        return self._reduce.start(buffer, self._factor).then(partial(self._finish, watched=bucket is not None))
+        return self._all_reduce(buffer).then(partial(self._finish, watched=bucket is not None))
 
-    def commit(self, kept: Container[str] = ()) -> bool:
+    def commit(self, unapplied: Container[str] = ()) -> bool:
         """Drop the residuals that were sent, and reset normalization on all ranks.
 
         Args:
-            kept: Names of parameters that keep their residuals, because their gradients were not applied.
+            unapplied: Names of parameters that keep their residuals, because their gradients were not applied.
 
         Returns:
             Whether any residuals remain.
         """
-        left = [self._buckets.drop(shape, kept) for shape in self._added]
+        left = [self._buckets.drop(shape, unapplied) for shape in self._added]
         if self._adds_residuals:
             self._buckets.denormalize()
         return any(left)
@@ -271,6 +268,36 @@ class PlainBuckets:
         self._added = []
         self._adds_residuals = False
         self.finite = True
+
+    def _all_reduce(self, buffer: torch.Tensor) -> Future[torch.Tensor]:
+        """Start reducing a bucket in place. A factor of 1.0 matches DDP, and 0.0 excludes this rank."""
+        buffer.mul_(1.0 / self._ranks)
+        if self._factor == 0.0:
+            buffer.zero_()
+        elif self._factor != 1.0:
+            buffer.mul_(self._factor)
+        sent_bytes = round(ring_bytes(buffer.numel() * buffer.element_size(), self._ranks))
+        self.sent_bytes += sent_bytes
+        return self._timer.all_reduce(buffer, self._group, sent_bytes)
+
+    def _gather_weights(self, weight: float, device: torch.device) -> list[float]:
+        """Gather the weights of all ranks in rank order. This blocks until the slowest rank arrives."""
+        mine = torch.tensor([weight], device=device)
+        weights = [torch.zeros_like(mine) for _ in range(self._ranks)]
+        dist.all_gather(weights, mine, group=self._group)
+        return [float(each) for each in weights]
+
+    def _start_correction(self, device: torch.device) -> Future[torch.Tensor]:
+        """Start computing N divided by the sum of all ranks' factors as [1] fp32, or 1 if the sum is zero."""
+        factors = torch.full((1,), self._factor, dtype=torch.float32, device=device)
+        work = dist.all_reduce(factors, group=self._group, async_op=True)
+        assert work is not None
+
+        def divide(done: Future[list[torch.Tensor]]) -> torch.Tensor:
+            total = done.value()[0]
+            return torch.full_like(total, self._ranks).div_(total).masked_fill_(total == 0.0, 1.0)
+
+        return work.get_future().then(divide)
 
     def _finish(self, done: Future[torch.Tensor], *, watched: bool) -> torch.Tensor:
         buffer = done.value()
@@ -282,62 +309,6 @@ class PlainBuckets:
             self.finite = False
         self._timer.bucket_done()
         return buffer
-
-
-class PlainAllReduce:
-    """An all-reduce that matches DDP's bitwise: it multiplies by 1/N and then sums.
-
-    Args:
-        group: DDP's process group. Like DDP, this class uses it on the hook's thread.
-        timer: Times every all-reduce.
-
-    Attributes:
-        sent_bytes: Bytes that this rank has sent so far, assuming a ring all-reduce.
-    """
-
-    def __init__(self, group: dist.ProcessGroup, timer: StepTimer) -> None:
-        self.sent_bytes = 0
-        self._timer = timer
-        self._group = group
-        self._ranks = dist.get_world_size(group)
-
-    def start(self, buffer: torch.Tensor, factor: float) -> Future[torch.Tensor]:
-        """Start reducing a bucket in place.
-
-        Args:
-            factor: This rank's weight divided by the mean weight. 1.0 matches DDP, and 0.0 excludes this rank.
-        """
-        buffer.mul_(1.0 / self._ranks)
-        if factor == 0.0:
-            buffer.zero_()
-        elif factor != 1.0:
-            buffer.mul_(factor)
-        sent_bytes = round(ring_bytes(buffer.numel() * buffer.element_size(), self._ranks))
-        self.sent_bytes += sent_bytes
-        return self._timer.all_reduce(buffer, self._group, sent_bytes)
-
-    def agreed_weights(self, weight: float, device: torch.device) -> list[float]:
-        """Gather the weights of all ranks in rank order. This blocks until the slowest rank arrives."""
-        mine = torch.tensor([weight], device=device)
-        weights = [torch.zeros_like(mine) for _ in range(self._ranks)]
-        dist.all_gather(weights, mine, group=self._group)
-        return [float(each) for each in weights]
-
-    def factor(self, weights: list[float]) -> float:
-        """Return this rank's weight divided by the mean weight."""
-        return mean_factors(weights)[dist.get_rank(self._group)]
-
-    def correction(self, share: float, device: torch.device) -> Future[torch.Tensor]:
-        """Start computing N / sum(share) over all ranks as [1] fp32, or 1 if the sum is zero."""
-        shares = torch.full((1,), share, dtype=torch.float32, device=device)
-        work = dist.all_reduce(shares, group=self._group, async_op=True)
-        assert work is not None
-
-        def divide(done: Future[list[torch.Tensor]]) -> torch.Tensor:
-            total = done.value()[0]
-            return torch.full_like(total, self._ranks).div_(total).masked_fill_(total == 0.0, 1.0)
-
-        return work.get_future().then(divide)
 
 
 def _add_residuals(

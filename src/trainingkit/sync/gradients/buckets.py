@@ -1,4 +1,7 @@
-"""A model's gradient buckets and their residuals, created whenever DDP produces a new bucket layout."""
+"""A model's gradient buckets and their residuals, created whenever DDP produces a new bucket layout.
+
+The buckets also predict the traffic of each compression level for the policy, and decode recorded messages.
+"""
 
 from __future__ import annotations
 
@@ -144,11 +147,11 @@ class Bucket:
             part.set_normalise(on=False, rank=rank)
         self._used = self._round = None
 
-    def commit(self, rank: int, kept: Container[str] = ()) -> None:
-        """Keep the last round's new residuals. Parameters named in `kept` retain their old ones."""
+    def commit(self, rank: int, unapplied: Container[str] = ()) -> None:
+        """Keep the last round's new residuals. Parameters named in `unapplied` retain their old ones."""
         assert self._round is not None
         for part in self.parts:
-            part.commit(counted=self._round.counted, rank=rank, kept=kept)
+            part.commit(counted=self._round.counted, rank=rank, unapplied=unapplied)
 
 
 class Buckets:
@@ -221,10 +224,10 @@ class Buckets:
         placed = any(set(key) & set(shape.key) for key in self._buckets)
         return self.get_or_create(shape) if waits or placed else None
 
-    def drop(self, shape: BucketShape, kept: Container[str] = ()) -> bool:
-        """Delete a bucket and its residuals, except those named in `kept`. Returns whether any were kept."""
+    def drop(self, shape: BucketShape, unapplied: Container[str] = ()) -> bool:
+        """Delete a bucket and its residuals, except those named in `unapplied`. Return whether any remain."""
         bucket = self._buckets.pop(shape.key, None)
-        names = {name for name in shape.key if name in kept}
+        names = {name for name in shape.key if name in unapplied}
         if bucket is None or not names:
             return False
         state = to_gradient_units(on_host(residual_views(bucket.parts, self._rank), copy=True))

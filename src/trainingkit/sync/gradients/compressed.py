@@ -1,10 +1,8 @@
 """The DDP communication hook that compresses and exchanges each gradient bucket while backward is still running.
 
-    CompressedSync._on_bucket    autograd thread    routes a ready bucket by the step's compression level
-    CompressedBuckets.send       autograd thread    compressed path, continued in `sync.compressed_buckets`
-    PlainBuckets.send            autograd thread    uncompressed all-reduce, in `sync.plain_buckets`
-
-DDP waits for all buckets at the end of backward. The step is then committed or aborted here.
+`CompressedSync._on_bucket` receives each ready bucket on the autograd thread, and routes it by the step's compression
+level to `CompressedBuckets` or `PlainBuckets`. `sync.gradients.bucket_exchange` traces it from there. DDP waits for all
+buckets at the end of backward. The step is then committed or aborted here.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
 from trainingkit.sync.auto.measurement import Measurement, StepTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
-from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainAllReduce, PlainBuckets
+from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainBuckets
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyFeed, mean_again
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host
 from trainingkit.sync.gradients.step_ddp import StepDDP
@@ -57,7 +55,7 @@ class CompressedSync(Sync):
 
     Residuals are double-buffered: `commit` keeps the new ones and `abort` keeps the old ones. If a loop calls neither,
     each exchange is committed when the next one starts, except for non-finite or discarded gradients
-    (`sync.script.gradients`).
+    (`sync.script.steps.GradientTracker`).
 
     Args:
         ddp: The model, which must not have a communication hook yet.
@@ -67,7 +65,7 @@ class CompressedSync(Sync):
         network: Details of the network for the report.
         formats: Chooses per-bucket codecs if `sync.adaptive` is set.
         plain_steps: Number of initial uncompressed steps. Two are needed if DDP will rebuild its buckets.
-        residuals: Where residuals are kept if the model is on a GPU (see `sync.placement`).
+        residuals: Where residuals are kept if the model is on a GPU (see `sync.transport`).
         expected_code_s: The estimated codec time per step, for a policy that starts uncompressed.
 
     Attributes:
@@ -132,9 +130,7 @@ class CompressedSync(Sync):
             normalise=normalise,
             shapes=self._shapes,
         )
-        self._rank = self._buckets.owner
-        reduce = PlainAllReduce(ddp_process_group(ddp), self._timer)
-        self._plain = PlainBuckets(reduce, self._buckets, self._timer, ranks=self.ranks, rank=self._rank)
+        self._plain = PlainBuckets(ddp_process_group(ddp), self._buckets, self._timer)
         self._level = policy.at(0)
         self._policy_feed = PolicyFeed(policy, self._buckets, self.ranks)
         self._has_residuals = True
@@ -150,7 +146,7 @@ class CompressedSync(Sync):
 
     @property
     def tap(self) -> BucketTap | None:
-        """The callback that records each bucket's messages (see `sync.gradient_messages`), or None."""
+        """The callback that records each bucket's messages (see `sync.protocols.GradientMessages`), or None."""
         return self._compressed_buckets.tap
 
     @tap.setter
@@ -270,7 +266,7 @@ class CompressedSync(Sync):
         return on_host(self.state_views(), copy=True)
 
     def state_views(self) -> dict[str, Any]:
-        """Return the counters, and the residuals and second moments by name (see `sync.residual_state`).
+        """Return the counters, and the residuals and second moments by name (see `sync.gradients.residuals`).
 
         All ranks must call this, or `commit`, after the same steps, because it commits an open exchange. If an
         optimizer may still apply those gradients, the state from before the exchange is returned instead.
@@ -319,7 +315,7 @@ class CompressedSync(Sync):
     def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
-        return mean_again(self._buckets, messages, sizes, rank=self._rank)
+        return mean_again(self._buckets, messages, sizes, rank=self._buckets.owner)
 
     def wire(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
@@ -451,9 +447,9 @@ class CompressedSync(Sync):
     def _commit_step(self, discarded: AbstractSet[str] = frozenset()) -> SyncStats:
         finite = self._compressed_buckets.finite and self._plain.finite
         if finite:
-            kept = {self._names[parameter] for parameter in self._unused()} | discarded
-            self._compressed_buckets.commit(kept)
-            left = self._plain.commit(kept)
+            unapplied = {self._names[parameter] for parameter in self._unused()} | discarded
+            self._compressed_buckets.commit(unapplied)
+            left = self._plain.commit(unapplied)
             self._has_residuals = (
                 bool(self._compressed_buckets.open) or left or (self._has_residuals and not self._adds_residuals)
             )

@@ -18,11 +18,16 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.compat.ddp import ddp_process_group
-from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import Sync, SyncStats
-from trainingkit.sync.gradients.residuals import extract_residuals, on_host, to_gradient_units
+from trainingkit.sync.gradients.residuals import (
+    ResidualState,
+    check_fits,
+    extract_residuals,
+    on_host,
+    to_gradient_units,
+)
 from trainingkit.sync.gradients.step_ddp import silence_unused_parameters_warning
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher
@@ -100,7 +105,7 @@ class SingleProcess(Sync):
         return {"own": self._pending.residuals(), "answer": {}} if self._pending is not None else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load residuals from `sync.residual_state.redistribute`, to be added to the next gradients."""
+        """Load residuals from `redistribute_residuals`, to be added to the next gradients."""
         if self._pending is not None:
             self._pending.forget()
         residuals = to_gradient_units(extract_residuals(state_dict))["own"]
@@ -133,8 +138,7 @@ class PendingResiduals:
     ) -> None:
         inner = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
         parameters = {name: parameter for parameter, name in parameter_names(inner).items()}
-        for name, residual in own.items():
-            _check_residual(name, residual, parameters.get(name))
+        check_fits(ResidualState(own=dict(own), answer={}), {name: each.numel() for name, each in parameters.items()})
         self._own = dict(own)
         self._scale = scale
         self._handles = {
@@ -163,15 +167,3 @@ class PendingResiduals:
             self._handles.pop(name).remove()
 
         return add
-
-
-def _check_residual(name: str, residual: torch.Tensor, parameter: nn.Parameter | None) -> None:
-    if parameter is not None and parameter.numel() == residual.numel():
-        return
-    raise CheckpointError(
-        "A residual in the snapshot does not fit the model.",
-        field=f"sync.own.{name}",
-        found=f"{residual.numel()} elements",
-        expected=f"{parameter.numel()} elements" if parameter is not None else "no such parameter",
-        next_step="Resume with the model that made the snapshot.",
-    )

@@ -2,7 +2,7 @@
 
     own       name -> [elements] fp32: the compression error of this rank's gradients
     answer    name -> list of (start, [count] fp32): the error from re-encoding the shard of the mean that it owns
-    moment    name -> [elements] fp32: the second moment (`sync.second_moment`), equal on all ranks
+    moment    name -> [elements] fp32: the second moment (`bucket_parts.SecondMoment`), equal on all ranks
 
 A parameter with a second moment stores its residuals normalized, which avoids rounding. All others use gradient units.
 `own` enters the mean with the factor 1/N and `answer` with the factor 1. Redistribution preserves that weighted sum.

@@ -370,13 +370,13 @@ def _count(reached: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients:
 def _may_be_reentrant(loss: torch.Tensor) -> bool:
     """Return whether the graph has Python autograd functions, which can start a reentrant backward pass."""
     waiting = [loss.grad_fn] if loss.grad_fn is not None else []
-    seen = set(waiting)
+    visited = set(waiting)
     while waiting:
         node = waiting.pop()
         if isinstance(node, torch.autograd.function.BackwardCFunction):
             return True
         for following, _ in node.next_functions:
-            if following is not None and following not in seen:
-                seen.add(following)
+            if following is not None and following not in visited:
+                visited.add(following)
                 waiting.append(following)
     return False

@@ -26,29 +26,8 @@ from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.transport import RoundTransport
 
-
-def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
-    """Update the global weights and the momentum in place, overwriting `mean`. All tensors are flat fp32."""
-    if momentum is not None:
-        momentum.mul_(every.outer_momentum).add_(mean)
-        if every.nesterov:
-            mean.add_(momentum * every.outer_momentum)
-        else:
-            mean.copy_(momentum)
-    if every.outer_lr != 1.0:
-        mean.mul_(every.outer_lr)
-    weights.sub_(mean)
-
-
 CHECKSUM_ELEMENTS = 64
 """Number of elements per bucket that the checksum covers."""
-
-
-def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
-    """Return whether no tensor contains NaN or Inf. Finite sums prove it, in one pass and one wait for the GPU."""
-    tensors = [parameter.detach() for parameter in parameters]
-    sums = [tensor.sum().isfinite().to(tensors[0].device) for tensor in tensors]
-    return not sums or bool(torch.stack(sums).all()) or all(bool(tensor.isfinite().all()) for tensor in tensors)
 
 
 class ModelBucket:
@@ -97,7 +76,7 @@ class ModelBucket:
         if wire is not None:
             self._round = self._build(wire, weight)
         self._recomputes = recomputes and self.repeatable
-        # The hierarchical exchange keeps inherited residuals in both buffers (`exchange.inherited`).
+        # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
         self._transient = [part.residuals for part in self.parts] if self.repeatable else []
         self.release()
         self.read(self.global_weights)
@@ -367,6 +346,35 @@ class ModelBucket:
                 self.parts.append(part)
                 coded.append(part.coded(codec))
         return kind(coded, wire.communicators, weight, wire.clock)
+
+
+def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
+    """Update the global weights and the momentum in place, overwriting `mean`. All tensors are flat fp32.
+
+    The outer optimizer updates the global model x from the mean d of global - local over all ranks:
+
+        b = mu b + d        b is the momentum
+        g = d + mu b        with Nesterov, otherwise g = b
+        x = x - lr g
+
+    This is the arithmetic of torch.optim.SGD without fused multiply-add, so that different CPUs get the same bits.
+    """
+    if momentum is not None:
+        momentum.mul_(every.outer_momentum).add_(mean)
+        if every.nesterov:
+            mean.add_(momentum * every.outer_momentum)
+        else:
+            mean.copy_(momentum)
+    if every.outer_lr != 1.0:
+        mean.mul_(every.outer_lr)
+    weights.sub_(mean)
+
+
+def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
+    """Return whether no tensor contains NaN or Inf. Finite sums prove it, in one pass and one wait for the GPU."""
+    tensors = [parameter.detach() for parameter in parameters]
+    sums = [tensor.sum().isfinite().to(tensors[0].device) for tensor in tensors]
+    return not sums or bool(torch.stack(sums).all()) or all(bool(tensor.isfinite().all()) for tensor in tensors)
 
 
 def sample_crc32(buckets: Iterable[ModelBucket]) -> int:

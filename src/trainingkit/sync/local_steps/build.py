@@ -65,7 +65,7 @@ def build_local_steps(
 
     Args:
         model: The model. If it is wrapped in DDP, DDP stops exchanging gradients.
-        text: The codec string (see `sync.every.spec`).
+        text: The codec string (see `sync.every`).
         group: The ranks to synchronize, or None for a single process.
         warmup_steps, normalise, adaptive: Settings for gradient exchange, which are refused if set.
         timeout_s: Timeout of one collective.
@@ -74,7 +74,7 @@ def build_local_steps(
         all_agree: Combines a decision over the ranks of one replica, if `model` is only this rank's shard.
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Equivalent to `embeddings=true` in the codec string.
-        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.placement`).
+        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
 
     Raises:
         ConfigError: If the optimizer is missing, the codec string or a dtype is unsupported, the model has fewer layers
@@ -219,12 +219,12 @@ def _communicators(
 
 def _refuse_settings_of_gradients(**given: object) -> None:
     """Raise ConfigError if any of these gradient-exchange settings is not None."""
-    for name, found in given.items():
-        if found is not None:
+    for name, value in given.items():
+        if value is not None:
             raise ConfigError(
                 "This setting applies to gradient exchange, which every(...) does not use.",
                 field=f"sync.{name}",
-                found=found,
+                found=value,
                 expected="not set together with every(...)",
                 next_step=f"Remove {name}, or use a codec without every(...).",
             )

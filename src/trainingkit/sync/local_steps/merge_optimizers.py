@@ -33,6 +33,8 @@ from trainingkit.sync.local_steps.bucket import ModelBucket
 PIECE_ELEMENTS = 1 << 22
 PLAIN = (bool, int, float, str)
 
+Shape = tuple[int, ...]
+
 
 def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, device: torch.device) -> None:
     """Give all ranks the same optimizer state. All ranks must call this.
@@ -49,12 +51,12 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
     _take_settings(optimizer, summaries[0].groups)
     means: list[Tensor] = []
     copies: dict[int, list[Tensor]] = {}
-    for parameter, kept in zip(parameters_of(optimizer), entries, strict=True):
-        if not kept:
+    for parameter, sources in zip(parameters_of(optimizer), entries, strict=True):
+        if not sources:
             continue
         state = optimizer.state[parameter]
-        _fill(state, kept, parameter.device)
-        tensors = {name: source for name, source in kept.items() if source.kept.shape}
+        _fill(state, sources, parameter.device)
+        tensors = {name: source for name, source in sources.items() if source.entry.shape}
         if all(state[name].is_floating_point() for name in tensors):
             means += [state[name] for name in tensors]
             continue
@@ -75,9 +77,9 @@ def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.d
             piece.copy_(mean.view(piece.shape))
 
 
-def _fill(state: dict[str, Any], kept: Mapping[str, EntrySource], device: torch.device) -> None:
+def _fill(state: dict[str, Any], sources: Mapping[str, EntrySource], device: torch.device) -> None:
     """Create missing state tensors as zeros, and set scalars to the values of their source rank."""
-    for name, (_, entry) in kept.items():
+    for name, (_, entry) in sources.items():
         if entry.dtype is not None and state.get(name) is None:
             place = torch.device("cpu") if entry.on_cpu else device
             state[name] = torch.zeros(entry.shape, dtype=getattr(torch, entry.dtype), device=place)
@@ -115,9 +117,6 @@ def _pieces(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
         yield pieces
 
 
-Shape = tuple[int, ...]
-
-
 class StateEntry(NamedTuple):
     """A description of one entry in a parameter's optimizer state.
 
@@ -149,7 +148,7 @@ class EntrySource(NamedTuple):
     """The lowest rank that has a state entry, and its description of that entry."""
 
     rank: int
-    kept: StateEntry
+    entry: StateEntry
 
 
 class OptimizerSummary(NamedTuple):
@@ -158,12 +157,12 @@ class OptimizerSummary(NamedTuple):
     Args:
         groups: The options of each parameter group.
         shapes: The shapes of all parameters, in group order.
-        kept: The state entries of each parameter, by name.
+        entries: The state entries of each parameter, by name.
     """
 
     groups: list[dict[str, Any]]
     shapes: list[Shape]
-    kept: list[dict[str, StateEntry]]
+    entries: list[dict[str, StateEntry]]
 
 
 def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
@@ -205,18 +204,19 @@ def merged_entries(summaries: Sequence[OptimizerSummary]) -> list[dict[str, Entr
         if theirs.shapes != summaries[0].shapes or len(theirs.groups) != len(summaries[0].groups):
             raise _different_parameters(summaries, rank)
     return [
-        _joint_entries([theirs.kept[index] for theirs in summaries], index) for index in range(len(summaries[0].shapes))
+        _joint_entries([theirs.entries[index] for theirs in summaries], index)
+        for index in range(len(summaries[0].shapes))
     ]
 
 
 def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> dict[str, EntrySource]:
-    found: dict[str, EntrySource] = {}
+    sources: dict[str, EntrySource] = {}
     for rank, entries in enumerate(by_rank):
-        for name, kept in entries.items():
-            source = found.setdefault(name, EntrySource(rank, kept))
-            if not kept.known or not kept.same_kind(source.kept):
-                raise _incompatible_state(name, index, source, rank, kept)
-    return dict(sorted(found.items()))
+        for name, entry in entries.items():
+            source = sources.setdefault(name, EntrySource(rank, entry))
+            if not entry.known or not entry.same_kind(source.entry):
+                raise _incompatible_state(name, index, source, rank, entry)
+    return dict(sorted(sources.items()))
 
 
 def _convert_state_entries(state: Mapping[str, Any]) -> dict[str, StateEntry]:
@@ -236,8 +236,8 @@ def _entry(value: Any) -> StateEntry:
 def _options(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a group's options that are numbers, strings or tuples of them. Scalar tensors become floats."""
     settings = {name: value for name, value in group.items() if name != "params"}
-    found = {n: float(v) if isinstance(v, Tensor) and not v.dim() else v for n, v in settings.items()}
-    return {name: value for name, value in found.items() if _is_plain(value)}
+    numbers = {n: float(v) if isinstance(v, Tensor) and not v.dim() else v for n, v in settings.items()}
+    return {name: value for name, value in numbers.items() if _is_plain(value)}
 
 
 def _is_plain(value: Any) -> bool:
@@ -257,24 +257,24 @@ def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> S
     )
 
 
-def _incompatible_state(name: str, index: int, source: EntrySource, rank: int, kept: StateEntry) -> StepError:
+def _incompatible_state(name: str, index: int, source: EntrySource, rank: int, entry: StateEntry) -> StepError:
     return StepError(
         "The optimizers' states cannot be merged.",
         field=f"optimizer.state[{index}].{name}",
-        found=_on_ranks(source, EntrySource(rank, kept)),
+        found=_on_ranks(source, EntrySource(rank, entry)),
         expected="tensors of one shape and type, or numbers, on all ranks that keep any",
         next_step="Disable local steps for this optimizer with sync.max_every = 1.",
     )
 
 
 def _on_ranks(*sources: EntrySource) -> str:
-    return ", ".join(dict.fromkeys(f"{_show(each.kept)} on rank {each.rank}" for each in sources))
+    return ", ".join(dict.fromkeys(f"{_show(each.entry)} on rank {each.rank}" for each in sources))
 
 
-def _show(kept: StateEntry) -> str:
-    if kept.dtype is None:
-        return kept.type
-    return f"{list(kept.shape)} {kept.dtype}"
+def _show(entry: StateEntry) -> str:
+    if entry.dtype is None:
+        return entry.type
+    return f"{list(entry.shape)} {entry.dtype}"
 
 
 def add_residuals(

@@ -35,6 +35,14 @@ from trainingkit.sync.transport import RoundTransport
 
 NOTICE_BYTES = 24
 
+FINAL_ROUND_ATTEMPTS = 2
+"""Number of attempts at the final round in `settle`."""
+
+FEWER_BATCHES = (
+    "If that rank only had fewer batches, call sync.settle() on all ranks after the "
+    "loop, so that they wait for each other."
+)
+
 
 class Status(NamedTuple):
     """The status of all ranks combined.
@@ -91,57 +99,6 @@ class StatusExchange:
         return PendingStatus(values, dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True))
 
 
-def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
-    """Give all ranks the weights that any of them replaced, and return the number of bytes that this rank sent.
-
-    All ranks must call this, while the fragment has no round in flight.
-    """
-    places = {name: (bucket, span) for bucket in fragment.buckets for name, span in bucket.spans.items()}
-    digests = {name: tensor_digest(bucket.global_weights[span]) for name, (bucket, span) in places.items()}
-    reports = all_gather_json({"replaced": sorted(fragment.replaced), "digests": digests}, group)
-    fragment.replaced.clear()
-    differing = {name for name in places if any(report["digests"][name] != digests[name] for report in reports)}
-    sent_bytes = 0
-    for source, report in enumerate(reports):
-        if names := [name for name in report["replaced"] if name in differing]:
-            differing.difference_update(names)
-            sent_bytes += _send({name: places[name] for name in names}, source, group)
-    return sent_bytes
-
-
-def _send(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
-    """Copy global weights and their outer momentum from `source`, and shift the local weights by the same amount."""
-    if group.rank() == 0:
-        LOG.warning(
-            "The script replaced %d parameters with values that differ between ranks. All ranks now use those of "
-            "rank %d.",
-            len(places),
-            source,
-        )
-    before = {name: bucket.global_weights[span].clone() for name, (bucket, span) in places.items()}
-    tensors = [
-        flat[span]
-        for bucket, span in places.values()
-        for flat in (bucket.global_weights, bucket.momentum)
-        if flat is not None
-    ]
-    n_bytes = send_tensors(tensors, group, source=source, label="Copying loaded weights")
-    if group.rank() == source:
-        return n_bytes
-    for name, (bucket, span) in places.items():
-        bucket.follow(name, bucket.global_weights[span] - before[name])
-    return 0
-
-
-FINAL_ROUND_ATTEMPTS = 2
-"""Number of attempts at the final round in `settle`."""
-
-FEWER_BATCHES = (
-    "If that rank only had fewer batches, call sync.settle() on all ranks after the "
-    "loop, so that they wait for each other."
-)
-
-
 class Rounds:
     """Starts and applies the rounds of all fragments, on the training thread.
 
@@ -150,9 +107,9 @@ class Rounds:
 
     Attributes:
         started: Number of rounds started, summed over fragments.
-        tap: Optional callback that records each round before it is applied (`sync.every.round_messages`).
+        tap: Optional callback that records each round before it is applied (`sync.protocols.RoundMessages`).
         status_exchange: Exchanges the ranks' status with each round. Only scripts use it.
-        notice: A status that was already exchanged for the next round.
+        next_status: A status that was already exchanged for the next round.
     """
 
     def __init__(
@@ -162,11 +119,11 @@ class Rounds:
         self.started = 0
         self.tap: RoundTap | None = None
         self.status_exchange: StatusExchange | None = None
-        self.notice: PendingStatus | None = None
+        self.next_status: PendingStatus | None = None
         self._module = module
         self._optimizer = optimizer
         self._costs = costs
-        self._notices: dict[Fragment, PendingStatus] = {}
+        self._statuses: dict[Fragment, PendingStatus] = {}
 
     @property
     def buckets(self) -> list[ModelBucket]:
@@ -286,8 +243,8 @@ class Rounds:
         since = fragment.since
         self.started += 1
         if self.status_exchange is not None:
-            ahead, self.notice = self.notice, None
-            self._notices[fragment] = ahead or self.status_exchange.announce(replaced=bool(fragment.replaced))
+            early, self.next_status = self.next_status, None
+            self._statuses[fragment] = early or self.status_exchange.announce(replaced=bool(fragment.replaced))
         if not fragment.launch():
             self._report_reset(fragment, since)
 
@@ -300,10 +257,10 @@ class Rounds:
             number, rows = self.fragments.index(fragment), tuple(bucket.messages for bucket in fragment.buckets)
             self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
         fragment.apply()
-        notice = self._notices.pop(fragment, None)
-        if notice is not None:
+        status = self._statuses.pop(fragment, None)
+        if status is not None:
             with detect_lost_peers():
-                replaced = notice.read().replaced
+                replaced = status.read().replaced
             if replaced:
                 self._align(fragment)
 
@@ -317,12 +274,12 @@ class Rounds:
             return
         try:
             with self._costs.time_network_wait(), detect_lost_peers():
-                counts = fragment.land()
+                valid = fragment.land()
         except PeerLost as error:
             if self.status_exchange is not None:
                 error.add_note(FEWER_BATCHES)
             raise
-        if not counts:
+        if not valid:
             self._costs.report("A sync round was dropped on all ranks: a sum was not finite. It is repeated.")
             zero_non_finite_residuals(part for bucket in fragment.buckets for part in bucket.parts)
 
@@ -384,6 +341,49 @@ class StepCosts:
         self._wire.clock.reset()
         exposed.pop("wire")
         return SyncStats(sent, hidden, exposed, waited_s=waited_s, alone=alone, events=events, intervals=intervals)
+
+
+def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
+    """Give all ranks the weights that any of them replaced, and return the number of bytes that this rank sent.
+
+    Usually every rank has loaded the same checkpoint, so only digests are sent. Otherwise the lowest rank that replaced
+    a parameter sends it once. All ranks must call this, while the fragment has no round in flight.
+    """
+    places = {name: (bucket, span) for bucket in fragment.buckets for name, span in bucket.spans.items()}
+    digests = {name: tensor_digest(bucket.global_weights[span]) for name, (bucket, span) in places.items()}
+    reports = all_gather_json({"replaced": sorted(fragment.replaced), "digests": digests}, group)
+    fragment.replaced.clear()
+    differing = {name for name in places if any(report["digests"][name] != digests[name] for report in reports)}
+    sent_bytes = 0
+    for source, report in enumerate(reports):
+        if names := [name for name in report["replaced"] if name in differing]:
+            differing.difference_update(names)
+            sent_bytes += _send({name: places[name] for name in names}, source, group)
+    return sent_bytes
+
+
+def _send(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
+    """Copy global weights and their outer momentum from `source`, and shift the local weights by the same amount."""
+    if group.rank() == 0:
+        LOG.warning(
+            "The script replaced %d parameters with values that differ between ranks. All ranks now use those of "
+            "rank %d.",
+            len(places),
+            source,
+        )
+    before = {name: bucket.global_weights[span].clone() for name, (bucket, span) in places.items()}
+    tensors = [
+        flat[span]
+        for bucket, span in places.values()
+        for flat in (bucket.global_weights, bucket.momentum)
+        if flat is not None
+    ]
+    n_bytes = send_tensors(tensors, group, source=source, label="Copying loaded weights")
+    if group.rank() == source:
+        return n_bytes
+    for name, (bucket, span) in places.items():
+        bucket.follow(name, bucket.global_weights[span] - before[name])
+    return 0
 
 
 def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tensor]) -> int:

@@ -87,7 +87,7 @@ class ScriptLoop:
             name: p for fragment in rounds.fragments for bucket in fragment.buckets for name, p in bucket.named.items()
         }
         self._weights = ReplacementDetector(named, optimizer)
-        self._saving = GlobalStateDict(model, rounds, self._weights)
+        self._global_state = GlobalStateDict(model, rounds, self._weights)
         self._handles = [
             model.optimizer.register_step_pre_hook(self._before_step),
             model.optimizer.register_step_post_hook(self._after_step),
@@ -116,12 +116,12 @@ class ScriptLoop:
             return
         while True:
             replaced = any(fragment.replaced for fragment in self._rounds.fragments)
-            notice = self._status_exchange.announce(training=False, steps=self._sync.steps, replaced=replaced)
+            pending = self._status_exchange.announce(training=False, steps=self._sync.steps, replaced=replaced)
             with detect_lost_peers():
-                status = notice.read()
+                status = pending.read()
             if not status.training:
                 break
-            self._rounds.notice, started = notice, self._rounds.started
+            self._rounds.next_status, started = pending, self._rounds.started
             while self._rounds.started == started:
                 self._sync.end_step(taken=False)
         while self._sync.steps < status.steps:
@@ -133,11 +133,11 @@ class ScriptLoop:
         """Record weights that the synchronizer wrote, so that they are not mistaken for a loaded checkpoint."""
         self._model.after_write()
         self._weights.remember()
-        self._saving.active = self._sync.local_steps
+        self._global_state.active = self._sync.local_steps
 
     def leave(self) -> None:
         """Remove the step hooks, and let `model.state_dict()` return the rank's own weights again."""
-        self._saving.active = False
+        self._global_state.active = False
         self.close()
 
     def close(self) -> None:
@@ -177,7 +177,10 @@ class ScriptLoop:
 
 
 class GlobalStateDict:
-    """Substitutes the global weights in the state dicts of a model and its submodules.
+    """Makes `state_dict()` of a model and its submodules return the global model of the last sync round.
+
+    This covers `save_pretrained` and the checkpoints of Trainer, Lightning and Accelerate. Weights that the script has
+    changed since the last step are returned unchanged.
 
     Attributes:
         active: Whether local steps are in progress. If not, state dicts are left unchanged.
@@ -203,28 +206,29 @@ class GlobalStateDict:
         if not self.active:
             return
         for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
-            held = state.get(prefix + name)
-            if isinstance(held, torch.Tensor) and held is not parameter and id(parameter) in self._places:
-                state[prefix + name] = self._global_value(parameter, held)
+            local = state.get(prefix + name)
+            if isinstance(local, torch.Tensor) and local is not parameter and id(parameter) in self._places:
+                state[prefix + name] = self._global_value(parameter, local)
 
-    def _global_value(self, parameter: nn.Parameter, held: torch.Tensor) -> torch.Tensor:
-        """Return a parameter's global value, or `held` if that is up to date. Tied parameters share one tensor."""
+    def _global_value(self, parameter: nn.Parameter, local: torch.Tensor) -> torch.Tensor:
+        """Return a parameter's global value, or `local` if that is up to date. Tied parameters share one tensor."""
         fragment, bucket, name = self._places[id(parameter)]
         if (not fragment.since and not fragment.in_flight) or self._weights.is_touched(bucket.named[name]):
-            return held
+            return local
         key = (id(parameter), self._rounds.started)
-        found = self._cache.get(key)
-        if found is None:
-            found = self._cache[key] = torch.empty_like(held, memory_format=torch.contiguous_format)
-            local_shard(found).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
-        return found
+        value = self._cache.get(key)
+        if value is None:
+            value = self._cache[key] = torch.empty_like(local, memory_format=torch.contiguous_format)
+            local_shard(value).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
+        return value
 
 
 class ReplacementDetector:
-    """Keeps a sample of the weights between steps, to detect replaced parameters.
+    """Detects weights that a script replaces between local steps, such as those of a loaded checkpoint.
 
-    After the first step, parameters that `optimizer` does not hold are ignored, because another optimizer may update
-    them.
+    A sample of each parameter is compared with its value after the last step. Changes on the scale of an optimizer step
+    (clamping, masking, manual weight decay) count as training, and sync rounds average them as usual. After the first
+    step, parameters that `optimizer` does not hold are ignored, because another optimizer may update them.
     """
 
     def __init__(self, named: Mapping[str, nn.Parameter], optimizer: Optimizer) -> None:
@@ -232,8 +236,8 @@ class ReplacementDetector:
         self._optimizer = optimizer
         self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
         counts = [_sample(parameter).numel() for parameter in named.values()]
-        self._seen = self._samples()
-        device = self._seen.device
+        self._reference = self._samples()
+        device = self._reference.device
         self._counts = torch.tensor(counts, device=device)
         self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
         self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
@@ -241,33 +245,33 @@ class ReplacementDetector:
 
     def remember(self) -> None:
         """Take the current weights as the reference."""
-        self._seen = self._samples()
+        self._reference = self._samples()
 
     def after_step(self) -> None:
         """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
         now = self._samples()
         self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
-        self._seen, self._begun = now, True
+        self._reference, self._begun = now, True
 
     def detect_replaced(self) -> set[str]:
         """Return the names of replaced parameters, and take the current weights as the reference."""
         now = self._samples()
-        if _same_bits(now, self._seen):
+        if _same_bits(now, self._reference):
             return set()
         far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
-        self._seen = now
-        held = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
+        self._reference = now
+        optimized = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
         return {
             name
             for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
-            if moved and (id(parameter) in held or not self._begun)
+            if moved and (id(parameter) in optimized or not self._begun)
         }
 
     def is_touched(self, parameter: nn.Parameter) -> bool:
         """Return whether the script has changed a parameter at all since the last step."""
         index = self._index[id(parameter)]
-        seen = self._seen[self._owner == index]
-        return not _same_bits(_sample(parameter).float(), seen)
+        reference = self._reference[self._owner == index]
+        return not _same_bits(_sample(parameter).float(), reference)
 
     def _samples(self) -> torch.Tensor:
         """Return the samples of all parameters as one flat fp32 tensor."""
@@ -275,7 +279,7 @@ class ReplacementDetector:
 
     def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
         """Return each parameter's mean absolute difference from the reference."""
-        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._seen).abs())
+        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._reference).abs())
         return total / self._counts
 
 

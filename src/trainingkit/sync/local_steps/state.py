@@ -43,6 +43,10 @@ from trainingkit.sync.local_steps.fragment import Fragment
 
 Tensors = dict[str, torch.Tensor]
 
+Stored = Mapping[str, Any]
+GRADIENTS = "gradients"
+"""The key of the gradient synchronizer's state, in a run that switched to local steps (`SwitchingSync`)."""
+
 
 def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
     """Return views of the state. The caller must have waited for all rounds in flight."""
@@ -101,17 +105,95 @@ def apply_pending_rounds(state: Mapping[str, Any]) -> dict[str, Any]:
 def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None:
     """Raise CheckpointError unless the state matches the names and sizes of these parameters."""
     sizes = {n: p.numel() for fragment in fragments for bucket in fragment.buckets for n, p in bucket.named.items()}
-    found = {name: tensor.numel() for name, tensor in state["agreed"]["parameters"].items()}
-    odd = sorted(name for name in sizes | found if sizes.get(name) != found.get(name))
-    if odd:
+    saved = {name: tensor.numel() for name, tensor in state["agreed"]["parameters"].items()}
+    mismatched = sorted(name for name in sizes | saved if sizes.get(name) != saved.get(name))
+    if mismatched:
         raise CheckpointError(
             "The snapshot's global weights do not match this model.",
-            field=f"sync.agreed.{odd[0]}",
-            found=f"{found[odd[0]]} elements" if odd[0] in found else "no such parameter",
-            expected=f"{sizes[odd[0]]} elements" if odd[0] in sizes else "no such parameter",
+            field=f"sync.agreed.{mismatched[0]}",
+            found=f"{saved[mismatched[0]]} elements" if mismatched[0] in saved else "no such parameter",
+            expected=f"{sizes[mismatched[0]]} elements" if mismatched[0] in sizes else "no such parameter",
             next_step="Resume with the model that made the snapshot.",
         )
     check_fits(ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]), sizes)
+
+
+def outstanding_updates(states: Sequence[Stored]) -> Tensors:
+    """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
+
+    It sums the residuals, the rounds in flight, and each rank's weighted steps since its last round.
+
+    Args:
+        states: The states of all ranks, in rank order.
+    """
+    total = sum_pending_error(
+        [ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states]
+    )
+    for name, parameter in states[0]["agreed"]["parameters"].items():
+        total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
+    for name, mean in states[0]["agreed"]["mean"].items():
+        total[name] += mean
+    for number, fragment in enumerate(states[0]["fragments"]):
+        factors = mean_factors([state["fragments"][number]["tokens"] for state in states])
+        for name in fragment["names"]:
+            for state, factor in zip(states, factors, strict=True):
+                total[name] += _since_last_round(state, name).double() * (factor / len(states))
+    return total
+
+
+def redistribute(states: Sequence[Stored], *, alone: bool) -> dict[str, Any]:
+    """Return the state that every rank loads after a change of the world size.
+
+    Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
+    so they are applied to its local weights instead.
+    """
+    others = {GRADIENTS: gradient_state(states, None)} if GRADIENTS in states[0] and not alone else {}
+    states = [apply_pending_rounds(state) for state in states]
+    parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
+    mean = {name: values.float() for name, values in outstanding_updates(states).items()}
+    ahead = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
+    return {
+        **{name: value for name, value in states[0].items() if name != GRADIENTS},
+        **others,
+        "fragments": [
+            {**first, "tokens": 0.0, "decayed": _mean_decayed(each)}
+            for first, each in zip(
+                states[0]["fragments"], zip(*(s["fragments"] for s in states), strict=True), strict=True
+            )
+        ],
+        "update": {"own": {} if alone else mean, "answer": {}},
+        "local": {name: values.to(local[name].dtype) for name, values in ahead.items()},
+    }
+
+
+def gradient_state(states: Sequence[Stored], rank: int | None) -> dict[str, Any]:
+    """Return the gradient synchronizer's state that was saved alongside local steps, or an empty dict.
+
+    Args:
+        states: The states of all old ranks, in rank order.
+        rank: The rank whose state to return, or None to average the residuals for a different world size.
+    """
+    saved = [state.get(GRADIENTS, {}) for state in states]
+    if rank is not None or not any(extract_residuals(each)["own"] for each in saved):
+        return dict(saved[rank or 0])
+    counters = {name: value for name, value in saved[0].items() if name not in ("own", "answer", "moment", "values")}
+    return {**counters, **spread([extract_residuals(each) for each in saved], 1)[0]}
+
+
+def final_model(states: Sequence[Stored]) -> Tensors:
+    """Apply all outstanding updates in one last outer step, and return flat fp32 weights by name.
+
+    The outer momentum is ignored after `detach`, because training has moved on without it.
+    """
+    states = [apply_pending_rounds(state) for state in states]
+    every = parse_every(states[0]["spec"]).every
+    agreed = states[0]["agreed"]
+    model: Tensors = {}
+    for name, mean in outstanding_updates(states).items():
+        model[name] = agreed["parameters"][name].clone()
+        momentum = agreed["momentum"].get(name) if not was_detached(states[0]) else None
+        outer_step(model[name], mean.float(), momentum.clone() if momentum is not None else None, every)
+    return model
 
 
 def _put_decayed(fragments: Sequence[Fragment], decayed: Sequence[Sequence[float]]) -> None:
@@ -192,92 +274,9 @@ def _named_views(bucket: ModelBucket, flat: torch.Tensor | None) -> Iterator[tup
         yield name, view.flatten()
 
 
-Stored = Mapping[str, Any]
-GRADIENTS = "gradients"
-"""The key of the gradient synchronizer's state, in a run that switched to local steps (`sync.switching`)."""
-
-
-def outstanding_updates(states: Sequence[Stored]) -> Tensors:
-    """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
-
-    It sums the residuals, the rounds in flight, and each rank's weighted steps since its last round.
-
-    Args:
-        states: The states of all ranks, in rank order.
-    """
-    total = sum_pending_error(
-        [ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states]
-    )
-    for name, parameter in states[0]["agreed"]["parameters"].items():
-        total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
-    for name, mean in states[0]["agreed"]["mean"].items():
-        total[name] += mean
-    for number, fragment in enumerate(states[0]["fragments"]):
-        factors = mean_factors([state["fragments"][number]["tokens"] for state in states])
-        for name in fragment["names"]:
-            for state, factor in zip(states, factors, strict=True):
-                total[name] += _since_last_round(state, name).double() * (factor / len(states))
-    return total
-
-
-def redistribute(states: Sequence[Stored], *, alone: bool) -> dict[str, Any]:
-    """Return the state that every rank loads after a change of the world size.
-
-    Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
-    so they are applied to its local weights instead.
-    """
-    others = {GRADIENTS: gradient_state(states, None)} if GRADIENTS in states[0] and not alone else {}
-    states = [apply_pending_rounds(state) for state in states]
-    parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
-    mean = {name: values.float() for name, values in outstanding_updates(states).items()}
-    ahead = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
-    return {
-        **{name: value for name, value in states[0].items() if name != GRADIENTS},
-        **others,
-        "fragments": [
-            {**first, "tokens": 0.0, "decayed": _mean_decayed(each)}
-            for first, each in zip(
-                states[0]["fragments"], zip(*(s["fragments"] for s in states), strict=True), strict=True
-            )
-        ],
-        "update": {"own": {} if alone else mean, "answer": {}},
-        "local": {name: values.to(local[name].dtype) for name, values in ahead.items()},
-    }
-
-
 def _mean_decayed(fragment: Sequence[Stored]) -> list[float]:
     """Return a fragment's decay totals per bucket, averaged over ranks."""
     return [statistics.fmean(each) for each in zip(*(counts.get("decayed", ()) for counts in fragment), strict=True)]
-
-
-def gradient_state(states: Sequence[Stored], rank: int | None) -> dict[str, Any]:
-    """Return the gradient synchronizer's state that was saved alongside local steps, or an empty dict.
-
-    Args:
-        states: The states of all old ranks, in rank order.
-        rank: The rank whose state to return, or None to average the residuals for a different world size.
-    """
-    waiting = [state.get(GRADIENTS, {}) for state in states]
-    if rank is not None or not any(extract_residuals(each)["own"] for each in waiting):
-        return dict(waiting[rank or 0])
-    kept = {name: value for name, value in waiting[0].items() if name not in ("own", "answer", "moment", "values")}
-    return {**kept, **spread([extract_residuals(each) for each in waiting], 1)[0]}
-
-
-def final_model(states: Sequence[Stored]) -> Tensors:
-    """Apply all outstanding updates in one last outer step, and return flat fp32 weights by name.
-
-    The outer momentum is ignored after `detach`, because training has moved on without it.
-    """
-    states = [apply_pending_rounds(state) for state in states]
-    every = parse_every(states[0]["spec"]).every
-    agreed = states[0]["agreed"]
-    model: Tensors = {}
-    for name, mean in outstanding_updates(states).items():
-        model[name] = agreed["parameters"][name].clone()
-        momentum = agreed["momentum"].get(name) if not was_detached(states[0]) else None
-        outer_step(model[name], mean.float(), momentum.clone() if momentum is not None else None, every)
-    return model
 
 
 def _since_last_round(state: Stored, name: str) -> torch.Tensor:

@@ -53,7 +53,7 @@ OFF = "_trainingkit_exchange_off"
 
 
 class LocalStepsSync(Sync):
-    """Lets ranks train alone between sync rounds. Create it with `sync.every.build`.
+    """Lets ranks train alone between sync rounds. Create it with `sync.local_steps.build`.
 
     A rank's weight in a round is the sum of its step weights. A skipped step still counts as a step, with weight zero.
     NaN and Inf are never sent: the affected rank restarts from the global model.
@@ -163,8 +163,9 @@ class LocalStepsSync(Sync):
     def settle(self) -> bool:
         """Merge outstanding local steps so that all ranks hold the same model. All ranks must call this.
 
-        In a script, ranks may have taken unequal numbers of steps. Those that call first keep joining the others'
-        rounds. See `Rounds.finish` for what happens if the final round fails.
+        This applies the sync rounds in flight, and runs a final round for the steps since. In a script, a rank that
+        runs out of batches early waits here, and takes part in the other ranks' rounds with weight zero. If the final
+        round fails twice, its steps are lost and a warning is logged.
 
         Returns:
             Whether there was anything to merge.
@@ -292,7 +293,7 @@ class LocalStepsSync(Sync):
         return on_host(self.state_views(), copy=True)
 
     def state_views(self) -> dict[str, Any]:
-        """Wait for rounds in flight, and return the full state (see `sync.every.state`).
+        """Wait for rounds in flight, and return the full state (see `sync.local_steps.state`).
 
         After `detach`, the current weights are stored as the global model.
         """
@@ -308,7 +309,7 @@ class LocalStepsSync(Sync):
 
     @property
     def tap(self) -> RoundTap | None:
-        """The callback that records each round before it is applied (see `sync.every.round_messages`)."""
+        """The callback that records each round before it is applied (see `sync.protocols.RoundMessages`)."""
         return self._rounds.tap
 
     @tap.setter

@@ -1,8 +1,8 @@
-"""Step detection for `compress`, in training scripts that call neither `commit` nor `abort`.
+"""Follow a training script that calls neither `commit` nor `abort`, and check its loop for mistakes.
 
 The same code serves DDP and FSDP2 models, with exchanged gradients or local steps.
 
-    model        `ScriptModel` hides whether the script's model is sharded.
-    gradients    `GradientTracker` holds the hooks, and finds out which gradients were applied or discarded.
-    steps        `StepCounter` turns the tracker's events into taken and skipped steps.
+    steps          Detects taken and skipped steps, and which gradients were applied or discarded.
+    loop_checks    Reports steps that exchange nothing, and adds unfrozen layers to the exchange.
+    drift          Detects replicas whose weights drift apart.
 """

@@ -53,9 +53,9 @@ def rank_and_host() -> str:
     return f"rank {dist.get_rank()} (host {socket.gethostname()})"
 
 
-def exceeds_rounding(found: torch.Tensor, expected: torch.Tensor, weights: torch.Tensor) -> bool:
+def exceeds_rounding(actual: torch.Tensor, expected: torch.Tensor, weights: torch.Tensor) -> bool:
     """Return whether two flat samples of `weights`, or of their change, differ by more than rounding can explain."""
-    error, expected = found.double() - expected.double(), expected.double()
+    error, expected = actual.double() - expected.double(), expected.double()
     proportional = error.dot(expected).abs() > PROPORTIONAL_COSINE * error.norm() * expected.norm()
     tolerance = SCALE_TOLERANCE if proportional else NOISE_TOLERANCE
     return _is_noticeable(error, weights) and bool(error.norm() > tolerance * expected.norm())

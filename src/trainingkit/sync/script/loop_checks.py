@@ -1,7 +1,8 @@
 """Checks for training-loop mistakes that would otherwise let ranks diverge silently.
 
 A step exchanges no gradients if the loss does not depend on DDP's output, or if forward bypasses DDP. Both are reported
-at that step. Steps under `no_sync` are taken to be deliberate. `sync.drift` detects divergence from other causes.
+at that step. Steps under `no_sync` are taken to be deliberate. Layers that are unfrozen later are added to the
+exchange. `sync.script.drift` detects divergence from other causes.
 """
 
 from __future__ import annotations
