@@ -17,8 +17,7 @@ from typing import Any
 import torch
 
 from trainingkit.recovery import detach_tensors
-from trainingkit.sync.contract import Sync
-from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, RoundMessages
+from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, JournalHooks, RoundMessages
 from trainingkit.trainer.checkpoint.journal import GradientCollector
 from trainingkit.trainer.checkpoint.optimizer_settings import PARAMETERS
 from trainingkit.trainer.state.step_result import StepResult
@@ -53,7 +52,7 @@ class Backlog:
         self._rounds: RoundMessages | None = None
         self._ranks = 0
 
-    def listen(self, sync: Sync, state: TrainState, ranks: int) -> bool:
+    def listen(self, sync: JournalHooks, state: TrainState, ranks: int) -> bool:
         """Collect the messages of a new synchronizer. Return whether steps must be probed for `add`."""
         self._gradients, self._rounds, self._ranks = None, None, ranks
         with self._lock:

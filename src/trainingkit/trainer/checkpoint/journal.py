@@ -33,9 +33,8 @@ from trainingkit.recovery import layout
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, differing, patched, row_name
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.contract import Sync
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.protocols import BucketMessages, FragmentMessages, GradientMessages, RoundMessages
+from trainingkit.sync.protocols import BucketMessages, FragmentMessages, GradientMessages, JournalHooks, RoundMessages
 from trainingkit.trainer.checkpoint.optimizer_settings import find_unencoded_setting
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -51,7 +50,7 @@ def open_journal(
     session: Session,
     section: JournalSection,
     *,
-    sync: Sync,
+    sync: JournalHooks,
     model: nn.Module,
     buffers: ModelBuffers,
     clip_norm: float | None,
@@ -274,7 +273,9 @@ class MessageCollector(Protocol):
         ...
 
 
-def message_collector(sync: Sync, model: nn.Module, rows: Collection[int], clip_norm: float | None) -> MessageCollector:
+def message_collector(
+    sync: JournalHooks, model: nn.Module, rows: Collection[int], clip_norm: float | None
+) -> MessageCollector:
     """Build the collector for a sync method that the journal supports.
 
     Args:
@@ -286,7 +287,7 @@ def message_collector(sync: Sync, model: nn.Module, rows: Collection[int], clip_
     return GradientCollector(sync.gradient_messages, model, rows, clip_norm)
 
 
-def unsupported_feature(sync: Sync) -> str | None:
+def unsupported_feature(sync: JournalHooks) -> str | None:
     """Name the feature of `sync` that the journal does not support, or return None."""
     return sync.no_messages if sync.gradient_messages is None and sync.round_messages is None else None
 

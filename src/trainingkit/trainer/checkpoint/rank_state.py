@@ -29,9 +29,10 @@ from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
-from trainingkit.sync.contract import Sync, is_local_steps
+from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
+from trainingkit.sync.protocols import LoopHooks
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.state.train_state import TENSORS
@@ -91,7 +92,7 @@ def restore_rank_state(tensors: Mapping[str, Tensor], state: Mapping[str, Any], 
 
 
 def convert_local_steps(
-    read: Callable[[int], tuple[Tensors, dict[str, Any]]], old: int, now: tuple[int, int], sync: Sync
+    read: Callable[[int], tuple[Tensors, dict[str, Any]]], old: int, now: tuple[int, int], sync: LoopHooks
 ) -> tuple[RestoredState, str]:
     """Convert a snapshot with local steps for a different number of ranks, or for a run without local steps.
 

@@ -30,7 +30,7 @@ from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.residuals import extract_residuals, to_gradient_units
 from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.protocols import BucketMessages, FragmentMessages
+from trainingkit.sync.protocols import BucketMessages, FragmentMessages, LoopHooks
 from trainingkit.trainer.checkpoint.journal import unsupported_feature
 from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
 from trainingkit.trainer.checkpoint.rank_state import residuals_of
@@ -415,7 +415,7 @@ def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict
     return {name.removeprefix(prefix): entry.blob(name) for name, entry in latest.items()}
 
 
-def _sum_of_residuals(session: Session, sync: Sync) -> float:
+def _sum_of_residuals(session: Session, sync: LoopHooks) -> float:
     """Return the sum of absolute residuals over all ranks, in gradient units."""
 
     def own_sum() -> float:

@@ -21,6 +21,7 @@ from trainingkit.sync.auto.levels import (
 )
 from trainingkit.sync.build import unused_codec_notice
 from trainingkit.sync.contract import Sync
+from trainingkit.sync.protocols import PolicyHooks
 from trainingkit.sync.transport import model_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.state.train_state import TrainState
@@ -50,7 +51,7 @@ def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: 
         events.notify("sync", text)
 
 
-def watch_compression(sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
+def watch_compression(sync: PolicyHooks, events: Dispatcher, *, resumed: bool) -> None:
     """Record the initial compression level, and report every later change of level or bucket format."""
 
     def on_format(choice: FormatChoice) -> None:

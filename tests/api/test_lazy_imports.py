@@ -1,0 +1,53 @@
+"""Each public name is imported on first use, and `compress` loads nothing of the trainer."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+import trainingkit
+from trainingkit import api
+
+SCRIPT = """
+import sys
+import torch
+import trainingkit
+
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+trainingkit.compress(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64)))
+print(*sys.modules)
+"""
+PACKAGES = {"api", "sync", "exchange", "codec", "kernels", "tuning", "cluster", "device", "compat", "core"}
+MODULES = {
+    "config",
+    "config.rules",
+    "models",
+    "models.parameters",
+    "models.registry",
+    "optim",
+    "optim.check_optimizer",
+    "optim.registry",
+}
+"""The only modules of other packages that `compress` may load. They import nothing heavy."""
+LIBRARIES = {"transformers", "peft", "datasets", "pyarrow", "safetensors", "plotly", "cyclopts", "rich"}
+
+
+def test_compress_loads_only_what_it_needs() -> None:
+    done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    loaded = set(done.stdout.split())
+    ours = {name.removeprefix("trainingkit.") for name in loaded if name.startswith("trainingkit.")}
+    assert "sync.build" in ours and "api.attachment" not in ours
+    assert not {name for name in ours if name.partition(".")[0] not in PACKAGES} - MODULES
+    assert not loaded & LIBRARIES
+
+
+def test_the_root_and_the_api_provide_the_same_objects() -> None:
+    assert api.__all__ == trainingkit.__all__ and set(api.__all__) <= set(dir(api))
+    for name in api.__all__:
+        assert getattr(api, name) is getattr(trainingkit, name)
+        assert getattr(api, name).__name__ == name
+    with pytest.raises(AttributeError, match="has no attribute 'missing'"):
+        _ = api.missing
