@@ -8,14 +8,14 @@ from torch import nn
 
 from ranks import Context, Pool
 from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, StepTimer, Workload
-from trainingkit.sync.gradients.step_ddp import wrap
+from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 
 
 def computing(context: Context) -> CombinedStepTimings:
     """Of one step: the first rank has its first bucket after 2 of 8 s, the second after 4 s."""
     model = nn.Linear(2, 2)
     work = Workload(
-        model, torch.optim.SGD(model.parameters()), [], lambda module, group: wrap(module, group, bucket_mb=1.0)
+        model, torch.optim.SGD(model.parameters()), [], lambda module, group: wrap_in_ddp(module, group, bucket_mb=1.0)
     )
     first_s, last_s = (2.0, 8.0) if context.rank == 0 else (4.0, 7.0)
     timed = RankStepTimings(ready_s=[first_s, 6.0, last_s], rest_s=0.5 + context.rank, cpu_s=4.0)

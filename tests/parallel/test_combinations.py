@@ -21,7 +21,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 
 SHARD, TENSOR, PIPELINE = ({f"parallel.{axis}": 2} for axis in ("shard", "tensor", "pipeline"))
 FULL, SELECTIVE = ({"parallel.recompute": mode} for mode in ("full", "selective"))
@@ -124,7 +124,7 @@ def tied_gradient_after_exchange(_context: Context) -> torch.Tensor | None:
     model, sample = llama(tie_word_embeddings=True, vocab_size=1001), batch("llama", 2)
     placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
     codec = ("all|int4(block=64)", "none")[mesh.place("pipeline")]  # levels that "auto" may choose
-    ddp = wrap(placed.parts, mesh.group("replicate"), bucket_mb=1.0, kind=StepDDP)
+    ddp = wrap_in_ddp(placed.parts, mesh.group("replicate"), bucket_mb=1.0, kind=StepDDP)
     with contextlib.closing(MeshSync(placed, build_sync(ddp, codec, warmup_steps=0))) as sync:
         for _ in range(3):
             placed.parts.zero_grad()

@@ -14,7 +14,7 @@ from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.build import build_local_steps
 
 INT4 = "all|int4(block=64)"
@@ -32,7 +32,7 @@ def tied_update(_context, local_steps):
             placed.parts, optimizer, f"every(2)|{INT4}", group=group, all_agree=placed.all_agree, embeddings=True
         )
     else:
-        replicas = build_sync(wrap(placed.parts, group, bucket_mb=1.0, kind=StepDDP), INT4, embeddings=True)
+        replicas = build_sync(wrap_in_ddp(placed.parts, group, bucket_mb=1.0, kind=StepDDP), INT4, embeddings=True)
     weight = placed.parts.get_parameter("model.embed_tokens.weight")
     initial = weight.detach().clone()
     with contextlib.closing(MeshSync(placed, replicas)) as sync:

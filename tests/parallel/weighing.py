@@ -16,7 +16,7 @@ from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.trainer.loss import StepWeights
 
 ROWS = 16
@@ -47,7 +47,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
     group = mesh.group("replicate")
     copies: Any = SingleProcess(placed.parts)
     if mesh.degrees.replicate > 1:
-        copies = build_sync(wrap(placed.parts, group, bucket_mb=None, kind=StepDDP), codec, islands="off")
+        copies = build_sync(wrap_in_ddp(placed.parts, group, bucket_mb=None, kind=StepDDP), codec, islands="off")
     pieces = mesh.degrees.data_ranks * MICRO_BATCHES
     with contextlib.closing(MeshSync(placed, copies)) as sync:
         weights = StepWeights(sync, placed.module, MICRO_BATCHES)

@@ -6,14 +6,14 @@ import copy
 import psutil
 import pytest
 import torch
-from support.compressed_models import FEATURES, INT4, batch, digest, loss_of, net, wrapped
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
 import trainingkit as tk
+from support.compressed_models import FEATURES, INT4, batch, digest, loss_of, net, wrapped
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.alignment import BufferBroadcast
-from trainingkit.sync.gradients.step_ddp import wrap
+from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 
 LARGE = 1 << 20
 
@@ -36,7 +36,7 @@ def start_and_train(context, codec, base_differs):
     model.base[-1] += base_differs * context.rank
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     before = written_bytes()
-    ddp = wrap(model, context.group, bucket_mb=None) if codec == "none" else wrapped(model, init_sync=False)
+    ddp = wrap_in_ddp(model, context.group, bucket_mb=None) if codec == "none" else wrapped(model, init_sync=False)
     with contextlib.closing(tk.compress(ddp, codec, optimizer=optimizer)) as sync:
         assert digest(model.state_dict()) == digest(adapter_model(seed=0).state_dict())
         for step in range(4):

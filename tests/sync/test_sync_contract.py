@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import torch
-from support.compressed_models import INT4, batch, digest, gradients, loss_of, wrapped
-from support.local_step_runs import fresh, sgd
 from torch import nn
 
 from ranks import Context, Pool
+from support.compressed_models import INT4, batch, digest, gradients, loss_of, wrapped
+from support.local_step_runs import fresh, sgd
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
@@ -25,7 +25,7 @@ from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.local_steps.switching import SwitchingSync
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
@@ -45,7 +45,7 @@ def on_a_mesh(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
     """Two copies of the model on a mesh, which exchange in a codec."""
     mesh = Mesh(Degrees(replicate=2), "cpu")
     placed = parallelize(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
-    ddp = wrap(placed.parts, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
+    ddp = wrap_in_ddp(placed.parts, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
     return MeshSync(placed, build_sync(ddp, INT4))
 
 

@@ -12,20 +12,20 @@ from typing import Any
 
 import pytest
 import torch
-from support.compressed_models import INT4, batch, digest, gradients, loss_of, net
-from support.gpu_sync_runs import Run
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from ranks import Context, Pool
 from ranks.polling import until
+from support.compressed_models import INT4, batch, digest, gradients, loss_of, net
+from support.gpu_sync_runs import Run
 from trainingkit.sync import footprint
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.footprint import SyncedParameters, sync_footprint
-from trainingkit.sync.gradients.step_ddp import StepDDP, backward, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward, wrap_in_ddp
 from trainingkit.sync.local_steps.build import build_local_steps
 
 WIDTH, LAYERS, BUCKET_MB = 192, 12, 0.1
@@ -103,7 +103,7 @@ def check_footprint(context: Context, codec: str, dtype: torch.dtype, normalise:
     if codec.startswith("every"):
         build = partial(build_local_steps, model, optimizer, codec, group=context.group, bucket_mb=BUCKET_MB)
     else:
-        build = partial(build_sync, wrap(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), codec)
+        build = partial(build_sync, wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), codec)
     with tracked() as allocations, contextlib.closing(build(embeddings=True, normalise=normalise)) as sync:
         sizes = SyncedParameters(ELEMENTS, 0, MATRIX, dtype.itemsize)
         expected = sync_footprint(codec, sizes, context.world_size, normalise=normalise, bucket_mb=BUCKET_MB)
@@ -143,7 +143,7 @@ def check_switching(context: Context) -> None:
     for start, level in ((0, Level(INT4)), (2, Level(INT4, every=2, tau=1)), (4, Level(INT4)), (5, Level(PLAIN))):
         write_change(path, LevelChange(start, level, "test"))
     model, optimizer = matrices()
-    ddp = wrap(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP)
+    ddp = wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP)
     sync = build_sync(ddp, "auto", auto=AutoSettings(replay=path), optimizer=optimizer, embeddings=True)
     with tracked() as allocations, contextlib.closing(sync):
         for bytes_per_parameter in (8, 12, 12, 4, 8, 0):
@@ -157,7 +157,9 @@ def test_switching_frees_the_previous_mode(pool: Pool) -> None:
 
 def check_islands(context: Context) -> None:
     model, optimizer = matrices()
-    sync = build_sync(wrap(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), INT4, islands=[[0, 1], [2, 3]])
+    sync = build_sync(
+        wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), INT4, islands=[[0, 1], [2, 3]]
+    )
     with tracked() as allocations, contextlib.closing(sync):
         step(sync, optimizer)
         allocations.wait_for(8 * ELEMENTS)
@@ -198,7 +200,7 @@ def test_recomputed_rounds_equal_stored_ones(pool: Pool, kind: str, ranks: int, 
 def accumulate(context: Context, bucket_views: bool) -> tuple[list[str], float]:
     """Return the mean gradients of two steps, and how many copies of the gradients were ever seen."""
     model = net()
-    ddp = wrap(model, context.group, bucket_mb=0.05, kind=StepDDP, bucket_views=bucket_views)
+    ddp = wrap_in_ddp(model, context.group, bucket_mb=0.05, kind=StepDDP, bucket_views=bucket_views)
     assert not gradients(model)
     means, seen = [], []
     for last_layers in (model, nn.Sequential(*list(model.children())[:4])):

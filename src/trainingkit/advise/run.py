@@ -44,7 +44,7 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
-from trainingkit.sync.gradients.step_ddp import wrap
+from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.state.rng import seed_all
 
@@ -128,7 +128,7 @@ def build_workload(recipe: Recipe, place: Place) -> Workload:
         batches = list(itertools.islice(loader, BATCHES))
 
     def wrapped(module: nn.Module, group: dist.ProcessGroup) -> DistributedDataParallel:
-        return wrap(module, group, bucket_mb=recipe.sync.bucket_mb)
+        return wrap_in_ddp(module, group, bucket_mb=recipe.sync.bucket_mb)
 
     return Workload(
         model=model.train(),

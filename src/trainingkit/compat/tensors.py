@@ -58,7 +58,7 @@ def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     return tensor._indices(), tensor._values()
 
 
-def local_shard(tensor: Any) -> Tensor:
+def local_tensor(tensor: Any) -> Tensor:
     """Return this rank's shard of a DTensor, or a plain tensor unchanged. Unlike `to_local`, it bypasses autograd."""
     return getattr(tensor, "_local_tensor", tensor)
 

@@ -24,7 +24,7 @@ class Waitable(Protocol):
         ...
 
 
-class Pending:
+class PendingWork:
     """Keeps a Work and its buffers alive until `wait`. Freeing them early corrupts the data (nanochat issue 843)."""
 
     def __init__(self, work: Waitable) -> None:

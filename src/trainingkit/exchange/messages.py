@@ -27,18 +27,18 @@ from trainingkit.exchange.parts import Part, Piece, device_of
 from trainingkit.kernels import new_flag
 
 HEADER_BYTES = 8
-_LAYOUT = "<B3xf"
+_HEADER_LAYOUT = "<B3xf"
 
 
 def write_header(message: torch.Tensor, *, finite: bool, weight: float) -> None:
     """Fill the first HEADER_BYTES of a [bytes] uint8 message."""
-    packed = struct.pack(_LAYOUT, 0 if finite else 1, weight)
+    packed = struct.pack(_HEADER_LAYOUT, 0 if finite else 1, weight)
     message[:HEADER_BYTES] = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
 
 
 def read_header(message: torch.Tensor) -> tuple[bool, float]:
     """Return a message's finite flag and weight."""
-    flags, weight = struct.unpack(_LAYOUT, bytes(message[:HEADER_BYTES].tolist()))
+    flags, weight = struct.unpack(_HEADER_LAYOUT, bytes(message[:HEADER_BYTES].tolist()))
     return not flags & 1, weight
 
 

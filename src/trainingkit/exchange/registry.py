@@ -112,7 +112,7 @@ class Round:
 
 
 @runtime_checkable
-class Repeatable(Protocol):
+class Replayable(Protocol):
     """A round whose result can be reconstructed from its messages alone."""
 
     @property

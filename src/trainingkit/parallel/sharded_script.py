@@ -33,7 +33,7 @@ from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import parameter_names
@@ -70,7 +70,9 @@ def compress_sharded(
             status_group = new_group(dist.get_process_group_ranks(group), settings["timeout_s"])
     else:
         # The script owns its gradients, and may keep them across exchanges.
-        inner = build_sync(wrap(parts, group, bucket_mb=None, kind=StepDDP, bucket_views=False), codec, **settings)
+        inner = build_sync(
+            wrap_in_ddp(parts, group, bucket_mb=None, kind=StepDDP, bucket_views=False), codec, **settings
+        )
     inner.follow_script(status_group, script)
     return ShardedSync(script, parts, inner)
 

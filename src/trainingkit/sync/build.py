@@ -241,7 +241,7 @@ def _prepare(
         local_steps=local_steps,
         on_gpu=is_gpu(model_device(model)),
     )
-    codecs |= {name: Codec(name) for name in (*_codecs_of(policy.levels), *_candidates(settings.adaptive))}
+    codecs |= {name: Codec(name) for name in (*_codecs_of(policy.levels), *_adaptive_codecs(settings.adaptive))}
     exempt = Codec(EXEMPT_CODEC)
     _compile_initial_codecs(codecs, exempt, policy, group, adaptive=settings.adaptive, tuner=tuner, device=device)
     if not _starts_plain(model, settings.codec, settings.auto):
@@ -292,11 +292,11 @@ def _not_in_ddp(model: nn.Module) -> ConfigError:
         field="model",
         found=type(model).__name__,
         expected="torch.nn.parallel.DistributedDataParallel",
-        next_step=_advice(model),
+        next_step=_wrapping_advice(model),
     )
 
 
-def _advice(model: nn.Module) -> str:
+def _wrapping_advice(model: nn.Module) -> str:
     """Return advice for the training framework that an unwrapped model belongs to."""
     kinds = {kind.__module__.partition(".")[0] + "." + kind.__name__ for kind in type(model).__mro__}
     if any(name.endswith("FullyShardedDataParallel") for name in kinds):
@@ -336,7 +336,7 @@ def _wait_for_all(group: dist.ProcessGroup, timeout_s: float) -> None:
         ) from error
 
 
-def _candidates(adaptive: bool) -> Sequence[str]:
+def _adaptive_codecs(adaptive: bool) -> Sequence[str]:
     return CANDIDATES if adaptive else ()
 
 
@@ -352,7 +352,7 @@ def _compile_initial_codecs(
 ) -> None:
     """Compile the codecs of the first steps. Other levels are compiled when the policy chooses them."""
     early = _codecs_of(policy.early)
-    wanted = dict.fromkeys((*early, *_candidates(adaptive)))
+    wanted = dict.fromkeys((*early, *_adaptive_codecs(adaptive)))
     moments = any(level.normalise for level in policy.levels)
     compile_on_one_rank(
         [*(codecs[name] for name in wanted), exempt], group, moments=moments, tuner=tuner, device=device

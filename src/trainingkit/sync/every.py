@@ -123,7 +123,7 @@ class EverySpec:
     codec: Spec | None
 
     def __str__(self) -> str:
-        return f"{_show(self.every)}|{self.codec if self.codec is not None else DENSE}"
+        return f"{_format_every(self.every)}|{self.codec if self.codec is not None else DENSE}"
 
 
 def takes_local_steps(text: str, *, field: str = "codec") -> bool:
@@ -190,7 +190,7 @@ def _parse_boolean(value: Any) -> Any:
     return BOOLEANS.get(value.lower(), value) if isinstance(value, str) else value
 
 
-def _show(every: Every) -> str:
+def _format_every(every: Every) -> str:
     """Format `every(H, ...)` with only the settings that differ from their defaults."""
     given = every.model_dump(exclude_defaults=True, exclude={"steps"})
     texts = [str(every.steps), *(f"{key}={str(value).lower()}" for key, value in given.items())]

@@ -14,7 +14,7 @@ from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.every import parse_every
-from trainingkit.sync.gradients.buckets import Buckets, Codecs, mean_again
+from trainingkit.sync.gradients.buckets import Buckets, Codecs, decode_mean_gradients
 from trainingkit.sync.gradients.residuals import ResidualState
 from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, parameter_names
@@ -53,7 +53,7 @@ class GradientDecoder:
         """Return one step's flat gradients by name."""
         for name in {each.codec for each in messages} - self._matrices.keys():  # "auto" does not list all its codecs
             self._matrices[name] = Codec(name)
-        return mean_again(self._buckets, messages, self._sizes, rank=0)
+        return decode_mean_gradients(self._buckets, messages, self._sizes, rank=0)
 
     @property
     def moment(self) -> dict[str, torch.Tensor]:

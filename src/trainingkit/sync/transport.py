@@ -46,7 +46,7 @@ from trainingkit.tuning import Tuner
 EXEMPT_CODEC = "all|bf16"
 """The codec for vectors and other parameters that are exempt from compression."""
 
-FIELD = "sync.islands"
+ISLANDS_FIELD = "sync.islands"
 COMPILE_TIMEOUT = datetime.timedelta(minutes=10)
 
 PROBE_ELEMENTS = 1 << 22
@@ -163,9 +163,9 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
     """
     ranks = dist.get_world_size(group)
     if choice == NO_ISLANDS:
-        return DetectedIslands(Islands.flat(ranks), f'{FIELD} = "{NO_ISLANDS}"')
+        return DetectedIslands(Islands.flat(ranks), f'{ISLANDS_FIELD} = "{NO_ISLANDS}"')
     if choice != AUTO_ISLANDS:
-        return DetectedIslands(_parse_explicit_islands(choice, ranks), f"{FIELD} says so")
+        return DetectedIslands(_parse_explicit_islands(choice, ranks), f"{ISLANDS_FIELD} says so")
     if ranks < FEWEST_RANKS:
         return probe_islands(group)
     measuring = new_group(dist.get_process_group_ranks(group), timeout_s)
@@ -179,7 +179,7 @@ def _without_islands(group: dist.ProcessGroup, choice: IslandChoice) -> Detected
     if choice not in (AUTO_ISLANDS, NO_ISLANDS):
         raise ConfigError(
             "The lowrank codec does not support islands.",
-            field=FIELD,
+            field=ISLANDS_FIELD,
             found=str(choice),
             expected=f"{AUTO_ISLANDS!r} or {NO_ISLANDS!r}",
             next_step="Remove the setting. To send one message per host, shard the model within each host.",
@@ -198,14 +198,14 @@ def _own_group(
 
 def _parse_explicit_islands(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
     assert not isinstance(choice, str)
-    islands = Islands.from_groups(choice, field=FIELD)
+    islands = Islands.from_groups(choice, field=ISLANDS_FIELD)
     if islands.ranks != ranks:
         raise ConfigError(
             "sync.islands does not match the ranks of this job.",
-            field=FIELD,
+            field=ISLANDS_FIELD,
             found=f"{islands.ranks} ranks in {[list(group) for group in islands.groups]}",
             expected=f"the ranks 0 to {ranks - 1}",
-            next_step=f'Name each of them once, or set {FIELD} = "auto".',
+            next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
         )
     return islands
 

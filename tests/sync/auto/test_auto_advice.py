@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.sync.auto.advice import AUTO, HIDDEN_SHARE, JobProfile, advise
+from trainingkit.sync.auto.advice import AUTO_NOTE, HIDDEN_SHARE, JobProfile, advise
 from trainingkit.sync.auto.forecast import SLACK, ComputeWindow, ExchangeLoad, Link, forecast, pick_least_lossy
 from trainingkit.sync.auto.levels import LEVELS, PLAIN
 
@@ -48,7 +48,7 @@ def test_the_least_lossy_rung_that_hides_is_taken_and_its_gain_is_said():
     assert found.rho == pytest.approx(60e6 / 7.5e6 / 2.1)
     assert found.sentences[0].startswith("Take all|int4(block=64): a step of 2.")
     assert "times as fast as plain DDP" in found.sentences[0] and "instead of 60 MB a step" in found.sentences[0]
-    assert found.sentences[1:] == (AUTO,)
+    assert found.sentences[1:] == (AUTO_NOTE,)
 
 
 def test_where_nothing_hides_it_says_what_would_help():

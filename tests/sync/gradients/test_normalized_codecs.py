@@ -22,7 +22,7 @@ from support.compressed_models import INT4, batch, compressed, digest, gradients
 from trainingkit.codec import Codec, parse
 from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors, dumps, loads
 from trainingkit.sync.auto.policy import default_warmup
-from trainingkit.sync.gradients.bucket_parts import FLOOR, BucketPart, SecondMoment, Segment, normalization_unit
+from trainingkit.sync.gradients.bucket_parts import UNIT_FLOOR, BucketPart, SecondMoment, Segment, normalization_unit
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
@@ -115,7 +115,7 @@ def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[tor
             halves = halves[:, : halves.shape[1] // 2] + halves[:, halves.shape[1] // 2 :]
         while halves.shape[0] > 1:
             halves = halves[: len(halves) // 2] + halves[len(halves) // 2 :]
-        following = root.clamp_min(FLOOR * float(halves) / n)
+        following = root.clamp_min(UNIT_FLOOR * float(halves) / n)
         for residual in (*own, answer):
             residual.mul_(unit / following)
         unit = following
@@ -423,7 +423,7 @@ def test_the_unit_does_not_depend_on_the_number_of_threads(elements: int, seed: 
         found.append(normalization_unit(square))
     torch.set_num_threads(before)
     assert torch.equal(*found)
-    assert float(found[0].min()) >= FLOOR * mean * (1 - 1e-5)
+    assert float(found[0].min()) >= UNIT_FLOOR * mean * (1 - 1e-5)
     assert torch.equal(found[0], square.double().sqrt().float().clamp_min(float(found[0].min())))
 
 

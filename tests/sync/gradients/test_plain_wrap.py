@@ -9,7 +9,7 @@ from torch.futures import Future
 
 from ranks import Context, Pool
 from support.compressed_models import digest, gradients, net, train, wrapped
-from trainingkit.sync.gradients.step_ddp import wrap
+from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 
 LAYERS = 4
 
@@ -30,7 +30,7 @@ class Layer(nn.Module):
 def buckets(context: Context) -> list[list[list[int]]]:
     """Per step and bucket: how many dimensions each parameter has."""
     seen: list[list[int]] = []
-    ddp = wrap(nn.Sequential(*(Layer() for _ in range(LAYERS))), context.group, bucket_mb=0.02)
+    ddp = wrap_in_ddp(nn.Sequential(*(Layer() for _ in range(LAYERS))), context.group, bucket_mb=0.02)
 
     def note(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
         seen.append([parameter.dim() for parameter in bucket.parameters()])
@@ -57,7 +57,7 @@ def test_vectors_are_in_the_last_bucket_and_nothing_is_rebuilt(pool: Pool) -> No
 
 def beside_a_scripts_own(context: Context) -> tuple[bool, float]:
     """Whether the first step's gradients have the bits of a script's own DDP, and the largest relative difference."""
-    own, ours = wrapped(net()), wrap(net(), context.group, bucket_mb=0.02)
+    own, ours = wrapped(net()), wrap_in_ddp(net(), context.group, bucket_mb=0.02)
     for ddp in (own, ours):
         train(ddp, context, range(1))
     pairs = list(zip(gradients(own), gradients(ours), strict=True))

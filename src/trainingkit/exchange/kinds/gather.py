@@ -15,7 +15,7 @@ import torch
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange import messages
-from trainingkit.exchange.communicator import Communicator, Pending
+from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 
@@ -35,7 +35,7 @@ class GatherRound(Round):
 
     def _set_up(self) -> None:
         self._received = messages.new_messages(self.parts, 0)
-        self._sending: Pending | None = None
+        self._sending: PendingWork | None = None
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
@@ -64,7 +64,7 @@ class GatherRound(Round):
             self._received = messages.new_messages(self.parts, communicator.world_size)
             own = self._received[communicator.rank]
             messages.encode(self.parts, own.unsqueeze(0), weight=self._weight())
-        self._sending = Pending(communicator.all_gather(self._received, own))
+        self._sending = PendingWork(communicator.all_gather(self._received, own))
 
     def _decode(self) -> None:
         assert self._sending is not None

@@ -29,22 +29,14 @@ import torch
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.device import Event, is_gpu
-from trainingkit.exchange.communicator import Communicator, Pending
+from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.exchange.messages import HEADER_BYTES, mean_factors, new_messages, read_header, write_header
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values, device_of
-from trainingkit.exchange.registry import (
-    EXCHANGES,
-    HIERARCHICAL,
-    Grouping,
-    Repeatable,
-    Role,
-    Round,
-    pick_exchange,
-)
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Grouping, Replayable, Role, Round, pick_exchange
 
-HEADER = HEADER_BYTES // 4
+HEADER_ELEMENTS = HEADER_BYTES // 4
 """Header size in fp32 elements."""
-WEIGHT = 1
+WEIGHT_COLUMN = 1
 """The fp32 element of the header that holds the sender's weight."""
 
 
@@ -88,7 +80,7 @@ class HierarchicalRound(Round):
         self._across = self._cross_island_round(self._each * island.world_size)
         self._sent: torch.Tensor | None = None
         self._received: torch.Tensor | None = None
-        self._pending: Pending | None = None
+        self._pending: PendingWork | None = None
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
@@ -110,7 +102,7 @@ class HierarchicalRound(Round):
         return make(self._carried, communicators, lambda: this._island_weight, self._clock, each=each)
 
     def _new_rows(self, count: int) -> torch.Tensor:
-        width = self._columns[-1].stop if self.parts else HEADER
+        width = self._columns[-1].stop if self.parts else HEADER_ELEMENTS
         return torch.empty(count, width, dtype=torch.float32, device=self._device)
 
     @contextlib.contextmanager
@@ -133,7 +125,7 @@ class HierarchicalRound(Round):
         return received
 
     def _send(self) -> None:
-        self._pending = Pending(self._communicators[0].all_to_all(*self._fill_rows()))
+        self._pending = PendingWork(self._communicators[0].all_to_all(*self._fill_rows()))
 
     def _send_on_gpu(self) -> Event:
         return self._communicators[0].all_to_all_on_gpu(*self._fill_rows())
@@ -148,17 +140,17 @@ class HierarchicalRound(Round):
                 for row, start, values in _by_row(part.values.pieces, block.shape[1]):
                     block[row, start : start + values.numel()] = values
                 inherited.add_to(block)
-            rows[:, :HEADER].zero_()
-            rows[:, WEIGHT].fill_(self._weight())
+            rows[:, :HEADER_ELEMENTS].zero_()
+            rows[:, WEIGHT_COLUMN].fill_(self._weight())
         return _bytes(self._received), _bytes(rows)
 
     def _encode(self) -> None:
         received, shard = self._receive(), self._new_rows(1)[0]
         with self._clock.stage("encode"):
-            weights = received[:, WEIGHT].tolist()
+            weights = received[:, WEIGHT_COLUMN].tolist()
             factors = mean_factors(weights)
             self._island_weight = sum(weights)
-            _sum(received[:, HEADER:], factors, shard[HEADER:])
+            _sum(received[:, HEADER_ELEMENTS:], factors, shard[HEADER_ELEMENTS:])
             for part, carried, inherited in zip(self.parts, self._carried, self._inherited, strict=True):
                 inherited.settle(counted=factors[self._communicators[0].rank] != 0)
                 _view_range(carried.residuals, part.residuals, _span(part, self._communicators[0]))
@@ -174,7 +166,7 @@ class HierarchicalRound(Round):
         self._across.release()
         self.counted = self._across.counted
         write_header(_bytes(shard), finite=self._across.finite, weight=0.0)
-        self._pending = Pending(island.all_gather(_bytes(self._received), _bytes(shard)))
+        self._pending = PendingWork(island.all_gather(_bytes(self._received), _bytes(shard)))
 
     def _copy(self) -> None:
         rows = self._receive()
@@ -186,13 +178,13 @@ class HierarchicalRound(Round):
         with self._bind_shard(self._new_rows(1)[0]):
             self._across.stages[-1]()
         self.counted = self._across.counted
-        assert isinstance(self._across, Repeatable)
+        assert isinstance(self._across, Replayable)
         island, own = self._communicators[-1], self._across.result_messages
         self._received = new_messages(self._carried, island.world_size * len(own)).view(-1, *own.shape)
-        self._pending = Pending(island.all_gather(self._received.flatten(1), own.view(-1)))
+        self._pending = PendingWork(island.all_gather(self._received.flatten(1), own.view(-1)))
 
     def _decode_messages(self) -> None:
-        assert isinstance(self._across, Repeatable)
+        assert isinstance(self._across, Replayable)
         results = self._receive()
         self._across.release()
         with self._clock.stage("decode"):
@@ -277,7 +269,7 @@ def _bytes(rows: torch.Tensor) -> torch.Tensor:
 
 def _columns(parts: Sequence[Part], island_size: int) -> list[slice]:
     """Return the position of each part's elements within a row."""
-    columns, start = [], HEADER
+    columns, start = [], HEADER_ELEMENTS
     for part in parts:
         columns.append(slice(start, start + part.layout.padded // island_size))
         start = columns[-1].stop

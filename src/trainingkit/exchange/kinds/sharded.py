@@ -16,7 +16,7 @@ import torch
 
 from trainingkit.cluster.islands import Islands
 from trainingkit.exchange import messages
-from trainingkit.exchange.communicator import Communicator, Pending
+from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 
@@ -38,8 +38,8 @@ class ShardedRound(Round):
     def _set_up(self) -> None:
         self._received: torch.Tensor | None = None
         self._replies = messages.new_messages(self.parts, 0)
-        self._sending: Pending | None = None
-        self._replying: Pending | None = None
+        self._sending: PendingWork | None = None
+        self._replying: PendingWork | None = None
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
@@ -64,7 +64,7 @@ class ShardedRound(Round):
         with self._clock.stage("encode"):
             sent, self._received = messages.new_messages(self.parts, ranks), messages.new_messages(self.parts, ranks)
             messages.encode(self.parts, sent, weight=self._weight())
-        self._sending = Pending(self._communicators[0].all_to_all(self._received, sent))
+        self._sending = PendingWork(self._communicators[0].all_to_all(self._received, sent))
 
     def _reduce(self) -> None:
         assert self._sending is not None and self._received is not None
@@ -75,7 +75,7 @@ class ShardedRound(Round):
             self._replies = messages.new_messages(self.parts, len(self._received))
             factors = messages.reduce(self.parts, self._received, self._replies[rank], each=self._each)
             self.counted, self._received = factors[rank] != 0, None
-        self._replying = Pending(self._communicators[1].all_gather(self._replies, self._replies[rank]))
+        self._replying = PendingWork(self._communicators[1].all_gather(self._replies, self._replies[rank]))
 
     def _decode(self) -> None:
         assert self._replying is not None

@@ -27,10 +27,10 @@ from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_WORTH, PLAIN, Level
 
 HIDDEN_SHARE = 0.05
 """Communication counts as hidden if the wait after the last gradient is at most this fraction of the step."""
-WORTH = 0.03
+MIN_SPEEDUP = 0.03
 """Minimum relative speedup for recommending a codec."""
-AUTO = 'With sync.codec = "auto" a run chooses by the same forecast, and by what it then measures.'
-LOCAL_STEPS = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
+AUTO_NOTE = 'With sync.codec = "auto" a run chooses by the same forecast, and by what it then measures.'
+LOCAL_STEPS_NOTE = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
 TOLERABLE_SHARE = 0.1
 """The fraction of a step that is acceptable to spend waiting."""
 
@@ -188,13 +188,13 @@ def _pick_best_level(rows: Sequence[LevelForecast], rest_s: float, local_steps_w
         [row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows]
     )
     best = pick_level(times, [row.level.local_steps for row in rows], slack=SLACK, worth=local_steps_worth)
-    return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + WORTH else best
+    return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + MIN_SPEEDUP else best
 
 
 def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast, rest_s: float, local_steps_worth: float) -> bool:
     """Return whether the controller would prefer the recipe's codec to its own best level."""
     times, local_steps = [row.step_s - rest_s for row in (best, own)], [row.level.local_steps for row in (best, own)]
-    gains = own.step_s < best.step_s * (1.0 - WORTH)
+    gains = own.step_s < best.step_s * (1.0 - MIN_SPEEDUP)
     return gains and (all(local_steps) or pick_level(times, local_steps, slack=SLACK, worth=local_steps_worth) == 1)
 
 
@@ -203,7 +203,7 @@ def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
     return (
         f"Keep {own.own}, which the recipe names: a step of {format_seconds(own.step_s)}, {own.vs_plain:.2g} times as "
         f'fast as plain DDP. The best that sync.codec = "auto" has here is {other}, {format_seconds(best.step_s)}.'
-        f"{LOCAL_STEPS if own.level.local_steps else ''}"
+        f"{LOCAL_STEPS_NOTE if own.level.local_steps else ''}"
     )
 
 
@@ -218,14 +218,14 @@ def _sentences(rows: Sequence[LevelForecast], best: int, situation: JobProfile) 
         f"{chosen.vs_plain:.2g} times as fast as plain DDP, {speed}; "
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
-    text += LOCAL_STEPS if chosen.level.local_steps else ""
-    return [text, *_further_advice(rows, chosen, situation), *_one_rank(chosen, situation), AUTO]
+    text += LOCAL_STEPS_NOTE if chosen.level.local_steps else ""
+    return [text, *_further_advice(rows, chosen, situation), *_one_rank(chosen, situation), AUTO_NOTE]
 
 
 def _one_rank(chosen: LevelForecast, situation: JobProfile) -> list[str]:
     """Point out if a single rank that accumulates all ranks' batches would be faster."""
     alone_s = situation.ranks * situation.window.compute_s + situation.rest_s
-    if alone_s * (1.0 + WORTH) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
+    if alone_s * (1.0 + MIN_SPEEDUP) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
         return []
     return [f"One rank alone would be faster: {format_seconds(alone_s)} for the same global batch, and no extra steps."]
 
@@ -236,7 +236,7 @@ def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, situat
         return []
     text = f"It still waits {format_seconds(chosen.exposed_s)} per step for the link. "
     beyond = min((row for row in rows if not row.allowed), key=lambda row: row.step_s, default=None)
-    if beyond is not None and beyond.step_s < chosen.step_s * (1.0 - WORTH):
+    if beyond is not None and beyond.step_s < chosen.step_s * (1.0 - MIN_SPEEDUP):
         text += (
             f"Once a run has proved stable, {beyond.level} would take {format_seconds(beyond.step_s)}. "
             if beyond.hides

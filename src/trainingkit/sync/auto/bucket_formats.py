@@ -74,8 +74,8 @@ FIRST_STEPS = 10
 RENEW_STEPS = 50
 FADE = 0.5
 """The factor applied to earlier samples after each choice."""
-WIDE = 256
-NARROW = 64
+WIDE_BLOCK = 256
+NARROW_BLOCK = 64
 SAMPLE_BLOCKS = 64
 """Number of evenly spaced 256-element blocks in a sample."""
 
@@ -351,13 +351,13 @@ def _choose_greedily(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
     return chosen
 
 
-_Step = tuple[float, int, int, str]
+_Upgrade = tuple[float, int, int, str]
 """A format upgrade: (negated error saved per byte, bucket index, extra bytes, codec)."""
 
 
-def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) -> _Step | None:
+def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) -> _Upgrade | None:
     """Return the affordable upgrade of a bucket that saves the most error per byte."""
-    steps: list[_Step] = []
+    steps: list[_Upgrade] = []
     for codec, cost in bucket.costs.items():
         saved, more = bucket.error(now) - bucket.error(codec), cost - bucket.costs[now]
         if saved > 0 and 0 <= more <= left:
@@ -386,26 +386,26 @@ def block_statistics(blocks: Tensor) -> ValueStats:
     if not len(blocks):
         return ValueStats()
     magnitudes = blocks.double().abs()
-    peaks = magnitudes.view(-1, NARROW).amax(-1)
+    peaks = magnitudes.view(-1, NARROW_BLOCK).amax(-1)
     rows = _row_sums(magnitudes)
     return ValueStats(
         energy=_sum(_row_sums(magnitudes * magnitudes)),
-        peaks=NARROW * _sum(peaks * peaks),
-        spread=_sum(rows * rows) / WIDE,
+        peaks=NARROW_BLOCK * _sum(peaks * peaks),
+        spread=_sum(rows * rows) / WIDE_BLOCK,
         count=blocks.numel(),
     )
 
 
 def sample_blocks(pieces: Sequence[Piece], elements: int) -> Tensor:
     """Copy up to `SAMPLE_BLOCKS` evenly spaced blocks to the host, as [n, 256]. Pieces must be aligned to 256."""
-    blocks = elements // WIDE
+    blocks = elements // WIDE_BLOCK
     wanted = min(blocks, SAMPLE_BLOCKS)
     numbers = torch.tensor([i * blocks // wanted for i in range(wanted)], dtype=torch.long)
-    samples = [torch.zeros(0, WIDE)]
+    samples = [torch.zeros(0, WIDE_BLOCK)]
     for piece in pieces:
-        first, count = piece.start // WIDE, piece.tensor.numel() // WIDE
+        first, count = piece.start // WIDE_BLOCK, piece.tensor.numel() // WIDE_BLOCK
         here = numbers[(numbers >= first) & (numbers < first + count)] - first
-        samples.append(piece.tensor[: count * WIDE].view(-1, WIDE)[here].cpu())
+        samples.append(piece.tensor[: count * WIDE_BLOCK].view(-1, WIDE_BLOCK)[here].cpu())
     return torch.cat(samples)
 
 

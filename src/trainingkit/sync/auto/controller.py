@@ -36,7 +36,7 @@ from trainingkit.sync.auto.link_probe import SLOW_S, Network
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 from trainingkit.sync.auto.observations import (
     CLEAR_GAIN,
-    RECENT,
+    RECENT_STEPS,
     SAMPLES,
     STEPS_BEFORE_FINAL,
     TRUSTED_BYTES,
@@ -50,7 +50,7 @@ from trainingkit.sync.auto.observations import (
     median,
 )
 
-HOLD = 0.05
+SWITCH_MARGIN = 0.05
 """Outside a search, a lossier level must be faster than the current one by this fraction."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on messages that pass from a GPU through the host and Gloo."""
@@ -58,7 +58,7 @@ REQUESTED_LOCAL_STEPS_WORTH = 0.05
 """Replaces `LOCAL_STEPS_WORTH` as the threshold for local steps if the user has set `max_every`."""
 STAY_SHARE = 0.5
 """Local steps end when their advantage falls below this fraction of the threshold that started them."""
-ROUND_HOLD = 0.1
+LOCAL_SWITCH_MARGIN = 0.1
 """Other local steps must be faster than the current ones by this fraction, because a change costs a sync round."""
 RETURN_STEPS = 20
 MERGE_SHARE = 1.5
@@ -195,7 +195,7 @@ class Controller:
                 else None
             )
         if observations.settled:
-            return self._monitor(step) if len(observations.samples) == RECENT else None
+            return self._monitor(step) if len(observations.samples) == RECENT_STEPS else None
         return self._search(step) if len(observations.samples) >= self._wanted_samples else None
 
     def _expire_bans(self, step: int) -> None:
@@ -247,13 +247,13 @@ class Controller:
         """
         times = weight_step_times(self.levels, times)
         shortest = min(seconds for seconds in times if seconds is not None)
-        if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + HOLD):
+        if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + SWITCH_MARGIN):
             return 0
         worth = self._local_steps_worth * (STAY_SHARE if self.level.local_steps else 1.0)
         best = pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=worth)
         here = times[self.index]
         may_hold = self.level.local_steps and self.levels[best].local_steps and not self._try_local_steps
-        return self.index if may_hold and here is not None and here <= shortest * (1.0 + ROUND_HOLD) else best
+        return self.index if may_hold and here is not None and here <= shortest * (1.0 + LOCAL_SWITCH_MARGIN) else best
 
     def state_dict(self) -> dict[str, Any]:
         """Return the level, bans and guards in JSON-serializable form. Timings are measured again on resume."""
@@ -344,7 +344,7 @@ class Controller:
             return
         alone_s = median(self._observations.samples, lambda each: each.window_s) * network.ranks / network.host_ranks
         extra = self.levels[index].extra_steps
-        if alone_s * (1.0 + HOLD) < step_s * (1.0 + extra):
+        if alone_s * (1.0 + SWITCH_MARGIN) < step_s * (1.0 + extra):
             more = f", counting {extra:.0%} more steps to make up for compression" if extra else ""
             self._one_host = (
                 f"One host alone would be faster. The estimated time per global batch is {alone_s:.2g} s on one host, "
@@ -392,7 +392,7 @@ class Controller:
             plain_s is not None
             and self.index != 0
             and 0 not in observations.measured
-            and now_s > plain_s * (1.0 + HOLD)
+            and now_s > plain_s * (1.0 + SWITCH_MARGIN)
         ):
             observations.settled, observations.tries = False, 0
             return None
@@ -468,7 +468,11 @@ class Controller:
         target = self.choose(times)
         costs = weight_step_times(self.levels, times)
         here = costs[self.index]
-        if target > self.index and here is not None and here <= min(s for s in costs if s is not None) * (1.0 + HOLD):
+        if (
+            target > self.index
+            and here is not None
+            and here <= min(s for s in costs if s is not None) * (1.0 + SWITCH_MARGIN)
+        ):
             target = self.index
         if target == self.index:
             self._settle(step)

@@ -327,7 +327,7 @@ def compression_fidelity(part: Part) -> tuple[float, float]:
 
 
 @dataclass
-class _Sums:
+class _RoundTotals:
     """Seconds and transfers since the last round began."""
 
     steps: int = 0
@@ -354,7 +354,7 @@ class RoundTimer:
 
     def restart(self) -> None:
         """Discard the accumulated timings."""
-        self._sums = _Sums()
+        self._sums = _RoundTotals()
         self._began: Any = None
         self._last_gradient: Any = None
 
@@ -385,7 +385,7 @@ class RoundTimer:
         step = Measurement(loss=loss if math.isfinite(loss) else UNKNOWN, committed=float(committed))
         if not ends_round:
             return step
-        sums, self._sums = self._sums, _Sums()
+        sums, self._sums = self._sums, _RoundTotals()
         if not sums.steps:
             return step
         link = fit_link(sums.transfers)

@@ -34,7 +34,7 @@ from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 
 SAMPLES = 4
 """Number of steps needed to measure a level."""
-RECENT = 9
+RECENT_STEPS = 9
 DRIFT = 1.5
 DRIFT_STEPS = 3
 """This many consecutive steps that differ by the factor `DRIFT` count as a change in conditions."""
@@ -59,10 +59,10 @@ TRUSTED_SAMPLES = 3
 MAX_UNTRUSTED_STEPS = 500
 """After this many steps without a trusted measurement the limit is dropped, so that a faster link is noticed."""
 
-DEVIATIONS = 6.0
-RISE = 1.1
+SPIKE_DEVIATIONS = 6.0
+SPIKE_FACTOR = 1.1
 LOSS_DECAY = 0.98
-MIN_STEPS = 20
+MIN_STEPS_FOR_SPIKES = 20
 MIN_COSINE = 0.3
 LOW_COSINE_SAMPLES = 3
 
@@ -74,7 +74,7 @@ class Observations:
     Outliers are kept separately, because a baseline that absorbed them would never detect a change.
 
     Args:
-        samples: The latest `RECENT` steps at the current level.
+        samples: The latest `RECENT_STEPS` steps at the current level.
         measured: The step time of each level that has been tried.
         tries: Number of trials so far.
         settled: Whether the search has finished.
@@ -90,10 +90,10 @@ class Observations:
     def take(self, sample: Measurement) -> bool:
         """Record a step, and return whether it is an outlier."""
         if self._is_outlier(sample):
-            self.outliers = [*self.outliers, sample][-RECENT:]
+            self.outliers = [*self.outliers, sample][-RECENT_STEPS:]
             return True
         self.outliers = []
-        self.samples = [*self.samples, sample][-RECENT:]
+        self.samples = [*self.samples, sample][-RECENT_STEPS:]
         return False
 
     @property
@@ -318,8 +318,8 @@ class StabilityGuards:
         if sample.loss == UNKNOWN or not math.isfinite(sample.loss):
             return None
         deviation = math.sqrt(max(0.0, self.square - self.mean * self.mean))
-        limit = max(self.mean + DEVIATIONS * deviation, RISE * self.mean)
-        if self.steps >= MIN_STEPS and sample.loss > limit:
+        limit = max(self.mean + SPIKE_DEVIATIONS * deviation, SPIKE_FACTOR * self.mean)
+        if self.steps >= MIN_STEPS_FOR_SPIKES and sample.loss > limit:
             return f"the loss jumped to {sample.loss:.4g}, where {self.mean:.4g} was usual"
         share = max(1.0 - LOSS_DECAY, 1.0 / (self.steps + 1))
         self.mean += share * (sample.loss - self.mean)

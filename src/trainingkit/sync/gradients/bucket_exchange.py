@@ -30,7 +30,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.device import Event
 from trainingkit.exchange.messages import mean_factors
 from trainingkit.exchange.queue import OrderedQueue, first_stage
-from trainingkit.exchange.registry import Repeatable, Round
+from trainingkit.exchange.registry import Replayable, Round
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketFormats, BucketId, part_stats
 from trainingkit.sync.auto.levels import PLAIN, Level
@@ -175,7 +175,7 @@ class CompressedBuckets:
             Event(sent.buffer.device).synchronize()  # `commit` may use or free the buffers in any stream
 
     def _record(self, sent: _InFlight) -> None:
-        if self.tap is not None and isinstance(sent.round, Repeatable):
+        if self.tap is not None and isinstance(sent.round, Replayable):
             self.tap(BucketMessages(sent.shape.key, self._level, sent.codec, sent.scale(), sent.round.result_messages))
 
 

@@ -36,8 +36,8 @@ from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Val
 from trainingkit.kernels.moments import fastest
 from trainingkit.kernels.reference.moment import roots_of, sum_of_roots
 
-DECAY = 0.95
-FLOOR = 0.05
+MOMENT_DECAY = 0.95
+UNIT_FLOOR = 0.05
 """The lower bound of the unit, as a fraction of the parameter's mean root."""
 
 
@@ -305,7 +305,7 @@ class SecondMoment:
         """Return the lower bound of a parameter's unit. A zero or overflowed second moment is reset."""
         span = self._spans[index]
         floor = _floor(total, span.stop - span.start)
-        self._shares[index] = 1.0 if floor is None else 1.0 - DECAY
+        self._shares[index] = 1.0 if floor is None else 1.0 - MOMENT_DECAY
         if floor is None:
             self.square[span].zero_()
         return 1.0 if floor is None else floor
@@ -332,7 +332,9 @@ def split_bucket(
     return tuple(kinds[0]), tuple(kinds[1])
 
 
-def separate(segments: Sequence[Segment], names: Container[str]) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
+def separate_parameters(
+    segments: Sequence[Segment], names: Container[str]
+) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
     """Take parameters out of a part. Return their segments, each the start of its own part, and the remaining part."""
     alone = tuple(replace(each, in_part=0) for each in segments if each.name in names)
     rest = [each for each in segments if each.name not in names]
@@ -375,7 +377,7 @@ def _remainder(segments: Sequence[Segment], direct: Sequence[Segment]) -> list[S
 
 def _floor(total: float, elements: int) -> float | None:
     """Return the lower bound of the unit for a sum of roots, or None if the sum is zero or not finite."""
-    return FLOOR * total / elements if 0.0 < total < math.inf else None
+    return UNIT_FLOOR * total / elements if 0.0 < total < math.inf else None
 
 
 def _split_at_shard(span: slice, first: int, elements: int) -> list[tuple[slice, bool]]:

@@ -22,7 +22,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.parts import HOST, Layout, Part
-from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Repeatable, Role, Round, pick_exchange
+from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Replayable, Role, Round, pick_exchange
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
 from trainingkit.sync.auto.forecast import ExchangeLoad
@@ -30,17 +30,17 @@ from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, separate, split_bucket
+from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, separate_parameters, split_bucket
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
-    check_fits,
+    check_residual_sizes,
+    fold_owner_residuals,
     load_residuals,
     merge_residuals,
     moments,
     on_host,
     residual_views,
     to_gradient_units,
-    without_answers,
 )
 from trainingkit.sync.protocols import BucketMessages
 
@@ -205,7 +205,7 @@ class Buckets:
             self.release()
             self._scheme = scheme
             if scheme.role.owned is None:
-                self._waiting = without_answers(self._waiting, self._communicators[0].world_size)
+                self._waiting = fold_owner_residuals(self._waiting, self._communicators[0].world_size)
 
     def release(self) -> None:
         """Free all but the residuals and second moments, which wait on the host until their buckets are used again."""
@@ -257,7 +257,7 @@ class Buckets:
         Raises:
             CheckpointError: If a name or size does not match the model.
         """
-        check_fits(state, sizes)
+        check_residual_sizes(state, sizes)
         self._buckets = {}
         self._waiting = merge_residuals(
             ResidualState(own={}, answer={}), to_gradient_units(state, keep=self._normalised)
@@ -295,7 +295,9 @@ class Buckets:
     def _split(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:
         """Divide a bucket into its non-empty parts: each factorized matrix, the other matrices, and the rest."""
         matrices, exempt = split_bucket(shape.key, shape.sizes, self._compressed)
-        alone, matrices = separate(matrices, {each.name for each in matrices if self._is_factorized(each.name, scheme)})
+        alone, matrices = separate_parameters(
+            matrices, {each.name for each in matrices if self._is_factorized(each.name, scheme)}
+        )
         assert not alone or scheme.role.shards == 1, "a factorized matrix cannot be sharded"
         granule = self._codecs.granule
         # With one granule for the whole matrix, the codec receives it in one piece.
@@ -359,7 +361,7 @@ def _id_of(part: BucketPart) -> BucketId:
     return BucketId(part.segments[0].name, part.layout.elements)
 
 
-def mean_again(
+def decode_mean_gradients(
     buckets: Buckets, messages: Iterable[BucketMessages], sizes: Mapping[str, int], *, rank: int
 ) -> dict[str, torch.Tensor]:
     """Decode one step's messages into flat fp32 gradients by name. Updates second moments but adds no residuals.
@@ -374,7 +376,7 @@ def mean_again(
         buckets.use(each.level)
         bucket = buckets.get_or_create(BucketShape(each.names, {name: sizes[name] for name in each.names}))
         round_ = bucket.round(each.level, rank, each.codec)
-        assert isinstance(round_, Repeatable)
+        assert isinstance(round_, Replayable)
         flat = torch.zeros(sum(sizes[name] for name in each.names), dtype=torch.float32, device=buckets.device)
         for part in bucket.parts:
             part.stage(flat, 1.0)

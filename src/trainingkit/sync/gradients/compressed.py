@@ -33,7 +33,7 @@ from trainingkit.sync.auto.measurement import Measurement, StepTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainBuckets
-from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyFeed, mean_again
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyFeed, decode_mean_gradients
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import register_bucket_hook
@@ -315,7 +315,7 @@ class CompressedSync(Sync):
     def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
-        return mean_again(self._buckets, messages, sizes, rank=self._buckets.owner)
+        return decode_mean_gradients(self._buckets, messages, sizes, rank=self._buckets.owner)
 
     def wire(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""

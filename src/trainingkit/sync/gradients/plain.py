@@ -23,7 +23,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
-    check_fits,
+    check_residual_sizes,
     extract_residuals,
     on_host,
     to_gradient_units,
@@ -138,7 +138,9 @@ class PendingResiduals:
     ) -> None:
         inner = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
         parameters = {name: parameter for parameter, name in parameter_names(inner).items()}
-        check_fits(ResidualState(own=dict(own), answer={}), {name: each.numel() for name, each in parameters.items()})
+        check_residual_sizes(
+            ResidualState(own=dict(own), answer={}), {name: each.numel() for name, each in parameters.items()}
+        )
         self._own = dict(own)
         self._scale = scale
         self._handles = {

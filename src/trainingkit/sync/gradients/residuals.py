@@ -91,7 +91,7 @@ def merge_residuals(below: ResidualState, above: ResidualState) -> ResidualState
     return _state(own, answer, {**moments(below), **moments(above)})
 
 
-def without_answers(state: ResidualState, ranks: int) -> ResidualState:
+def fold_owner_residuals(state: ResidualState, ranks: int) -> ResidualState:
     """Move the residuals of a shard owner into its own, which the mean divides by `ranks` if weights are equal."""
     own = dict(state["own"])
     for name in state["answer"].keys() & own.keys():
@@ -114,7 +114,7 @@ def to_gradient_units(state: ResidualState, *, keep: Container[str] = ()) -> Res
     return _state(own, answer, {name: square for name, square in moments(state).items() if name in keep})
 
 
-def check_fits(state: ResidualState, sizes: Mapping[str, int]) -> None:
+def check_residual_sizes(state: ResidualState, sizes: Mapping[str, int]) -> None:
     """Raise CheckpointError unless the state matches `sizes`, the element counts of the model's parameters."""
     for kind, values in (("own", state["own"]), ("moment", moments(state))):
         for name, tensor in values.items():

@@ -13,7 +13,7 @@ A backward pass can reach a parameter several times, for example if two checkpoi
 which time is the last, so such a model's buckets are sent after backward has finished.
 
 By default DDP rebuilds its buckets after a process's first backward pass, which changes the summation order on three or
-more ranks. `wrap` sets `find_unused_parameters=True` to keep the first layout (see docs/decisions/0001-foundation.md).
+more ranks. `wrap_in_ddp` sets `find_unused_parameters=True` to keep the first layout (see docs/decisions/0001-foundation.md).
 That layout puts vectors last, so on three or more ranks the sums may round differently from those of a script's own
 DDP.
 """
@@ -48,10 +48,10 @@ from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import parameter_names, trainable_elements, trainable_parameters
 
 UNUSED_PARAMETERS_WARNING = "find_unused_parameters=True was specified"
-"""The start of DDP's warning against `find_unused_parameters=True`, which `wrap` sets on purpose."""
+"""The start of DDP's warning against `find_unused_parameters=True`, which `wrap_in_ddp` sets on purpose."""
 
 
-def wrap(
+def wrap_in_ddp(
     model: nn.Module,
     group: dist.ProcessGroup,
     *,
@@ -239,7 +239,7 @@ class StepDDP(VectorsLastDDP):
         """Count how often backward reaches each parameter. The autograd nodes are stored to keep them alive."""
         for parameter in parameters:
             node = get_gradient_edge(parameter).node
-            node.register_hook(partial(_count, self._times_reached, parameter))
+            node.register_hook(partial(_count_visit, self._times_reached, parameter))
             self._nodes[parameter] = node
 
 
@@ -363,7 +363,7 @@ def _wait(event: Event, parameter: nn.Parameter, _gradients: object) -> None:
         record_stream(parameter.grad)  # DDP frees it after copying it into the bucket
 
 
-def _count(reached: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
+def _count_visit(reached: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
     reached[parameter] += 1
 
 

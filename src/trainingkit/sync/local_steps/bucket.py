@@ -19,7 +19,7 @@ from torch import nn
 
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
-from trainingkit.exchange.registry import EXCHANGES, Repeatable, Round
+from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
 from trainingkit.kernels import new_flag
 from trainingkit.sync.every import Every
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
@@ -249,12 +249,12 @@ class ModelBucket:
     @property
     def repeatable(self) -> bool:
         """Whether a round can be replayed from its messages (`exchange.registry.Repeatable`)."""
-        return isinstance(self._round, Repeatable)
+        return isinstance(self._round, Replayable)
 
     @property
     def messages(self) -> torch.Tensor:
         """The received round's messages as [ranks, bytes] uint8. They are zero if it was loaded from a snapshot."""
-        assert isinstance(self._round, Repeatable)
+        assert isinstance(self._round, Replayable)
         assert self._wire is not None
         rows = self._round.result_messages
         return rows if len(rows) else rows.new_zeros(self._wire.communicators[0].world_size, rows.shape[1])
@@ -316,7 +316,7 @@ class ModelBucket:
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
-        assert isinstance(self._round, Repeatable)
+        assert isinstance(self._round, Replayable)
         mean = torch.empty_like(self.global_weights)
         for part in self.parts:
             part.stage(mean, 1.0)

@@ -99,7 +99,9 @@ def build_local_steps(
         align_model(inner, group, buffers=True)
         if isinstance(model, DistributedDataParallel):
             skip_constant_buffers(model)
-        wire = _wire(spec, inner, group, timeout_s=timeout_s, islands=islands, tuner=tuner, residuals=residuals)
+        wire = _build_transport(
+            spec, inner, group, timeout_s=timeout_s, islands=islands, tuner=tuner, residuals=residuals
+        )
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
     return assemble_sync(
         model, named, optimizer, spec, wire, ranks=ranks, bucket_bytes=bucket_bytes, all_agree=all_agree
@@ -165,7 +167,7 @@ def exempt_codec(spec: EverySpec) -> str:
     return DENSE_CODEC if spec.codec is None else EXEMPT_CODEC
 
 
-def _wire(
+def _build_transport(
     spec: EverySpec,
     model: nn.Module,
     group: dist.ProcessGroup,

@@ -31,7 +31,7 @@ from trainingkit.sync.gradients.residuals import on_host, residual_views
 from trainingkit.sync.local_steps.bucket import ModelBucket
 
 PIECE_ELEMENTS = 1 << 22
-PLAIN = (bool, int, float, str)
+SCALAR_TYPES = (bool, int, float, str)
 
 Shape = tuple[int, ...]
 
@@ -55,7 +55,7 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
         if not sources:
             continue
         state = optimizer.state[parameter]
-        _fill(state, sources, parameter.device)
+        _complete_state(state, sources, parameter.device)
         tensors = {name: source for name, source in sources.items() if source.entry.shape}
         if all(state[name].is_floating_point() for name in tensors):
             means += [state[name] for name in tensors]
@@ -77,7 +77,7 @@ def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.d
             piece.copy_(mean.view(piece.shape))
 
 
-def _fill(state: dict[str, Any], sources: Mapping[str, EntrySource], device: torch.device) -> None:
+def _complete_state(state: dict[str, Any], sources: Mapping[str, EntrySource], device: torch.device) -> None:
     """Create missing state tensors as zeros, and set scalars to the values of their source rank."""
     for name, (_, entry) in sources.items():
         if entry.dtype is not None and state.get(name) is None:
@@ -241,7 +241,9 @@ def _options(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _is_plain(value: Any) -> bool:
-    return isinstance(value, PLAIN) or (isinstance(value, tuple) and all(isinstance(each, PLAIN) for each in value))
+    return isinstance(value, SCALAR_TYPES) or (
+        isinstance(value, tuple) and all(isinstance(each, SCALAR_TYPES) for each in value)
+    )
 
 
 def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> StepError:

@@ -33,7 +33,7 @@ from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
-NOTICE_BYTES = 24
+STATUS_BYTES = 24
 
 FINAL_ROUND_ATTEMPTS = 2
 """Number of attempts at the final round in `settle`."""
@@ -44,7 +44,7 @@ FEWER_BATCHES = (
 )
 
 
-class Status(NamedTuple):
+class GroupStatus(NamedTuple):
     """The status of all ranks combined.
 
     Attributes:
@@ -69,13 +69,13 @@ class PendingStatus:
         self._values = values
         self._work = work
 
-    def read(self) -> Status:
+    def read(self) -> GroupStatus:
         """Wait for the status and return it. Raises RuntimeError if another rank has failed."""
         if self._work is not None:
             self._work.wait()
             self._work = None
         training, steps, replaced = self._values.tolist()
-        return Status(bool(training), steps, bool(replaced))
+        return GroupStatus(bool(training), steps, bool(replaced))
 
 
 class StatusExchange:
@@ -94,7 +94,7 @@ class StatusExchange:
 
     def announce(self, *, replaced: bool, training: bool = True, steps: int = 0) -> PendingStatus:
         """Start exchanging this rank's status. All ranks must call this."""
-        self.sent_bytes += NOTICE_BYTES
+        self.sent_bytes += STATUS_BYTES
         values = torch.tensor([training, steps, replaced], dtype=torch.int64)
         return PendingStatus(values, dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True))
 
@@ -358,11 +358,11 @@ def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
     for source, report in enumerate(reports):
         if names := [name for name in report["replaced"] if name in differing]:
             differing.difference_update(names)
-            sent_bytes += _send({name: places[name] for name in names}, source, group)
+            sent_bytes += _copy_replaced({name: places[name] for name in names}, source, group)
     return sent_bytes
 
 
-def _send(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
+def _copy_replaced(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
     """Copy global weights and their outer momentum from `source`, and shift the local weights by the same amount."""
     if group.rank() == 0:
         LOG.warning(

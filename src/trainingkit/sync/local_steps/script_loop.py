@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.compat.tensors import local_shard
+from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.logging import LOG
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
@@ -27,14 +27,14 @@ from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.local_steps.rounds import Rounds, StatusExchange
 from trainingkit.sync.script.steps import ScriptModel, StepCounter
 
-SAMPLE = 64
+SAMPLE_ELEMENTS = 64
 """Number of evenly spaced elements compared per parameter."""
 
 
 REPLACED_FACTOR = 10.0
 """A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
 
-FIRST_STEP = (
+FIRST_STEP_NOTICE = (
     "Ranks now take local steps and synchronize every %d steps. After the last step, call sync.settle() "
     "on all ranks to merge their models. Until then, model.state_dict() returns the "
     "global model of the last sync round."
@@ -169,7 +169,7 @@ class ScriptLoop:
             and self._status_exchange is not None
             and dist.get_rank(self._status_exchange.group) == 0
         ):
-            LOG.warning(FIRST_STEP, self._sync.spec.every.steps)
+            LOG.warning(FIRST_STEP_NOTICE, self._sync.spec.every.steps)
         if not taken:
             self._before_step()  # weights loaded just before a skipped step would otherwise pass for training
         self._sync.end_step(taken=taken, weight=self._model.replica_weight(self._sync.weight))
@@ -219,7 +219,7 @@ class GlobalStateDict:
         value = self._cache.get(key)
         if value is None:
             value = self._cache[key] = torch.empty_like(local, memory_format=torch.contiguous_format)
-            local_shard(value).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
+            local_tensor(value).copy_(bucket.global_weights[bucket.spans[name]].view(bucket.named[name].shape))
         return value
 
 
@@ -286,8 +286,8 @@ class ReplacementDetector:
 def _sample(parameter: nn.Parameter) -> torch.Tensor:
     """Return a view of evenly spaced elements in storage order."""
     elements = parameter.numel()
-    count = min(SAMPLE, elements)
-    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE),))
+    count = min(SAMPLE_ELEMENTS, elements)
+    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE_ELEMENTS),))
 
 
 def _same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:

@@ -30,7 +30,7 @@ from trainingkit.sync.contract import was_detached
 from trainingkit.sync.every import Every, EverySpec, parse_every
 from trainingkit.sync.gradients.residuals import (
     ResidualState,
-    check_fits,
+    check_residual_sizes,
     extract_residuals,
     load_residuals,
     on_host,
@@ -43,7 +43,7 @@ from trainingkit.sync.local_steps.fragment import Fragment
 
 Tensors = dict[str, torch.Tensor]
 
-Stored = Mapping[str, Any]
+SavedState = Mapping[str, Any]
 GRADIENTS = "gradients"
 """The key of the gradient synchronizer's state, in a run that switched to local steps (`SwitchingSync`)."""
 
@@ -76,7 +76,7 @@ def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec
     counted = state["fragments"] if same else [_merge_counters(state)] * len(fragments)
     for fragment, counts in zip(fragments, counted, strict=True):
         fragment.restore(**{key: counts[key] for key in ("tokens", "since", "flying", "weight")})
-    _put_decayed(fragments, [each.get("decayed", []) for each in state["fragments"]])
+    _restore_decay_totals(fragments, [each.get("decayed", []) for each in state["fragments"]])
     for fragment in fragments:
         for bucket in fragment.buckets:
             _fill_bucket(bucket, state)
@@ -115,10 +115,10 @@ def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None
             expected=f"{sizes[mismatched[0]]} elements" if mismatched[0] in sizes else "no such parameter",
             next_step="Resume with the model that made the snapshot.",
         )
-    check_fits(ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]), sizes)
+    check_residual_sizes(ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]), sizes)
 
 
-def outstanding_updates(states: Sequence[Stored]) -> Tensors:
+def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
     """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
 
     It sums the residuals, the rounds in flight, and each rank's weighted steps since its last round.
@@ -141,7 +141,7 @@ def outstanding_updates(states: Sequence[Stored]) -> Tensors:
     return total
 
 
-def redistribute(states: Sequence[Stored], *, alone: bool) -> dict[str, Any]:
+def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]:
     """Return the state that every rank loads after a change of the world size.
 
     Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
@@ -166,7 +166,7 @@ def redistribute(states: Sequence[Stored], *, alone: bool) -> dict[str, Any]:
     }
 
 
-def gradient_state(states: Sequence[Stored], rank: int | None) -> dict[str, Any]:
+def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, Any]:
     """Return the gradient synchronizer's state that was saved alongside local steps, or an empty dict.
 
     Args:
@@ -180,7 +180,7 @@ def gradient_state(states: Sequence[Stored], rank: int | None) -> dict[str, Any]
     return {**counters, **spread([extract_residuals(each) for each in saved], 1)[0]}
 
 
-def final_model(states: Sequence[Stored]) -> Tensors:
+def final_model(states: Sequence[SavedState]) -> Tensors:
     """Apply all outstanding updates in one last outer step, and return flat fp32 weights by name.
 
     The outer momentum is ignored after `detach`, because training has moved on without it.
@@ -196,7 +196,7 @@ def final_model(states: Sequence[Stored]) -> Tensors:
     return model
 
 
-def _put_decayed(fragments: Sequence[Fragment], decayed: Sequence[Sequence[float]]) -> None:
+def _restore_decay_totals(fragments: Sequence[Fragment], decayed: Sequence[Sequence[float]]) -> None:
     """Restore the decay totals per bucket. If the buckets have changed, assign their sum to the first one."""
     alike = [len(fragment.buckets) for fragment in fragments] == [len(each) for each in decayed]
     total = sum(sum(each) for each in decayed)
@@ -274,12 +274,12 @@ def _named_views(bucket: ModelBucket, flat: torch.Tensor | None) -> Iterator[tup
         yield name, view.flatten()
 
 
-def _mean_decayed(fragment: Sequence[Stored]) -> list[float]:
+def _mean_decayed(fragment: Sequence[SavedState]) -> list[float]:
     """Return a fragment's decay totals per bucket, averaged over ranks."""
     return [statistics.fmean(each) for each in zip(*(counts.get("decayed", ()) for counts in fragment), strict=True)]
 
 
-def _since_last_round(state: Stored, name: str) -> torch.Tensor:
+def _since_last_round(state: SavedState, name: str) -> torch.Tensor:
     """Return a rank's weights at its last round minus its current weights, as a flat fp32 tensor."""
     local = state["local"][name]
     begin = state["launched"].get(name, state["agreed"]["parameters"][name])

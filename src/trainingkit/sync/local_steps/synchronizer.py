@@ -48,7 +48,7 @@ from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import ScriptModel
 from trainingkit.sync.transport import RoundTransport
 
-OFF = "_trainingkit_exchange_off"
+EXCHANGE_OFF = "_trainingkit_exchange_off"
 """The attribute set on DDP during local steps. It holds the hook's handle and the result of `first_exchange_done`."""
 
 
@@ -412,9 +412,11 @@ def disable_gradient_sync(module: nn.Module) -> None:
     A script may set `require_backward_grad_sync` itself for gradient accumulation, so a hook clears the flag before
     every forward pass.
     """
-    if not isinstance(module, DistributedDataParallel) or hasattr(module, OFF):
+    if not isinstance(module, DistributedDataParallel) or hasattr(module, EXCHANGE_OFF):
         return
-    setattr(module, OFF, (module.register_forward_pre_hook(_clear_flag, prepend=True), first_exchange_done(module)))
+    setattr(
+        module, EXCHANGE_OFF, (module.register_forward_pre_hook(_clear_flag, prepend=True), first_exchange_done(module))
+    )
     module.require_backward_grad_sync = False
     set_first_exchange_done(module, True)
 
@@ -427,10 +429,10 @@ def enable_gradient_sync(module: nn.Module) -> None:
     """
     if not isinstance(module, DistributedDataParallel):
         return
-    if hasattr(module, OFF):
-        handle, first_exchanged = getattr(module, OFF)
+    if hasattr(module, EXCHANGE_OFF):
+        handle, first_exchanged = getattr(module, EXCHANGE_OFF)
         handle.remove()
-        delattr(module, OFF)
+        delattr(module, EXCHANGE_OFF)
         set_first_exchange_done(module, first_exchanged)
     module.require_backward_grad_sync = True
     if module.find_unused_parameters:
@@ -440,7 +442,9 @@ def enable_gradient_sync(module: nn.Module) -> None:
 def never_exchanged(module: nn.Module) -> bool:
     """Return whether a static-graph DDP missed its first backward pass, and so can never exchange gradients."""
     return (
-        isinstance(module, DistributedDataParallel) and module.static_graph and not getattr(module, OFF, (0, True))[1]
+        isinstance(module, DistributedDataParallel)
+        and module.static_graph
+        and not getattr(module, EXCHANGE_OFF, (0, True))[1]
     )
 
 

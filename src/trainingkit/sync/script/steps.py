@@ -23,13 +23,13 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from trainingkit.compat.tensors import current_backward, local_shard, version
+from trainingkit.compat.tensors import current_backward, local_tensor, version
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.parameters import parameter_names
 
 BeforeGradient = Callable[[nn.Parameter], None]
 
-FRAMES = 16
+SCALER_FRAMES = 16
 """Number of stack frames above `optimizer.step` that are searched for a GradScaler."""
 
 
@@ -283,12 +283,12 @@ class GradientTracker(StepListener):
 
 
 def _address(parameter: nn.Parameter) -> int:
-    return local_shard(parameter.grad).data_ptr()
+    return local_tensor(parameter.grad).data_ptr()
 
 
 def _are_clear(parameters: Iterable[nn.Parameter]) -> bool:
     """Return whether all gradients are None or zero. The smallest are checked first."""
-    gradients = sorted((local_shard(p.grad) for p in parameters if p.grad is not None), key=torch.Tensor.numel)
+    gradients = sorted((local_tensor(p.grad) for p in parameters if p.grad is not None), key=torch.Tensor.numel)
     return not any(gradient.is_sparse or bool(gradient.any()) for gradient in gradients)
 
 
@@ -402,7 +402,7 @@ def _calling_scaler() -> GradScaler | None:
     in the script's frame would include its activations.
     """
     frame = sys._getframe(1)
-    for _ in range(FRAMES):
+    for _ in range(SCALER_FRAMES):
         if frame.f_code is GradScaler.step.__code__:
             scaler = frame.f_locals["self"]
             return scaler if scaler.is_enabled() else None

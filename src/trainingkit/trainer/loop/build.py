@@ -32,7 +32,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
-from trainingkit.sync.gradients.step_ddp import StepDDP, wrap
+from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.parameters import parameter_names, trainable_elements
@@ -186,7 +186,7 @@ def make_sync(
     if group is None or dist.get_world_size(group) == 1 or (all_agree is not None and not trainable_elements(model)):
         return SingleProcess(model)  # also for a part of a model that has nothing to train
     with detect_lost_peers():
-        ddp = wrap(model, group, bucket_mb=config.sync.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
+        ddp = wrap_in_ddp(model, group, bucket_mb=config.sync.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
         section = config.sync
         sync = build_sync(
             ddp,
