@@ -178,7 +178,7 @@ BucketTap = Callable[[BucketMessages], None]
 class GradientMessages(Protocol):
     """A synchronizer whose gradients can be reconstructed from recorded messages.
 
-    `tap` receives each bucket's messages as soon as they are decoded. From those, `decode_mean_gradients` reproduces the
+    `tap` receives each bucket's messages as soon as they are decoded. From those, `mean_again` reproduces the
     optimizer's gradients bitwise, without a forward or backward pass.
     """
 
