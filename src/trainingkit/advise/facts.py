@@ -13,10 +13,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
+from pydantic import TypeAdapter
 
 from trainingkit.advise.codec_time import CodecBenchmark
 from trainingkit.advise.link_rate import STATED
-from trainingkit.sync.auto.advice import JobProfile, RecipeCodecForecast
+from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
 from trainingkit.sync.auto.levels import Level, all_levels
 from trainingkit.sync.footprint import bucket_size_mb
@@ -37,23 +38,7 @@ class ForecastInputs:
     @staticmethod
     def from_json(text: str) -> ForecastInputs:
         """Parse the result of `to_json`."""
-        table = json.loads(text)
-        values: dict[str, Any] = table["situation"]
-        own = values["own"]
-        situation = JobProfile(
-            ranks=values["ranks"],
-            link=Link(**values["link"]),
-            window=ComputeWindow(**values["window"]),
-            rest_s=values["rest_s"],
-            loads=tuple(_parse_load(load) for load in values["loads"]),
-            levels=tuple(Level(**level) for level in values["levels"]),
-            own=None if own is None else RecipeCodecForecast(**own),
-        )
-        return ForecastInputs(situation, table["notes"])
-
-
-def _parse_load(values: dict[str, Any]) -> ExchangeLoad:
-    return ExchangeLoad(**{**values, "bucket_bytes": tuple(values["bucket_bytes"]), "ready": tuple(values["ready"])})
+        return TypeAdapter(ForecastInputs).validate_json(text)
 
 
 BACKWARD_SHARE = 2 / 3

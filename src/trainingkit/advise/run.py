@@ -14,10 +14,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
+from pydantic import TypeAdapter
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -63,16 +63,6 @@ class MeasurementRequest:
 
     ranks: int | None = None
     link: Link | None = None
-
-    def to_table(self) -> dict[str, Any]:
-        """Return the fields as JSON values."""
-        return asdict(self)
-
-    @staticmethod
-    def from_table(table: dict[str, Any]) -> MeasurementRequest:
-        """Parse the result of `to_table`."""
-        link = table["link"]
-        return MeasurementRequest(table["ranks"], None if link is None else Link(**link))
 
 
 def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, report: ReportProgress) -> ForecastInputs:
@@ -167,7 +157,7 @@ def main(folder: str) -> None:
         die_with_parent()
     job = JobFolder(Path(folder))
     capture_output(job.path / f"{LOG}{place.rank}.txt", keep_stdout=True)
-    request = MeasurementRequest.from_table(json.loads(job.spec.read_text(encoding="utf-8")))
+    request = TypeAdapter(MeasurementRequest).validate_json(job.spec.read_text(encoding="utf-8"))
 
     def report(part: str, done: float) -> None:
         if place.rank == 0:
@@ -216,7 +206,7 @@ def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *
 def _launch_and_collect(
     recipe: Recipe, request: MeasurementRequest, start: Callable[[Path], None], show: Show
 ) -> ForecastInputs:
-    with job_folder(json.dumps(request.to_table())) as folder:
+    with job_folder(json.dumps(asdict(request))) as folder:
         write_atomic(folder.path / RECIPE, resolved_text(recipe))
         with folder.followed(Pace(show)):
             start(folder.path)

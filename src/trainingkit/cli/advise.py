@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from trainingkit.cli.output import print_table, write_json_file
+from trainingkit.cli.progress import progress
 from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides, workers_overrides
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
 
 if TYPE_CHECKING:
@@ -97,7 +99,6 @@ def advise(
     json_
         Where to write the recommendation as JSON.
     """
-
     options = AdviseOptions(
         recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs
     )
@@ -119,9 +120,7 @@ def advise(
 def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
     """Run the measurements. Under an external launcher, ranks other than 0 return None."""
     from trainingkit.advise import run
-    from trainingkit.cli.progress import progress
     from trainingkit.cluster.rank import find_place
-    from trainingkit.core.status import Status
 
     place = find_place()
     if options.lab is None:
@@ -154,7 +153,7 @@ def _report_advice(facts: ForecastInputs, recipe: Recipe | None, json_path: Path
     )
     print_advice(advice, facts.notes, section)
     if json_path is not None:
-        write_advice(advice, facts.notes, section, json_path)
+        write_json_file(json_path, json.dumps(to_table(advice, facts.notes, section), indent=1) + "\n")
         sys.stdout.write(f"Written: {json_path}\n")
     return 0
 
@@ -182,8 +181,10 @@ class AdviseOptions:
             raise _option_error(
                 "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
             )
-        if self.params is None and self.lab is None and (self.ranks is not None or self.delay != "0ms"):
-            self._need_link()
+        describes_job = self.ranks is not None or self.delay != "0ms"
+        if describes_job and self.params is None and self.lab is None and self.link is None:
+            found = "--ranks or --delay without --link"
+            raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
 
     def check_ranks(self, here: int) -> None:
         """Raise `ConfigError` if only one rank is measuring and `--ranks` was not given."""
@@ -271,11 +272,6 @@ class AdviseOptions:
             found = "--workers or --ranks, too"
             raise _option_error("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
 
-    def _need_link(self) -> None:
-        if self.link is None:
-            found = "--ranks or --delay without --link"
-            raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
-
 
 def _option_error(option: str, found: object, expected: str, next_step: str) -> ConfigError:
     return ConfigError(
@@ -342,11 +338,6 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
     options = [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, paste_line)]
     sys.stdout.write("\n".join([COMPARED, *advice.sentences, *options]) + "\n")
-
-
-def write_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection, path: Path) -> None:
-    """Write the advice as JSON, or raise `ConfigError` if the file is not writable."""
-    write_json_file(path, json.dumps(to_table(advice, notes, sync), indent=1) + "\n")
 
 
 def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dict[str, Any]:

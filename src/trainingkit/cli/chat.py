@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.options import run_folder
+from trainingkit.core.errors import ConfigError, ModelError
+
 if TYPE_CHECKING:
     import torch
 
@@ -73,8 +76,6 @@ def chat(
     device
         "auto" uses a GPU if there is one and the model fits.
     """
-    from trainingkit.core.errors import ConfigError, ModelError
-
     for field, found, valid, expected in (
         ("--temperature", temperature, 0 <= (temperature or 0) < math.inf, "0 or more"),
         ("--max-new-tokens", max_new_tokens, max_new_tokens >= 1, "1 or more"),
@@ -130,9 +131,7 @@ def chat(
 
 def _is_run(path: Path, *, selects_snapshot: bool) -> bool:
     """Tell a run from a model before anything slow is imported, and refuse a path that is neither."""
-    from trainingkit.cli.options import run_folder
     from trainingkit.core import hub
-    from trainingkit.core.errors import ConfigError
 
     is_model = any((path / name).is_file() for name in ("config.json", "adapter_config.json"))
     on_hub = len(path.parts) == 2 and hub.is_hub_name(path) and not path.parent.exists()
@@ -148,7 +147,6 @@ def _is_run(path: Path, *, selects_snapshot: bool) -> bool:
 
 def _choose_device(device: str) -> torch.device:
     from trainingkit.cluster.devices import agree_device
-    from trainingkit.core.errors import ConfigError
 
     chosen = agree_device("cpu" if device == "cpu" else "auto", None).device
     if device == "cuda" and chosen.type == "cpu":

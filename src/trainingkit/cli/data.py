@@ -6,6 +6,10 @@ import json
 import shlex
 from pathlib import Path
 
+from trainingkit.cli.progress import shown
+from trainingkit.core.status import Status
+from trainingkit.core.units import format_bytes, format_count, parse_bytes
+
 
 def data_build(
     input_path: str,
@@ -47,9 +51,6 @@ def data_build(
     """
     from rich.console import Console
 
-    from trainingkit.cli.progress import shown
-    from trainingkit.core.status import Status
-    from trainingkit.core.units import format_bytes, format_count, parse_bytes
     from trainingkit.data.text.build import BuildOptions, build_tokens
 
     n_bytes = parse_bytes(shard_bytes, field="--shard-bytes")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import json
+import json as json_module
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -77,7 +77,8 @@ def doctor(
             diagnosis = diagnose_group(group, host, quick=quick, notify=print_text)
     print_diagnosis(diagnosis)
     if json is not None:
-        write_json_file(json, diagnosis_json(diagnosis))
+        table = {"format": FORMAT, "ok": diagnosis.ok, **asdict(diagnosis)}
+        write_json_file(json, json_module.dumps(table, indent=1) + "\n")
     return DONE if diagnosis.ok else FAILED
 
 
@@ -122,11 +123,6 @@ def print_diagnosis(diagnosis: Diagnosis) -> None:
     sections = [_host_lines(diagnosis, index) for index in range(len(diagnosis.hosts))]
     for lines in (*sections, _network_lines(diagnosis), _verdict_lines(diagnosis)):
         print_text("\n" + "\n".join(lines))
-
-
-def diagnosis_json(diagnosis: Diagnosis) -> str:
-    """Serialize a diagnosis."""
-    return json.dumps({"format": FORMAT, "ok": diagnosis.ok, **asdict(diagnosis)}, indent=1) + "\n"
 
 
 def _host_lines(diagnosis: Diagnosis, index: int) -> Iterator[str]:

@@ -9,6 +9,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.options import run_folder
+from trainingkit.core.errors import ConfigError
+
 
 def evaluate(
     run: Path,
@@ -40,8 +43,6 @@ def evaluate(
     json_
         Print one JSON object instead of a line.
     """
-    from trainingkit.cli.options import run_folder
-    from trainingkit.core.errors import ConfigError
     from trainingkit.trainer.trained.load import evaluate_run
 
     if samples is not None and samples < 1:

@@ -9,6 +9,10 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.options import run_folder
+from trainingkit.cli.progress import shown
+from trainingkit.core.errors import ConfigError
+
 
 def export(
     run: Path,
@@ -61,10 +65,6 @@ def export(
     public
         Create a public repository, or upload to one that exists.
     """
-    from trainingkit.cli.options import run_folder
-    from trainingkit.cli.progress import shown
-    from trainingkit.core.errors import ConfigError
-
     root = run_folder(run).root
     if public and push_to_hub is None:
         raise ConfigError("`--public` needs a repository.", field="--public", next_step="Add --push-to-hub NAME.")

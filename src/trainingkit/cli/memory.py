@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter, validators
 
+from trainingkit.cli.output import print_table, write_json_file
+from trainingkit.cli.progress import shown
 from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
+from trainingkit.core.status import Status
+from trainingkit.core.units import format_bytes
 
 if TYPE_CHECKING:
     from trainingkit.trainer.memory.check import MemoryFit
@@ -55,9 +59,7 @@ def memory(
     """
     import torch
 
-    from trainingkit.cli.progress import shown
     from trainingkit.cluster.machine import threads_per_worker
-    from trainingkit.core.status import Status
     from trainingkit.device import find_cuda
     from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
@@ -78,8 +80,6 @@ def memory(
 
 
 def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
-    from trainingkit.cli.output import print_table
-    from trainingkit.core.units import format_bytes
     from trainingkit.report.tables import Table
 
     sizes = {name: [each[name] for each in phases.values()] for parts in phases.values() for name in parts}
@@ -92,7 +92,6 @@ def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
 
 
 def _print_fit(fit: MemoryFit) -> None:
-    from trainingkit.core.units import format_bytes
 
     prediction = fit.prediction
     _print_phases(f"Peak {'GPU ' if prediction.host else ''}memory per worker", prediction.phases, prediction.process)
@@ -108,7 +107,6 @@ def _print_fit(fit: MemoryFit) -> None:
 
 
 def _verdict(fit: MemoryFit) -> str:
-    from trainingkit.core.units import format_bytes
 
     limit = f"{format_bytes(fit.limit)} ({fit.limited_by})"
     if fit.prediction.total <= fit.limit:
@@ -122,7 +120,6 @@ def _verdict(fit: MemoryFit) -> str:
 
 
 def _write_json(fit: MemoryFit, path: Path) -> None:
-    from trainingkit.cli.output import write_json_file
 
     prediction = fit.prediction
     table: dict[str, Any] = {

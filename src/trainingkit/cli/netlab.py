@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
+from trainingkit.core.exitcodes import DONE
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -90,7 +92,6 @@ def netlab(
 
 
 def _run(lab: Lab, command: tuple[str, ...]) -> int:
-    from trainingkit.core.exitcodes import DONE
 
     def show(rank: int, stream: str, line: str) -> None:
         target = sys.stderr if stream == "stderr" else sys.stdout
@@ -108,7 +109,6 @@ def _run(lab: Lab, command: tuple[str, ...]) -> int:
 def _measure(lab: Lab) -> int:
     from rich.console import Console
 
-    from trainingkit.core.exitcodes import DONE
     from trainingkit.netlab import measure_rates
 
     matrix = measure_rates(lab)

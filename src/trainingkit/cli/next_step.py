@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING
 
 from trainingkit.core import toml
 from trainingkit.core.files import short_path
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.host_record import HostRecord
-
-if TYPE_CHECKING:
-    from trainingkit.core.runfolder import RunFolder
 
 
 def resume_command(run: RunFolder) -> str:

@@ -15,6 +15,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.output import print_table
+from trainingkit.cli.progress import shown
+from trainingkit.core import toml
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import write_atomic
+from trainingkit.core.status import Status
+from trainingkit.core.units import parse_count, parse_seconds
+
 if TYPE_CHECKING:
     from trainingkit.planner import Answer, Stack
     from trainingkit.planner.score import Score
@@ -141,9 +149,6 @@ def plan(
         Override a setting of the recipe, as with `trainingkit train`. Can be repeated.
     """
     from trainingkit.cli.plan_answer import bind_inputs, print_answer
-    from trainingkit.cli.progress import shown
-    from trainingkit.core.status import Status
-    from trainingkit.core.units import parse_seconds
     from trainingkit.planner.output import answer_table
 
     tokens = _parse_target_tokens(target_tokens)
@@ -186,7 +191,6 @@ def plan(
 
 def _search_space(codecs: str, every: str) -> Space:
     """Build the search space from `--codecs` and `--every`."""
-    from trainingkit.core.errors import ConfigError
     from trainingkit.planner.search import Space
 
     if not all(part.strip().isdecimal() and int(part) > 0 for part in every.split(",")):
@@ -203,9 +207,6 @@ def _search_space(codecs: str, every: str) -> Space:
 
 def _parse_target_tokens(text: str | None) -> float | None:
     """Parse a positive count such as '1T', '300 billion' or '5e9'."""
-    from trainingkit.core.errors import ConfigError
-    from trainingkit.core.units import parse_count
-
     value = None if text is None else parse_count(text, field="--target-tokens")
     if value == 0:
         raise ConfigError(
@@ -221,7 +222,6 @@ def _parse_target_tokens(text: str | None) -> float | None:
 def _write_outputs(
     answer: Answer, tokens: float | None, mtbf_s: float | None, page: Path | None, output: Path | None, *, quiet: bool
 ) -> None:
-    from trainingkit.core import toml
     from trainingkit.planner.output import plan_table, train_sentence
 
     lines = []
@@ -239,9 +239,6 @@ def _write_outputs(
 
 def _write_output(path: Path, text: str, option: str) -> None:
     """Write a file atomically, raising ConfigError on failure."""
-    from trainingkit.core.errors import ConfigError
-    from trainingkit.core.files import write_atomic
-
     try:
         write_atomic(path, text)
     except OSError as error:
@@ -279,8 +276,6 @@ def plan_score(
     rows
         Print each row's measurement and prediction, too.
     """
-    from trainingkit.cli.progress import shown
-    from trainingkit.core.status import Status
     from trainingkit.planner.score import score_file
 
     with shown() as show:
@@ -325,7 +320,6 @@ def _nan_to_none(value: Any) -> Any:
 
 
 def _print_score(score: Score, *, rows: bool) -> None:
-    from trainingkit.cli.output import print_table
     from trainingkit.report.score_tables import score_tables
 
     for table in score_tables(score, rows=rows):

@@ -14,7 +14,7 @@ from cyclopts import Parameter
 
 from trainingkit.cli.next_step import resume_command
 from trainingkit.cli.options import run_folder
-from trainingkit.core import toml
+from trainingkit.core import decisions, toml
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
@@ -127,7 +127,6 @@ def _roll_back(folder: RunFolder, step: int, ready: Callable[[], object]) -> Rol
 
 
 def _record_decision(folder: RunFolder, step: int, skips: Skips) -> None:
-    from trainingkit.core import decisions
 
     skipped = "".join(f"; batches of steps {first} to {last} are skipped" for first, last in skips.asked)
     dropped = f"; no longer skipped: batches of {format_skip_spans(skips.dropped)}" if skips.dropped else ""

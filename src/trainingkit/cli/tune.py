@@ -1,20 +1,25 @@
-"""`trainingkit tune`."""
+"""`trainingkit tune`: autotune a recipe ahead of training, and print the winners."""
 
 from __future__ import annotations
 
 import json as json_module
 import sys
+import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides
+from trainingkit.core import decisions
+from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.runfolder import RunFolder
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
-    from trainingkit.core.runfolder import RunFolder
 
 WORKER = "trainingkit.trainer.tune_worker"
-COMPILER_S = 5.0
+SLOW_COMPILE_S = 5.0
+"""A candidate whose first call takes longer adds noticeable compile time to the start of each run."""
 
 
 def tune(
@@ -51,11 +56,6 @@ def tune(
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     """
-    import tempfile
-
-    from trainingkit.cli.output import print_table
-    from trainingkit.core import decisions
-    from trainingkit.core.runfolder import RunFolder
     from trainingkit.launch.worker_count import load_for_devices
     from trainingkit.report.tables import tuning_table
 
@@ -65,7 +65,7 @@ def tune(
         run = RunFolder(Path(folder) / "run")
         _measure(loaded, run, again=again)
         rows = decisions.read(run.decisions)
-        if any(_was_compiled(row["value"]) for row in rows):
+        if any(isinstance(row["value"], dict) and row["value"]["first_s"] > SLOW_COMPILE_S for row in rows):
             sys.stdout.write("Running again to measure the compile time with a warm cache ...\n")
             _measure(loaded, RunFolder(Path(folder) / "second"), again=False)
     table = tuning_table(rows)
@@ -77,19 +77,15 @@ def tune(
         if row["value"] == decisions.AS_USUAL:
             sys.stdout.write(f"{row['choice']}: nothing to choose, because {row['reason']}\n")
     if json is not None:
-        _write(json, [row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)])
+        winners = [row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)]
+        write_json_file(json, json_module.dumps(winners, indent=1) + "\n")
+        sys.stdout.write(f"Written: {json}\n")
     return 0
-
-
-def _was_compiled(value: Any) -> bool:
-    """Return whether the selected candidate adds significant compile time to the start of each run."""
-    return isinstance(value, dict) and value["first_s"] > COMPILER_S
 
 
 def _check(recipe: Recipe) -> None:
     """Raise ConfigError if this recipe or launcher does not support tuning in advance."""
     from trainingkit.cluster.rank import find_place
-    from trainingkit.core.errors import ConfigError
 
     if not find_place().alone:
         raise ConfigError(
@@ -114,7 +110,6 @@ def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     from trainingkit.advise.run import failure_line
     from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.config.recipe import save_recipe
-    from trainingkit.core.errors import ClusterError
     from trainingkit.launch.pool import launch
 
     run.create()
@@ -135,10 +130,3 @@ def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
             expected="every rank to exit successfully",
             next_step="For details, run this recipe with trainingkit train --set run.steps=3.",
         )
-
-
-def _write(path: Path, winners: list[Any]) -> None:
-    from trainingkit.cli.output import write_json_file
-
-    write_json_file(path, json_module.dumps(winners, indent=1) + "\n")
-    sys.stdout.write(f"Written: {path}\n")

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from trainingkit.cli.output import print_text, write_json_file
+from trainingkit.cli.progress import progress
 from trainingkit.cli.recipe_options import Settings, recipe_overrides
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
@@ -61,7 +62,8 @@ def verify(
         Override a setting of the recipe, as section.key=value. May be repeated.
     """
     _check_options(steps, json)
-    from trainingkit.cli.progress import progress
+    from pydantic import TypeAdapter
+
     from trainingkit.config.compatibility import check_compatibility
     from trainingkit.launch.checks import check_start, show_warnings
     from trainingkit.launch.start import load_for_host
@@ -78,9 +80,9 @@ def verify(
             notify=print_text,
             progress=progress,
         ).run()
-    print_result(result)
+    print_text("\n".join(["", *_table(result), *_verdict(result)]))
     if json is not None:
-        write_json(result, json)
+        write_json_file(json, TypeAdapter(Result).dump_json(result, indent=1) + b"\n")  # NaN and Inf become null
     return EXIT_CODES[result.status]
 
 
@@ -120,18 +122,6 @@ _GENERAL_ADVICE = (
     "Look for code that depends on the rank, keeps state between calls or modifies parameters or gradients. To find "
     "the setting involved, verify again with --workers 1 and with one [parallel] setting at a time."
 )
-
-
-def print_result(result: Result) -> None:
-    """Print a row for each compared step, and then the verdict."""
-    print_text("\n".join(["", *_table(result), *_verdict(result)]))
-
-
-def write_json(result: Result, path: Path) -> None:
-    """Write the result, with null in place of NaN and Inf."""
-    from pydantic import TypeAdapter
-
-    write_json_file(path, TypeAdapter(Result).dump_json(result, indent=1) + b"\n")
 
 
 def _table(result: Result) -> Iterator[str]:

@@ -61,17 +61,17 @@ def trace(timelines: Iterable[Timeline]) -> str:
     """Merge timelines into one trace, with a process per rank and a thread per track."""
     events: list[dict[str, Any]] = []
     others: dict[str, Any] = {}
-    for found in timelines:
-        name = f"rank {found.rank} on {found.host}"
-        events.append({"ph": "M", "name": "process_name", "pid": found.rank, "args": {"name": name}})
+    for timeline in timelines:
+        name = f"rank {timeline.rank} on {timeline.host}"
+        events.append({"ph": "M", "name": "process_name", "pid": timeline.rank, "args": {"name": name}})
         for number, row in enumerate(ROWS):
             args = {"name": row}
-            events.append({"ph": "M", "name": "thread_name", "pid": found.rank, "tid": number, "args": args})
-        for span in found.spans:
+            events.append({"ph": "M", "name": "thread_name", "pid": timeline.rank, "tid": number, "args": args})
+        for span in timeline.spans:
             times = {"ts": round(span.begin_s * 1e6, 1), "dur": round(span.seconds * 1e6, 1)}
-            events.append({"ph": "X", "name": span.name, "pid": found.rank, "tid": ROWS.index(span.row), **times})
-        facts = {"host": found.host, "step": found.step, "place": found.place, "memory": found.memory}
-        others[str(found.rank)] = facts
+            events.append({"ph": "X", "name": span.name, "pid": timeline.rank, "tid": ROWS.index(span.row), **times})
+        facts = {"host": timeline.host, "step": timeline.step, "place": timeline.place, "memory": timeline.memory}
+        others[str(timeline.rank)] = facts
     return json.dumps({"traceEvents": events, "otherData": others}, separators=(",", ":"))
 
 
@@ -80,11 +80,11 @@ def read(path: Path) -> Timeline | None:
     try:
         if path.stat().st_size > MAX_FILE_BYTES:
             return None
-        found = json.loads(path.read_bytes())
-        [(rank, facts)] = found["otherData"].items()
+        content = json.loads(path.read_bytes())
+        [(rank, facts)] = content["otherData"].items()
         spans = tuple(
             Span(ROWS[event["tid"]], str(event["name"]), float(event["ts"]) / 1e6, float(event["dur"]) / 1e6)
-            for event in found["traceEvents"]
+            for event in content["traceEvents"]
             if event["ph"] == "X"
         )
         numbers = {name: {str(k): int(v) for k, v in facts[name].items()} for name in ("place", "memory")}
