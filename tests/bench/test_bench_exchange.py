@@ -75,6 +75,10 @@ def test_of_the_flat_exchange_s_two_turns_the_shorter_counts() -> None:
     assert speedups(Turns(seconds)) == [2.0, 4.0]
 
 
+def test_a_round_that_the_time_limit_cut_short_does_not_count() -> None:
+    assert speedups(Turns({FLAT: {0: 3.0}, TWIN: {0: 2.0, 1: 4.0}, HIERARCHICAL: {0: 1.0, 1: 0.5}})) == [2.0]
+
+
 def test_flatness_is_the_worse_of_ram_and_bytes_over_a_ring() -> None:
     few = Footprint(round(1.5 * 4 * WORKLOAD.elements), 1000)
     ring = Footprint(round(2 * 63 / 64 * 4 * WORKLOAD.elements), 1000)

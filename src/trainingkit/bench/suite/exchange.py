@@ -421,7 +421,8 @@ def of_ring(workload: Workload, ranks: int, sent_bytes: int) -> float:
 def speedups(turns: Turns) -> list[float]:
     """Return each round's speedup of the hierarchical exchange over the faster of the two flat trials."""
     flat, twin, hierarchical = (turns.seconds.get(name, {}) for name in (FLAT, TWIN, HIERARCHICAL))
-    return [min(flat[number], twin[number]) / hierarchical[number] for number in sorted(hierarchical)]
+    complete = flat.keys() & twin.keys() & hierarchical.keys()  # The time limit may cut the last round short.
+    return [min(flat[number], twin[number]) / hierarchical[number] for number in sorted(complete)]
 
 
 def _footprint_row(workload: Workload, how: str, ranks: int, repeats: Sequence[Footprint]) -> dict[str, Any]:
