@@ -114,7 +114,8 @@ class LivenessService(abc.ABC):
             self._spawn(self._serve(reader, writer)).add_done_callback(lambda _task: self._disconnect(writer))
 
         async def serve() -> None:
-            servers.append(await asyncio.start_server(accept, sock=self._listener, limit=MAX_LINE_BYTES))
+            server = asyncio.start_server(accept, sock=self._listener, limit=MAX_LINE_BYTES, backlog=socket.SOMAXCONN)
+            servers.append(await server)
 
         async def finish() -> None:
             for server in servers:  # first, because a peer tries this port when its connection ends
@@ -411,21 +412,21 @@ class PeerWatch(LivenessService):
         self, rank: int, address: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Wait for the end of a connection: its rank has left or died, or rank 0 reports a lost rank."""
-        lost = None
+        report = None
         with contextlib.suppress(OSError, EOFError):
-            (lost,) = _NUMBER.unpack(await reader.readexactly(_NUMBER.size))
+            (report,) = _NUMBER.unpack(await reader.readexactly(_NUMBER.size))
         self._disconnect(writer)
-        if self.lost is not None or lost == LEFT:
+        if self.lost is not None or report == LEFT:
             return
-        if lost is None and not _has_exited(address):
+        if report is None and not _has_exited(address):
             LOG.warning("the idle connection to rank %d was closed, but that rank is still running", rank)
             if rank == 0:
                 await self._greet(address)
             return
-        self.lost = rank if lost is None else lost
+        self.lost = lost_rank = rank if report is None else int(report)
         if self._rank == 0:
-            self._send(self.lost)
-        self._on_lost(self.lost)
+            self._send(lost_rank)
+        self._on_lost(lost_rank)
 
     def _send(self, number: int) -> None:
         for writer in self._connections:

@@ -313,7 +313,7 @@ class Membership:
         GROUP_SOCKETS.reset(enabled=False)
 
     def _listen(self) -> Heartbeats:
-        listener = listen(Address(self._ip, self._port), or_free_port=True, backlog=socket.SOMAXCONN)
+        listener = listen(Address(self._ip, self._port), or_free_port=True)
         member = Member(
             id=uuid.uuid4().hex[:12],
             host=socket.gethostname(),
