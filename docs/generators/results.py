@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
-from trainingkit.bench.render.headline_svg import headline_svg
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.pictures import pictures
 from trainingkit.bench.result import Result, read
+from trainingkit.bench.suite.headline.render import headline_svg
 from trainingkit.core.units import format_bytes
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"

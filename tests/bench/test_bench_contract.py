@@ -29,6 +29,7 @@ UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.gl
 NAMES = [name for name in benchmark_names() if name not in UNPORTED]
 NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
+NEEDS |= {"changes": "can_lab", "network": "can_lab"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
 

@@ -8,12 +8,12 @@ import pytest
 from selenium.webdriver.support.ui import WebDriverWait
 
 from support.browser import open_browser
-from trainingkit.bench.network.spec import NetworkMeasurements, NetworkSpec
-from trainingkit.bench.network.summary import summarise
 from trainingkit.bench.render.markdown import render_markdown
 from trainingkit.bench.render.page import render_bench, write_bench_page
 from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite.network import NetworkSettings, summarize
+from trainingkit.bench.suite.network.trials import NetworkMeasurements
 from trainingkit.core.errors import ConfigError
 
 PLOTS = ["bytes", "kept", "loss-steps", "loss-time", "step"]
@@ -34,7 +34,8 @@ def network(**more) -> Result:
         rounds=8,
     )
     found.labels["plain"] = more.pop("label", "plain DDP, fp32 wire")
-    return summarise(NetworkSpec(delay_s=0.02), found, command="trainingkit bench network --delay 20ms")
+    result = summarize(NetworkSettings(delay="20ms"), found)
+    return result.model_copy(update={"command": "trainingkit bench network --delay 20ms"})
 
 
 def test_the_page_says_what_was_found_and_fetches_nothing():

@@ -6,9 +6,8 @@ import pytest
 
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model
-from trainingkit.bench.quality import rivals
-from trainingkit.bench.quality.trial import Outcome, Trial
-from trainingkit.cli.bench.quality import bench_quality
+from trainingkit.bench.suite.quality import BENCHMARK, QualitySettings, trials
+from trainingkit.bench.suite.quality.trials import Outcome
 from trainingkit.core.errors import ConfigError
 
 
@@ -16,16 +15,16 @@ def test_checks_use_the_worst_seed(monkeypatch, tmp_path):
     losses = {"none": (3.0, 3.5), "all|int4": (3.0, 3.51), "every(8)": (3.01, 3.505), "powersgd-8": (3.1, 3.6)}
     sent = {"none": 1000, "all|int4": 40, "every(8)": 5, "powersgd-8": 20}
 
-    def measure(trials, _cache, _show):
+    def measure(runs, _cache, _show):
         return [
             Outcome(
                 first_loss=4.0, loss=losses[t.contender][t.seed], start_bytes=0, later_bytes=sent[t.contender], cpu_s=1
             )
-            for t in trials
+            for t in runs
         ]
 
-    monkeypatch.setattr(rivals, "measure", measure)
-    result = rivals.run(Trial(task="full", steps=5), list(losses), seeds=2, cache=tmp_path, command="")
+    monkeypatch.setattr(trials, "measure", measure)
+    result = BENCHMARK.run(QualitySettings(task="full", steps=5, codec=list(losses), seeds=2, cache=tmp_path))
     checks = {check.name: check for check in result.checks}
     assert (checks["kept[all|int4]"].low, checks["kept[all|int4]"].value) == pytest.approx((0.98, 0.99))
     assert {name: check.holds for name, check in checks.items()} == {
@@ -50,7 +49,7 @@ def test_checks_use_the_worst_seed(monkeypatch, tmp_path):
 )
 def test_wrong_options_are_refused_before_any_run(options, words):
     with pytest.raises(ConfigError) as caught:
-        bench_quality(**options)
+        BENCHMARK.run(QualitySettings.from_options(options))
     assert words in str(caught.value)
 
 

@@ -10,18 +10,17 @@ import torch.distributed as dist
 
 from trainingkit.bench import contenders
 from trainingkit.bench.contenders import CONTENDERS
-from trainingkit.bench.network.spec import NetworkSpec
 from trainingkit.bench.paired import ContenderFailed
-from trainingkit.bench.rank import Rank, Replica
+from trainingkit.bench.rank import Rank, RankSettings, Replica
 from trainingkit.cluster.rendezvous import JoinedRanks
 
-SPEC = NetworkSpec(hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, eval_every=2)
+SPEC = RankSettings(hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, eval_every=2)
 STEPS = 4
 
 
 def make_rank(context, spec=SPEC) -> Rank:
     torch.set_num_threads(1)
-    return Rank(spec.rank_settings(), JoinedRanks(context.group, context.store, context.rank), "fp32")
+    return Rank(spec, JoinedRanks(context.group, context.store, context.rank), "fp32")
 
 
 def fingerprint(entrant: Replica) -> list[float]:

@@ -18,7 +18,10 @@ NO_LIMITS = [
     for place in ("recipe / sync / {} / default", "attach / sync / {}")
     for key in ("max_ratio", "min_density")
 ]
-CHANGED_SINCE_2EC2C02 = {"recipe / eval / samples / choices": 'it takes "auto" in addition to any number'}
+CHANGED_SINCE_2EC2C02 = {
+    "recipe / eval / samples / choices": 'it takes "auto" in addition to any number',
+    "commands / trainingkit bench time-to-loss / *": "it was no option, but the name of a group of options",
+}
 """Intentional changes since that release, with their reasons. They also count against the earlier releases."""
 WANTED = {
     **dict.fromkeys(NO_LIMITS, '"auto" may compress strongly from the first step; stored runs keep their limits'),

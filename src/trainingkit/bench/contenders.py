@@ -12,7 +12,6 @@ method. To add a method, register its builder in `CONTENDERS`.
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -186,11 +185,6 @@ def builder_of(method: str) -> Builder:
         return CONTENDERS.get(method, field="--contenders")
     codec = method.removesuffix("+normalised")
     return partial(compressed, codec=str(parse(codec, field="--contenders")), normalize=codec != method)
-
-
-def split_names(text: str) -> list[str]:
-    """Split a list of names at the commas that are outside parentheses."""
-    return [name.strip() for name in re.split(r",(?![^(]*\))", text) if name.strip()]
 
 
 def data_parallel(model: nn.Module, group: dist.ProcessGroup, **options: Any) -> DistributedDataParallel:

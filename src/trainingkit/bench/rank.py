@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import faulthandler
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -57,7 +56,7 @@ CPU = torch.device("cpu")
 class RankSettings:
     """What all contenders of a rank share. `codec`, `timeout_s` and `max_every` are those of `contenders.Setting`."""
 
-    hosts: int
+    hosts: int = 4
     scale: str = "full"
     seed: int = 0
     eval_every: int = 5
@@ -132,6 +131,7 @@ class Rank:
         build: Builder | None = None,
         *,
         rates: Mapping[str, float] | None = None,
+        compute: str | None = None,
         lr_factor: Callable[[int], float] = lambda step: min(1.0, (step + 1) / WARMUP_STEPS),
     ) -> Replica:
         """Build a contender by name, from the shared seed. "X again" is a second copy of "X".
@@ -139,6 +139,7 @@ class Rank:
         Args:
             build: Overrides the builder that the name selects.
             rates: Optimizer settings that apply unless the name sets them. Defaults to a rate of `PEAK_LR`.
+            compute: The precision that applies unless the name sets one. Defaults to the rank's.
             lr_factor: Maps a 0-based step to its learning-rate multiplier.
         """
         settings, named = self.settings, read_name(name.removesuffix(AGAIN))
@@ -150,8 +151,8 @@ class Rank:
         assert isinstance(group, dist.ProcessGroup)
         setting = Setting(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
         contender = (build or builder_of(named.method))(model, setting)
-        batch_size = named.batch or self.scale.batch_size
-        return make_replica(name, contender, model, optimizer, named.compute or self.compute, batch_size, lr_factor)
+        compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size
+        return make_replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
 
     def batch(self, replica: Replica, ahead: int = 0) -> Batch:
         """Return this rank's batch for an upcoming step. Contenders with equal batch sizes get the same data."""
@@ -271,7 +272,6 @@ def open_rank(settings: RankSettings) -> Iterator[Rank]:
     Raises:
         ClusterError: If no launcher started this process.
     """
-    faulthandler.enable()
     torch.set_num_threads(threads_per_worker(settings.hosts))
     keep_freed_memory()
     joined = join(find_place(), join_s=settings.timeout_s, timeout_s=3 * settings.timeout_s)

@@ -7,11 +7,7 @@ from pathlib import Path
 from markupsafe import Markup
 
 from trainingkit.bench.benchmark import find_renderer
-from trainingkit.bench.network.spec import JUDGED, REFERENCE
-from trainingkit.bench.render import contender_figures
-from trainingkit.bench.render.minutes_figure import loss_against_minutes
-from trainingkit.bench.render.minutes_tables import rows_by_link
-from trainingkit.bench.render.rows import has_minutes, row_tables
+from trainingkit.bench.render.rows import row_tables
 from trainingkit.bench.render.tables import (
     aa_sentence,
     bounds_text,
@@ -23,7 +19,7 @@ from trainingkit.bench.render.tables import (
 from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
-from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.core.units import format_seconds
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure
 from trainingkit.report.page import asset, drawing, plotly, script_json, template
@@ -80,7 +76,7 @@ def title_of(result: Result) -> str:
 
 
 def cards_of(result: Result) -> list[Card]:
-    """Build the summary cards for the checks, the A/A noise test and the bytes sent."""
+    """Build the summary cards for the checks and the A/A noise test."""
     cards = [
         Card(
             check.name.replace("_", " "),
@@ -93,15 +89,6 @@ def cards_of(result: Result) -> list[Card]:
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
     if (more_cards := find_renderer(result, "cards")) is not None:
         return cards + more_cards(result)
-    rows = {row.get("contender"): row for row in result.rows}
-    ours, plain = (rows.get(name, {}).get("wire_bytes") for name in (JUDGED, "plain"))
-    if ours and plain:
-        sentence = f"Plain DDP sends {format_bytes(plain)}: {plain / ours:.1f} times as much."
-        cards.append(Card("What does a host send?", format_bytes(ours), (sentence,), unit="per step"))
-    rho = result.facts.get("rho")
-    if rho is not None:
-        meaning = "Seconds that plain DDP adds to a step, divided by the seconds of the step without communication."
-        cards.append(Card("How slow is the network?", f"{rho:.2f}", (meaning,), unit="rho"))
     return cards
 
 
@@ -114,17 +101,4 @@ def plots_of(result: Result) -> list[Figure]:
     """Build the plots for this kind of result. Some benchmarks have none."""
     if (plots := find_renderer(result, "plots")) is not None:
         return plots(result)
-    if has_minutes(result):
-        target = result.facts.get("target")
-        return [loss_against_minutes(link, rows, target) for link, rows in rows_by_link(result).items()]
-    rows = [row for row in result.rows if "contender" in row]
-    if not rows:
-        return []
-    limit_s = next((row.get("step_s") for row in rows if row["contender"] == REFERENCE), None)
-    return [
-        contender_figures.kept_shares(rows),
-        contender_figures.step_times(rows, limit_s),
-        contender_figures.sent_bytes(rows),
-        contender_figures.losses_over_steps(rows),
-        contender_figures.losses_over_time(rows),
-    ]
+    return []

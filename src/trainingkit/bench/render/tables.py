@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from trainingkit.bench.result import INTERVAL, Check, Result
-from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.core.units import format_seconds
 from trainingkit.report.tables import Table, facts
 
-Cell = Callable[[Any], str]
 WORDS = {"rung": "compression level", "steps_to_rung": "steps_to_level", "said_mb": "reported_mb"}
 """Display names for columns and checks whose stored keys use older terms."""
 
@@ -57,9 +55,7 @@ def holds_text(check: Check, result: Result) -> str:
 
 
 def rows_table(result: Result) -> Table:
-    """Build the network benchmark's contender table, or a generic table for other benchmarks."""
-    if result.rows and "contender" in result.rows[0]:
-        return _contenders(result)
+    """Build the generic table of a result's rows."""
     names = list(dict.fromkeys(name for row in result.rows for name in row))
     rows = tuple(tuple(_plain(name, row.get(name)) for name in names) for row in result.rows)
     columns = tuple(_shown(name).replace("_", " ") for name in names)
@@ -93,37 +89,6 @@ def aa_sentence(result: Result) -> str:
     verdict = "quiet enough" if result.quiet else "too noisy for reliable checks"
     shown = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({interval_text(aa['low'], aa['high'])})"
     return f"A/A ({aa['of']}, {aa['rounds']} rounds) shows {shown}; the machine is {verdict}."
-
-
-def _contenders(result: Result) -> Table:
-    columns: dict[str, tuple[str, Cell]] = {
-        "contender": ("label", str),
-        "step": ("step_s", format_seconds),
-        "ratio": ("ratio", "{:.2f}".format),
-        "speed kept": ("kept_share", "{:.3f}".format),
-        "sent per step": ("wire_bytes", format_bytes),
-        "reported": ("said_bytes", format_bytes),
-        "loss, equal steps": ("loss_equal_steps", "{:.4f}".format),
-        "loss, equal time": ("loss_equal_time", "{:.4f}".format),
-        "trials": ("turns", str),
-    }
-    rows = tuple(
-        tuple("-" if row.get(key) is None else show(row[key]) for key, show in columns.values()) for row in result.rows
-    )
-    return Table("Contenders", tuple(columns), rows, _contenders_note(result))
-
-
-def _contenders_note(result: Result) -> str:
-    steps, time_s = result.facts.get("equal_steps"), result.facts.get("equal_time_s")
-    note = (
-        "The ratio is the step time divided by the step time without communication in the same round (median over "
-        "rounds)."
-    )
-    if steps is not None:
-        note += f" Equal steps: {steps}."
-    if time_s is not None:
-        note += f" Equal time: {format_seconds(time_s)}."
-    return note
 
 
 def _plain(name: str, value: Any) -> str:

@@ -1,1 +1,0 @@
-"""Test whether the compression controller adapts when the link rate changes, and whether its decisions replay."""

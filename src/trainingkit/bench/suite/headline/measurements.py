@@ -1,0 +1,313 @@
+"""Take and cache the headline's measurements, and derive each contender's time to the target loss from them.
+
+That time is by the clock if the contender has run whole on the link, and is otherwise composed from its loss curve and
+its step times. Increment `VERSION` to invalidate the cache.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+import torch
+from pydantic import Field
+
+from trainingkit.bench.cache import read_cached, write_cached
+from trainingkit.bench.curves import Run, show_progress, train_in_lab, train_on_loopback
+from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite.headline.cases import DELAY_S, FAST, FREE, LABELS, SLOW, STOCK, Case, Job, Method, Plan
+from trainingkit.bench.suite.headline.ranks import ALONE, StepTimes, time_steps, train, transfer_s
+from trainingkit.bench.workers import Interrupted, run_in_lab
+from trainingkit.cluster.machine import cpu_name, has_fast_bf16
+from trainingkit.config.local_settings import as_overrides
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.section import Section
+from trainingkit.core.status import Pace, Show, Status
+from trainingkit.data.batch import gather, select_indices
+from trainingkit.data.order import SampleOrder
+from trainingkit.netlab import Lab, LabSpec
+from trainingkit.trainer.setup.open_data import open_data
+
+VERSION = 1
+DEADLINE_S = 3600.0
+AUTO_LIMIT = 2.0
+"""A run of "auto" is ended when it has taken this many times as long as the recipe's own codec."""
+ONE_THREAD = {"OMP_NUM_THREADS": "1"}
+NGRAM_ORDERS, DISCOUNT = (3, 4, 5, 6), 0.75
+
+
+class NgramBaseline(Section):
+    """The validation loss of counting byte n-grams, which a target for training from scratch must beat."""
+
+    tokens: int = Field(description="bytes that were counted")
+    loss_by_order: dict[str, float]
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The time from launch to the target loss or, if that was not reached, to the end of the run.
+
+    Attributes:
+        samples_s: One value for each repeat by the clock, or the composed value.
+        source: "bound" is composed from a lower bound of the step time.
+        start_s: The part before the first step, including the initial evaluation.
+        loss: The last validation loss that was measured.
+    """
+
+    job: Job
+    samples_s: Sequence[float]
+    source: Literal["clock", "composed", "bound"]
+    reached: bool
+    steps: int
+    start_s: float
+    loss: float
+    sent_bytes: float
+
+    @property
+    def seconds(self) -> float:
+        """The median time."""
+        return statistics.median(self.samples_s)
+
+    def divide_by(self, other: Timing) -> Interval:
+        """Divide this time by another. The bounds are the extremes over repeats, and need at least two of each."""
+        value = self.seconds / other.seconds
+        if min(len(self.samples_s), len(other.samples_s)) < 2:
+            return Interval(value, math.nan, math.nan)
+        low, high = min(self.samples_s) / max(other.samples_s), max(self.samples_s) / min(other.samples_s)
+        return Interval(value, low if other.reached else math.nan, high if self.reached else math.nan)
+
+
+def fastest(timings: Sequence[Timing], methods: Sequence[Method] = STOCK) -> Timing | None:
+    """Return the fastest trial of these methods that reached the target, or None."""
+    reaching = [timing for timing in timings if timing.reached and timing.job.trial.method in methods]
+    return min(reaching, key=lambda timing: timing.seconds, default=None)
+
+
+@dataclass(frozen=True)
+class Cache:
+    """A folder of measurements, each named by a hash of what determines it. A damaged file counts as missing."""
+
+    folder: Path
+
+    def curve_path(self, job: Job) -> Path:
+        """Return the path of a loss curve, which depends neither on the CPU's speed nor on the target."""
+        job = job.for_curve()
+        return self._path("curves", job, job.case.model_dump(exclude={"target", "title", "recipe", "ngram_samples"}))
+
+    def times_path(self, job: Job) -> Path:
+        """Return the path of a rival's step times."""
+        return self._path("times", job, job.case.workload, job.case.hosts, cpu_name())
+
+    def clock_path(self, job: Job, link: str, repeat: int) -> Path:
+        """Return the path of a whole run on a link."""
+        case = job.case.model_dump(exclude={"title", "ngram_samples"})
+        return self._path("clock", job, case, _link_for(job, link), repeat, cpu_name())
+
+    def ngram_path(self, case: Case) -> Path:
+        """Return the path of a case's n-gram baseline."""
+        return self.folder / f"ngram-{_digest(case.workload, case.eval_samples, case.ngram_samples)}.json"
+
+    def ngram(self, case: Case) -> NgramBaseline | None:
+        """Read a case's n-gram baseline."""
+        return read_cached(self.ngram_path(case), NgramBaseline)
+
+    def curve(self, job: Job) -> Run | None:
+        """Read a loss curve."""
+        return read_cached(self.curve_path(job), Run)
+
+    def whole_runs(self, job: Job, link: str) -> list[Run]:
+        """Read all repeats of a whole run on a link."""
+        runs: list[Run] = []
+        while (run := read_cached(self.clock_path(job, link, len(runs)), Run)) is not None:
+            runs.append(run)
+        return runs
+
+    def with_target(self, plan: Plan) -> Plan:
+        """Give a case without a target the final loss of its timed one-host trial, rounded up, once that exists."""
+        alone = next((job for job in plan.rivals if job.trial.method == ALONE), None)
+        curve = self.curve(alone) if alone is not None and plan.case.target is None else None
+        if curve is None or curve.final_loss is None:
+            return plan
+        return replace(plan, case=plan.case.model_copy(update={"target": math.ceil(100 * curve.final_loss) / 100}))
+
+    def clock_timing(self, job: Job, link: str) -> Timing | None:
+        """Return the time of the job's whole runs on a link, or None if there is none."""
+        runs = [run for run in self.whole_runs(job, link) if run.losses]
+        if not runs:
+            return None
+        crossings = [run.steps_to(job.case.target, job.trial.period) for run in runs]
+        steps = [run.steps if crossing is None else crossing for run, crossing in zip(runs, crossings, strict=True)]
+        samples_s = [run.clock_s[taken] for run, taken in zip(runs, steps, strict=True)]
+        first, reached = runs[0], None not in crossings
+        return Timing(job, samples_s, "clock", reached, steps[0], first.clock_s[0], first.last_loss, first.sent_bytes)
+
+    def composed_timing(self, job: Job, link: str) -> Timing | None:
+        """Return start-up + steps x step time + evaluations, or None if the curve or the step times are missing."""
+        curve, times = self.curve(job), read_cached(self.times_path(job), StepTimes)
+        if curve is None or times is None or link not in times.step_s:
+            return None
+        crossing = curve.steps_to(job.case.target, job.trial.period)
+        steps = job.trial.steps if crossing is None else crossing
+        evaluations = sum(step <= steps for step, _ in curve.losses)
+        seconds = times.start_s + steps * times.step_s[link] + evaluations * times.eval_s
+        seconds += transfer_s(times.extra_bytes, link)
+        source, start_s = "bound" if link in times.bounded else "composed", times.start_s + times.eval_s
+        return Timing(job, [seconds], source, crossing is not None, steps, start_s, curve.last_loss, times.sent_bytes)
+
+    def rival_timings(self, plan: Plan, link: str) -> list[Timing]:
+        """Return the times of the chosen rivals that have one."""
+        timings = (self.clock_timing(job, link) or self.composed_timing(job, link) for job in plan.rivals)
+        return [timing for timing in timings if timing is not None]
+
+    def _path(self, kind: str, job: Job, *more: object) -> Path:
+        digest = _digest(torch.__version__, has_fast_bf16(), job.trial.model_dump(), *more)
+        return self.folder / kind / f"{job.case.name}-{job.trial.method}-{digest}.json"
+
+
+def _digest(*key: object) -> str:
+    return hashlib.sha256(json.dumps([VERSION, *key], sort_keys=True).encode()).hexdigest()[:16]
+
+
+def _link_for(job: Job, link: str) -> str:
+    """Return the link on which a job is run to get its time on `link`. One host alone uses none."""
+    return FREE if job.trial.method == ALONE else link
+
+
+def measure_part(part: str, plan: Plan, cache: Cache, show: Show, *, links: Sequence[str], repeats: int) -> None:
+    """Take those of a part's measurements that are not cached. The whole runs of the contenders alternate.
+
+    Raises:
+        ClusterError: If no lab can be created here, or a rank fails.
+        ConfigError: If a whole run is asked for before its target is known.
+    """
+    if part in ("tune", "curves"):
+        # Our own curve also compiles the codec, so that the first timed run does not.
+        _train_curves(plan, plan.jobs if part == "tune" else [*plan.rivals, plan.ours], cache, show)
+    elif part == "times":
+        _time_rivals(plan, cache, show)
+    else:
+        runs = _list_whole_runs(part, cache.with_target(plan), links, cache)
+        for repeat in range(repeats):
+            for job, link, limit_s in runs:
+                if len(cache.whole_runs(job, link)) <= repeat:
+                    write_cached(cache.clock_path(job, link, repeat), _run_whole(job, link, limit_s, show))
+
+
+def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: Show) -> None:
+    if plan.case.ngram_samples and cache.ngram(plan.case) is None:
+        show(Status(f"{plan.case.name}: counting n-grams"))
+        write_cached(cache.ngram_path(plan.case), _count_ngrams(plan.ours))
+    for job in jobs:
+        if cache.curve(job) is None:
+            trained = job.for_curve().with_local_model()
+            ranks = 1 if trained.trial.method == ALONE else job.case.hosts
+            write_cached(cache.curve_path(job), train_on_loopback(train, trained, ranks, _watch(job, "curve", show)))
+
+
+def _time_rivals(plan: Plan, cache: Cache, show: Show) -> None:
+    """Time a few steps of each rival in a single launch. After Ctrl-C, those that were timed are cached."""
+    jobs = [job for job in plan.rivals if read_cached(cache.times_path(job), StepTimes) is None]
+    if not jobs:
+        return
+    show(Status(f"{plan.case.name}: step times", 0.0))
+    local_jobs, timed = [job.with_local_model() for job in jobs], []
+    try:
+        with Lab(_lab_spec(plan.case, FAST)) as lab:
+            request = local_jobs, time.time()
+            timed = run_in_lab(lab, time_steps, request, deadline_s=DEADLINE_S, on_report=Pace(show), env=ONE_THREAD)
+    except Interrupted as interrupted:
+        timed = interrupted.partial or []
+        raise
+    finally:
+        for job, times in zip(jobs, timed, strict=False):
+            write_cached(cache.times_path(job), times)
+
+
+def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) -> list[tuple[Job, str, float]]:
+    """Return the job, link and time limit of each whole run of a part."""
+    if plan.case.target is None:
+        raise ConfigError(
+            f"The target loss of {plan.case.name} is not known yet, because it is the final loss of one host.",
+            field="--part",
+            found=part,
+            next_step="Run --part curves first.",
+        )
+    if part == "free":
+        return [(plan.ours, FREE, DEADLINE_S)]
+    if part == "auto":
+        recipes = {link: cache.clock_timing(plan.ours, link) for link in links}
+        return [(plan.auto, link, AUTO_LIMIT * ours.seconds) for link, ours in recipes.items() if ours is not None]
+    best = fastest(cache.rival_timings(plan, SLOW)) if SLOW in links else None
+    rivals = [] if best is None else [(best.job, _link_for(best.job, SLOW), DEADLINE_S)]
+    return [*((plan.ours, link, DEADLINE_S) for link in links), *rivals]
+
+
+def _run_whole(job: Job, link: str, limit_s: float, show: Show) -> Run:
+    job = job.with_local_model()
+
+    def command(run_folder: Path) -> list[str]:
+        settings = [*job.overrides(), *as_overrides({"run.folder": str(run_folder)})]
+        return ["-m", "trainingkit", "train", job.case.recipe, *(f"--set={each}" for each in settings)]
+
+    lab, watch, ours = (
+        _lab_spec(job.case, link),
+        _watch(job, link, show),
+        command if job.trial.method == "ours" else None,
+    )
+    return train_in_lab(train, job, lab, watch, target=job.case.target, limit_s=limit_s, env=ONE_THREAD, arguments=ours)
+
+
+def _lab_spec(case: Case, link: str) -> LabSpec:
+    return LabSpec(hosts=case.hosts, link=link, delay_s=0.0 if link == FREE else DELAY_S)
+
+
+def _watch(job: Job, what: str, show: Show) -> Callable[[Run], None]:
+    return show_progress(show, f"{job.case.name}: {LABELS[job.trial.method]}, {what}", job.trial.steps)
+
+
+def _count_ngrams(job: Job) -> NgramBaseline:
+    """Count the first samples that the contenders train on, and evaluate on their validation samples."""
+    corpus = open_data(job.recipe())
+    batches = (
+        gather(corpus.train, SampleOrder(len(corpus.train), 0).indices(0, job.case.ngram_samples)),
+        gather(corpus.validation, select_indices(len(corpus.validation), job.case.eval_samples)),
+    )
+    counted, validation = ([bytes(row) for row in batch["input_ids"].tolist()] for batch in batches)
+    losses = {str(order): ngram_loss(counted, validation, order) for order in NGRAM_ORDERS}
+    return NgramBaseline(tokens=sum(map(len, counted)), loss_by_order=losses)
+
+
+def ngram_loss(counted: Sequence[bytes], validation: Sequence[bytes], order: int) -> float:
+    """Return the mean loss in nats of all but the first byte of each validation window, as for a decoder.
+
+    The counts of all orders are interpolated with absolute discounting (Ney, Essen and Kneser, 1994).
+    """
+    counts = Counter(gram for window in counted for grams in _grams(window, order) for gram in grams)
+    totals: Counter[bytes] = Counter()
+    for gram, count in counts.items():
+        totals[gram[:-1]] += count
+    followers = Counter(gram[:-1] for gram in counts)
+    losses = []
+    for window in validation:
+        for grams in _grams(window, order):
+            probability = 1 / 256
+            for gram in grams:
+                if total := totals[gram[:-1]]:
+                    spared = DISCOUNT * followers[gram[:-1]] * probability
+                    probability = (max(0.0, counts[gram] - DISCOUNT) + spared) / total
+            losses.append(-math.log(probability))
+    return sum(losses) / len(losses)
+
+
+def _grams(window: bytes, order: int) -> Iterator[list[bytes]]:
+    """Yield for each predicted byte the n-grams that end in it, shortest first."""
+    for end in range(2, len(window) + 1):
+        yield [window[end - length : end] for length in range(1, min(order, end) + 1)]

@@ -1,0 +1,168 @@
+"""Present the headline result: tables of ratios, of times and of tuning trials, and a bar chart of the times."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Mapping
+from typing import Any
+
+from trainingkit.bench.result import Result
+from trainingkit.core.units import format_bytes
+from trainingkit.report.tables import Table
+
+Row = Mapping[str, Any]
+LINKS = {"10mbit": "10 Mbit/s", "100mbit": "100 Mbit/s", "unshaped": "unshaped"}
+RATIOS = {
+    "vs_best_stock": "Speedup over the best stock PyTorch",
+    "vs_best_distributed": "Speedup over the best distributed stock PyTorch",
+    "vs_one_host": "Speedup over one host",
+    "vs_plain_ddp": "Speedup over plain DDP",
+    "compression_alone": "Speedup of DDP in bf16 from `compress` alone",
+    "of_free_network": "Share of the speed on an unshaped link",
+    "auto_vs_recipe": 'Time of "auto" relative to the recipe',
+}
+LEGEND = (
+    "(c): composed from a loss curve, step times and start-up, not run whole. >: the run did not reach the target, or "
+    "its step time is a lower bound."
+)
+CHART_LINK = "10mbit"
+CHART_LEGEND = "Solid: by the clock. Pale, (c): composed. >: a lower bound. Pointed bars are cut off."
+METHODS = ("ours", "one-host", "local-sgd", "powersgd", "ddp", "plain")
+WIDTH, LEFT, LONGEST_BAR, ROW_HEIGHT = 760, 150, 480, 21
+FULL_SCALE = 4.0
+"""The longest bar stands for this multiple of a case's shortest time. Longer times are cut off."""
+OUR_COLOR, RIVAL_COLOR = "#0072b2", "#8c8c8c"
+
+
+def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
+    """Return the rows of one kind ("ratio", "time" or "trial") that have these values."""
+    return [row for row in result.rows if row["kind"] == kind and values.items() <= row.items()]
+
+
+def tables(result: Result) -> list[Table]:
+    """Build the table of ratios, and each case's tables of times and trials."""
+    cases = result.facts["cases"]
+    return [ratio_table(result), *(table(result, case) for table in (time_table, trial_table) for case in cases)]
+
+
+def ratio_table(result: Result) -> Table:
+    """Build the table of all ratios, with a column for each case."""
+    cases = list(result.facts["cases"])
+    rows = [
+        (title, LINKS[link], *(_ratio(rows_of(result, "ratio", case=case, link=link, name=name)) for case in cases))
+        for link in LINKS
+        for name, title in RATIOS.items()
+        if rows_of(result, "ratio", link=link, name=name)
+    ]
+    return Table("Ratios", ("ratio", "link", *cases), tuple(rows), LEGEND if rows else "No ratio was measured.")
+
+
+def time_table(result: Result, case: str) -> Table:
+    """Build the table of a case's seconds from launch to the target, with a column for each link."""
+    contenders: dict[tuple[str, ...], dict[str, Row]] = {}
+    for row in rows_of(result, "time", case=case):
+        contenders.setdefault((row["label"], row["settings"], str(row["batch"])), {})[row["link"]] = row
+    rows = []
+    for names, by_link in contenders.items():
+        first = next(iter(by_link.values()))
+        steps = f"{first['steps_taken']}" if first["reached"] else f"> {first['steps_taken']}"
+        times = (seconds_text(by_link[link]) if link in by_link else "-" for link in LINKS)
+        rows.append((*names, steps, format_bytes(first["sent_bytes"]), f"{first['start_s']:.0f} s", *times))
+    columns = ("contender", "settings", "batch", "steps", "sent per step", "start-up", *LINKS.values())
+    return Table(_title(result, case), columns, tuple(rows), "" if rows else "Nothing was timed.")
+
+
+def trial_table(result: Result, case: str) -> Table:
+    """Build the table of a case's tuning trials."""
+    rows = tuple(
+        (
+            row["label"] + (" (timed)" if row["chosen"] else ""),
+            row["settings"],
+            str(row["batch"]),
+            str(row["steps"]),
+            "diverged" if row["final_loss"] is None else f"{row['final_loss']:.3f}",
+            str(row["steps_to_target"] or "-"),
+        )
+        for row in sorted(rows_of(result, "trial", case=case), key=lambda row: row["label"])
+    )
+    columns = ("contender", "settings", "batch", "steps", "final loss", "steps to target")
+    ngram = result.facts["cases"][case]["ngram"]
+    note = "" if rows else "No trial was run."
+    if rows and ngram:
+        note = (
+            f"Counting n-grams in {ngram['tokens']:,} bytes gives at best {min(ngram['loss_by_order'].values()):.3f}."
+        )
+    return Table(f"Trials of {case}", columns, rows, note)
+
+
+def seconds_text(row: Row) -> str:
+    """Format a time, marked if it is a lower bound or composed."""
+    bound = "> " if not row["reached"] or row["source"] == "bound" else ""
+    return f"{bound}{row['seconds']:,.0f} s" + ("" if row["source"] == "clock" else " (c)")
+
+
+def _ratio(rows: list[Row]) -> str:
+    if not rows:
+        return "-"
+    row = rows[0]
+    text = ("> " if row["at_least"] else "") + f"{row['value']:.{2 if row['value'] < 10 else 0}f}"
+    if row["low"] is not None and row["high"] is not None:
+        text += f" ({row['low']:.2f} to {row['high']:.2f})"
+    return text + (" (c)" if row["composed"] else "")
+
+
+def _title(result: Result, case: str) -> str:
+    facts = result.facts["cases"][case]
+    return f"{case}: {facts['title']}" + (f", to a loss of {facts['target']}" if facts["target"] else "")
+
+
+def headline_svg(result: Result) -> str:
+    """Render one group of bars for each case, with the best trial of each method."""
+    delay_ms = 1000 * result.facts["delay_s"]
+    title = f"Seconds from launch to the target loss at {LINKS[CHART_LINK]} with {delay_ms:.0f} ms of delay (CPU hosts)"
+    parts, y = [_text(12, 24, title, size=15, weight="bold")], 34
+    for case, facts in result.facts["cases"].items():
+        rows = _best_rows(result, case)
+        if not rows:
+            continue
+        y += ROW_HEIGHT + 6
+        parts.append(_text(12, y - 4, facts["title"], weight="bold"))
+        for row in rows:
+            parts += _bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
+            y += ROW_HEIGHT
+    height = y + 36
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
+            f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
+            *parts,
+            _text(12, height - 10, CHART_LEGEND, size=11),
+            "</svg>\n",
+        ]
+    )
+
+
+def _best_rows(result: Result, case: str) -> list[Row]:
+    """Return each method's fastest row, preferring those that reached the target, sorted by time."""
+    best = []
+    for method in METHODS:
+        rows = [row for row in rows_of(result, "time", case=case, link=CHART_LINK, method=method) if not row["auto"]]
+        best += sorted(rows, key=lambda row: (not row["reached"], row["seconds"]))[:1]
+    return sorted(best, key=lambda row: row["seconds"])
+
+
+def _bar(row: Row, top: float, full_scale_s: float) -> list[str]:
+    end = LEFT + LONGEST_BAR * min(1.0, row["seconds"] / full_scale_s)
+    tip = end + (8 if row["seconds"] > full_scale_s else 0)
+    points = f"{LEFT},{top} {end:.1f},{top} {tip:.1f},{top + 8} {end:.1f},{top + 16} {LEFT},{top + 16}"
+    color, opacity = OUR_COLOR if row["method"] == "ours" else RIVAL_COLOR, 1 if row["source"] == "clock" else 0.4
+    return [
+        _text(LEFT - 8, top + 12, row["label"], anchor="end"),
+        f'<polygon points="{points}" fill="{color}" fill-opacity="{opacity}"/>',
+        _text(tip + 6, top + 12, seconds_text(row)),
+    ]
+
+
+def _text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
+    style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}" fill="#222222"'
+    return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{html.escape(words)}</text>'

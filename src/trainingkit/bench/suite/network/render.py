@@ -1,0 +1,173 @@
+"""Present the network result: a table of contenders, and plots of their speed, step time, bytes sent and loss."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from trainingkit.bench.result import Result
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.report.cards import Card
+from trainingkit.report.figures.style import BYTES_COLOR, PHASE_COLORS, THROUGHPUT_COLOR, Figure, axes, label, numbers
+from trainingkit.report.tables import Table
+
+Row = Mapping[str, Any]
+Cell = Callable[[Row], str]
+ROW_PX, FRAME_PX = 44, 110
+LABEL_COLUMNS = 22
+LINE_COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8c5a2b", "#999999")
+GOAL_SHARE = 0.95
+
+
+def cell(key: str, show: Callable[[Any], str] = str) -> Cell:
+    """Return a function that formats one value of a row, or a dash if it was not measured."""
+    return lambda row: "-" if row.get(key) is None else show(row[key])
+
+
+def table_of(title: str, columns: Mapping[str, Cell], rows: Sequence[Row], note: str) -> Table:
+    """Build a table from the functions that format each column."""
+    return Table(title, tuple(columns), tuple(tuple(show(row) for show in columns.values()) for row in rows), note)
+
+
+def tables(result: Result) -> list[Table]:
+    """Build the table of contenders."""
+    columns = {
+        "contender": cell("label"),
+        "step": cell("step_s", format_seconds),
+        "ratio": cell("ratio", "{:.2f}".format),
+        "speed kept": cell("kept_share", "{:.3f}".format),
+        "sent per step": cell("wire_bytes", format_bytes),
+        "reported": cell("said_bytes", format_bytes),
+        "loss, equal steps": cell("loss_equal_steps", "{:.4f}".format),
+        "loss, equal time": cell("loss_equal_time", "{:.4f}".format),
+        "trials": cell("turns"),
+    }
+    note = "The ratio is the step time divided by the step time without communication in the same round (median over "
+    note += "rounds)."
+    if (steps := result.facts.get("equal_steps")) is not None:
+        note += f" Equal steps: {steps}."
+    if (time_s := result.facts.get("equal_time_s")) is not None:
+        note += f" Equal time: {format_seconds(time_s)}."
+    return [table_of("Contenders", columns, result.rows, note)]
+
+
+def cards(result: Result) -> list[Card]:
+    """Build the summary cards for the bytes sent and for the slowness of the network."""
+    sent, built = {row["contender"]: row["wire_bytes"] for row in result.rows}, []
+    if (ours := sent.get("squeezed")) and (plain := sent.get("plain")):
+        sentence = f"Plain DDP sends {format_bytes(plain)}: {plain / ours:.1f} times as much."
+        built.append(Card("What does a host send?", format_bytes(ours), (sentence,), unit="per step"))
+    if (rho := result.facts.get("rho")) is not None:
+        meaning = "Seconds that plain DDP adds to a step, divided by the seconds of the step without communication."
+        built.append(Card("How slow is the network?", f"{rho:.2f}", (meaning,), unit="rho"))
+    return built
+
+
+def plots(result: Result) -> list[Figure]:
+    """Build all plots."""
+    return [plot(result.rows) for plot in (_kept_shares, _step_times, _sent_bytes, _loss_by_step, _loss_by_time)]
+
+
+def _kept_shares(rows: Sequence[Row]) -> Figure:
+    """Plot each contender's speed relative to no communication, with its 90 % interval."""
+    shown = [row for row in rows if row.get("kept_share") is not None]
+    above = numbers([0.0 if row["kept_high"] is None else row["kept_high"] - row["kept_share"] for row in shown])
+    below = numbers([0.0 if row["kept_low"] is None else row["kept_share"] - row["kept_low"] for row in shown])
+    whiskers = {"type": "data", "symmetric": False, "array": above, "arrayminus": below, "thickness": 2}
+    bars = _bars(shown, [row["kept_share"] for row in shown], "relative speed", THROUGHPUT_COLOR, "%{x:.3f}")
+    data = [bars | {"showlegend": False, "error_x": whiskers}] if shown else []
+    layout: dict[str, Any] = _rows_layout("speed relative to no communication")
+    layout["xaxis"] |= {"range": [0, 1.15], "tickformat": ".0%"}
+    line = {"color": "#d55e00", "width": 2, "dash": "dash"}
+    layout["shapes"] = [
+        {"type": "line", "x0": GOAL_SHARE, "x1": GOAL_SHARE, "y0": 0, "y1": 1, "yref": "paper", "line": line}
+    ]
+    caption = "Longer is better; 100 % is the speed without any communication. The whiskers are the 90 % interval, the"
+    caption += f" dashed line is the goal, {GOAL_SHARE:.0%}. A bar without whiskers has too few trials for an interval."
+    return Figure("kept", "How much of the speed is kept", caption, data, layout, height=_height(shown))
+
+
+def _step_times(rows: Sequence[Row]) -> Figure:
+    """Plot the median step time, split into compute and communication."""
+    shown = [row for row in rows if row.get("step_s") is not None]
+    limit_s, data = next((row["step_s"] for row in shown if row["contender"] == "none"), None), []
+    if limit_s is not None:
+        parts = (("computing", PHASE_COLORS["backward"]), ("communication overhead", PHASE_COLORS["stall"]))
+        seconds = [[min(row["step_s"], limit_s) for row in shown], [max(0.0, row["step_s"] - limit_s) for row in shown]]
+        for (name, color), values in zip(parts, seconds, strict=True):
+            data.append(_bars(shown, values, name, color, "%{x:.3s}s"))
+    layout = _rows_layout("seconds per step", barmode="stack")
+    caption = "Shorter is better. Each bar shows the step without communication, then the communication overhead."
+    return Figure("step", "Step time breakdown", caption, data, layout, height=_height(shown))
+
+
+def _sent_bytes(rows: Sequence[Row]) -> Figure:
+    """Plot the bytes sent per host and step, both as counted by the interface and as reported."""
+    shown = [row for row in rows if row.get("said_bytes")]
+    data = []
+    for name, key, color in (("interface counters", "wire_bytes", BYTES_COLOR), ("said", "said_bytes", "#999999")):
+        if any(row.get(key) for row in shown):
+            data.append(_bars(shown, [row.get(key) or 0.0 for row in shown], name, color, "%{x:.3s}B"))
+    layout = _rows_layout("bytes per step", barmode="group")
+    layout["xaxis"] |= {"type": "log", "tickformat": "~s", "dtick": "D2"}
+    caption = "Shorter is better; the axis is logarithmic. Counters include headers and acknowledgements."
+    return Figure("bytes", "Bytes sent per host", caption, data, layout, height=_height(shown) + 20 * len(shown))
+
+
+def _loss_by_step(rows: Sequence[Row]) -> Figure:
+    """Plot validation loss against steps."""
+    data = [_loss_trace(row, number, 1.0, "step") for number, row in enumerate(row for row in rows if row["curve"])]
+    caption = "Lower is better. All contenders saw the same batches and differ only in how gradients were synchronized."
+    return Figure("loss-steps", "Loss after equal steps", caption, data, axes("step", "validation loss"))
+
+
+def _loss_by_time(rows: Sequence[Row]) -> Figure:
+    """Plot validation loss against time, using each contender's median step time on the rate-limited links."""
+    shown = [row for row in rows if row["curve"] and row.get("step_s") is not None]
+    data = [_loss_trace(row, number, row["step_s"], "second") for number, row in enumerate(shown)]
+    times = [row["curve"][-1][0] * row["step_s"] for row in shown]
+    layout = axes("seconds of training", "validation loss")
+    caption = (
+        "Lower and further left is better. These are the same losses, plotted against time on the rate-limited links."
+    )
+    if times and max(times) > 3 * sorted(times)[len(times) // 2]:
+        layout["xaxis"]["range"] = [0, 3 * sorted(times)[len(times) // 2]]
+        caption += f" The axis is truncated: the slowest curve ends after {format_seconds(max(times))}."
+    return Figure("loss-time", "Loss after equal time", caption, data, layout)
+
+
+def _bars(rows: Sequence[Row], values: Sequence[float], name: str, color: str, hover: str) -> dict[str, Any]:
+    wrapped = [textwrap.wrap(str(row["label"]), LABEL_COLUMNS) for row in rows]
+    return {
+        "type": "bar",
+        "orientation": "h",
+        "name": name,
+        "x": numbers(values),
+        "y": ["<br>".join(label(line, 2 * LABEL_COLUMNS) for line in lines) for lines in wrapped],
+        "marker": {"color": color, "line": {"width": 0}},
+        "hovertemplate": f"{name} {hover}<extra></extra>",
+    }
+
+
+def _rows_layout(x: str, **more: Any) -> dict[str, Any]:
+    layout = {**axes(x, ""), "bargap": 0.3, **more}
+    layout["yaxis"] |= {"autorange": "reversed", "type": "category", "dtick": 1}
+    return layout
+
+
+def _height(rows: Sequence[Row]) -> int:
+    return FRAME_PX + ROW_PX * max(2, len(rows))
+
+
+def _loss_trace(row: Row, number: int, scale: float, unit: str) -> dict[str, Any]:
+    name = label(row["label"], 40)
+    return {
+        "type": "scatter",
+        "mode": "lines+markers",
+        "name": name,
+        "x": numbers([step * scale for step, _ in row["curve"]]),
+        "y": numbers([loss for _, loss in row["curve"]]),
+        "line": {"color": LINE_COLORS[number % len(LINE_COLORS)], "width": 2},
+        "hovertemplate": f"{name}<br>%{{y:.4f}} at {unit} %{{x}}<extra></extra>",
+    }

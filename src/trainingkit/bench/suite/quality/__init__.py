@@ -1,0 +1,191 @@
+"""Compare the final loss of training with and without gradient compression.
+
+Each measurement is a full run of `trainingkit train`; the default takes a quarter of an hour on two cores. The seed
+fixes the initial weights and the data order, so paired runs differ only in the codec.
+
+With --task, a language model is trained in a plain DDP loop instead. That also counts the bytes, and compares with
+PyTorch's PowerSGD hook. Finished runs are cached, so you can interrupt it or add seeds and codecs later.
+
+Examples:
+  trainingkit bench quality --json quality.json
+  trainingkit bench quality --codec 'all|int8' --seeds 1 --set run.steps=50
+  trainingkit bench quality --task full --seeds 1
+  trainingkit bench quality --task lora --model gpt2 --text book.txt --codec 'all|int2+normalise' --codec powersgd-1
+"""
+
+from __future__ import annotations
+
+import statistics
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+from pydantic import Field, model_validator
+
+from trainingkit.bench.benchmark import Benchmark, Context, Settings, option_name
+from trainingkit.bench.result import INTERVAL, Check, Result, make_check, make_result
+from trainingkit.bench.stats import Interval
+from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.files import cache_folder
+from trainingkit.core.records import EvalRecord, StepRecord, read_records
+from trainingkit.core.runfolder import RunFolder, new_run_path
+from trainingkit.core.section import check
+from trainingkit.core.status import Show, Status
+from trainingkit.sync.section import DEFAULT_CODEC, NO_CODEC, SyncSection
+
+if TYPE_CHECKING:
+    from trainingkit.bench.suite.quality.trials import Trial
+
+Rows = list[dict[str, Any]]
+UNCHECKED_CODEC = "topk(density=0.05, chunk=4096)|int4(block=64)"
+"""It is shown beside the default codec, without a goal."""
+RECIPE_NOTES = [
+    "The bounds are the smallest and the largest ratio over the seeds, not a 90 % interval.",
+    "Sparse codecs send 8-bit gradients during their warm-up steps. The byte counts include these steps.",
+]
+LOW_RANK, LOCAL_STEPS = "lowrank(48)|int4+embeddings", "every(16)|all|int4+embeddings"
+TASK_CONTENDERS = {
+    "full": (LOW_RANK, LOCAL_STEPS, "powersgd-8", "powersgd-32"),
+    "lora": (LOW_RANK, "all|int2+normalise", LOCAL_STEPS),
+    "scratch": (LOW_RANK, LOCAL_STEPS),
+}
+PER_STEP_GOALS, LOCAL_STEPS_GOALS = (20, 0.99), (100, 0.98)
+"""The least compression ratio and share of DDP's improvement in full fine-tuning."""
+
+
+class QualitySettings(Settings):
+    """The options of `bench quality`."""
+
+    recipe: str = "default"
+    """A TOML file, or the name of a bundled recipe."""
+    codec: list[str] | None = None
+    """A codec that must stay within 1 % of plain DDP's loss. May be repeated. Default: the default codec, plus the top
+    5 % in int4 for comparison only. With --task: a codec or powersgd-RANK; default: the recommended codecs."""
+    seeds: int = Field(default=3, ge=1)
+    """Number of seeds, starting at seed 0."""
+    set_: list[str] | None = None
+    """Override a setting of the recipe in all runs, as section.key=value. May be repeated."""
+    folder: Path = Path("runs/bench-quality")
+    """Where the runs are kept; each needs a new folder in it."""
+    task: Literal["full", "lora", "scratch"] | None = None
+    """Fine-tune all weights of --model (full) or adapters (lora), or train a small untied decoder (scratch)."""
+    model: str | None = None
+    """With --task: a causal language model on the Hub or in a folder. Default: distilbert/distilgpt2."""
+    text: Path | None = None
+    """With --task: a UTF-8 text file. Default: the Python reference manual."""
+    steps: int | None = None
+    """With --task: steps per run. Default: 100."""
+    ranks: int | None = None
+    """With --task: number of processes. Default: 2."""
+    cache: Path | None = None
+    """With --task: where finished runs are kept. Default: ~/.cache/trainingkit/quality."""
+
+    @model_validator(mode="after")
+    def _refuse_options_without_effect(self) -> Self:
+        for name in ("recipe", "set_", "folder") if self.task else ("model", "text", "steps", "ranks", "cache"):
+            if getattr(self, name) != type(self).model_fields[name].default:
+                option, reason = option_name(name), "has no effect with --task" if self.task else "needs --task"
+                raise ConfigError(f"{option} {reason}.", field=option, next_step="Remove it.")
+        return self
+
+    def trials(self) -> list[Trial]:
+        """Return the runs of --task: plain DDP and each contender, for each seed."""
+        from trainingkit.bench.suite.quality.trials import Trial
+
+        given = self.model_dump(include={"task", "model", "steps", "ranks"}, exclude_none=True)
+        base = check(Trial, given | {"text": self.text and str(self.text.absolute())})
+        names = dict.fromkeys((NO_CODEC, *(name.strip().lower() for name in self.codec or TASK_CONTENDERS[base.task])))
+        return [base.model_copy(update={"contender": name, "seed": n}) for n in range(self.seeds) for name in names]
+
+
+def measure(settings: QualitySettings, context: Context) -> Rows:
+    """Train with plain DDP and with each codec for each seed, and return one row per run."""
+    if settings.task is None:
+        return _measure_recipe(settings, context.show)
+    from trainingkit.bench.suite.quality import trials
+
+    runs = settings.trials()
+    for trial in (trial for trial in runs if trial.powersgd_rank is None):
+        check(SyncSection, {"codec": trial.contender})
+    outcomes = dict(
+        zip(runs, trials.measure(runs, settings.cache or cache_folder("quality"), context.show), strict=True)
+    )
+    plain = {trial.seed: outcome for trial, outcome in outcomes.items() if trial.contender == NO_CODEC}
+    return [trials.compare(trial, outcome, plain[trial.seed]) for trial, outcome in outcomes.items()]
+
+
+def _measure_recipe(settings: QualitySettings, show: Show) -> Rows:
+    folder = new_run_path(settings.folder.parent.absolute(), settings.folder.name)
+    codecs, rows = (NO_CODEC, *(settings.codec or (DEFAULT_CODEC, UNCHECKED_CODEC))), []
+    for seed in range(settings.seeds):
+        for codec in codecs:
+            show(Status("training", len(rows) / (settings.seeds * len(codecs)), text=f"seed {seed}, codec {codec}"))
+            rows.append({"codec": codec, "seed": seed, **_train_recipe(settings, folder, codec, seed)})
+    plain_losses = {row["seed"]: row["loss"] for row in rows if row["codec"] == NO_CODEC}
+    return [row | {"loss_vs_plain": row["loss"] / plain_losses[row["seed"]]} for row in rows]
+
+
+def _train_recipe(settings: QualitySettings, folder: Path, codec: str, seed: int) -> dict[str, Any]:
+    """Run `trainingkit train`, and return the final metrics, the step count and the bytes sent per step."""
+    place = folder / f"seed-{seed}-{''.join(c if c.isalnum() else '-' for c in codec)}"
+    overrides = [f"sync.codec={codec!r}", f"run.seed={seed}", f"run.folder={str(place)!r}", *(settings.set_ or ())]
+    command = [sys.executable, "-m", "trainingkit", "train", settings.recipe, *(f"--set={each}" for each in overrides)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise StepError(
+            f"A benchmark run exited with code {done.returncode}.",
+            field="codec",
+            found=codec,
+            next_step=done.stderr.strip() or done.stdout.strip()[-500:],
+        )
+    records, _ = read_records(RunFolder(place).metrics(0))
+    last = [record for record in records if isinstance(record, EvalRecord)][-1]
+    sent = [record.wire_bytes for record in records if isinstance(record, StepRecord)]
+    return {"steps": last.step, **last.metrics, "sent_bytes": round(sum(sent) / len(sent))}
+
+
+def summarize(settings: QualitySettings, rows: Rows) -> Result:
+    """Build the result. A check's bounds are the smallest and largest value over the seeds."""
+    if settings.task is None:
+        checks = [
+            _check(f"loss_vs_plain[{codec}]", _column(rows, codec, "loss_vs_plain"), "<= 1.01", bounds=INTERVAL)
+            for codec in settings.codec or (DEFAULT_CODEC,)
+        ]
+        return make_result("quality", checks=checks, rows=rows, facts={"recipe": settings.recipe}, notes=RECIPE_NOTES)
+    from trainingkit.bench.suite.quality.trials import NOTES
+
+    runs = settings.trials()
+    checks = (
+        list(_task_checks(rows, [trial for trial in runs[1:] if trial.seed == 0])) if settings.task == "full" else []
+    )
+    return make_result("quality", checks=checks, rows=rows, facts=runs[0].facts(settings.seeds), notes=NOTES)
+
+
+def _task_checks(rows: Rows, trials: Sequence[Trial]) -> Iterator[Check]:
+    """Check each codec against its goals, and each per-step codec against PowerSGD's bytes and loss."""
+    from trainingkit.sync.every import takes_local_steps
+
+    rivals = [trial.contender for trial in trials if trial.powersgd_rank]
+    for codec in (trial.contender for trial in trials if not trial.powersgd_rank):
+        is_local = takes_local_steps(check(SyncSection, {"codec": codec}).codec)
+        for key, goal in zip(("ratio", "kept"), LOCAL_STEPS_GOALS if is_local else PER_STEP_GOALS, strict=True):
+            yield _check(f"{key}[{codec}]", _column(rows, codec, key), f">= {goal}")
+        for rival in () if is_local else rivals:
+            for key in ("bytes", "loss"):
+                pairs = zip(_column(rows, codec, key), _column(rows, rival, key), strict=True)
+                yield _check(f"{key}_vs_{rival}[{codec}]", [ours / theirs for ours, theirs in pairs], "<= 1")
+
+
+def _column(rows: Rows, codec: str, key: str) -> list[float]:
+    return [row[key] for row in rows if row["codec"] == codec]
+
+
+def _check(name: str, values: Sequence[float], goal: str, *, bounds: str = "range over seeds") -> Check:
+    return make_check(name, Interval(statistics.fmean(values), min(values), max(values)), goal, bounds=bounds)
+
+
+BENCHMARK = Benchmark(
+    QualitySettings, measure, summarize, smallest="--recipe quickstart --codec 'all|int8' --seeds 1 --set run.steps=4"
+)

@@ -1,0 +1,115 @@
+"""Present the time-to-loss result: minutes to the target on each link, the winner's ablation, and the loss curves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from trainingkit.bench.result import Result
+from trainingkit.bench.suite.network.render import LINE_COLORS, Cell, Row, cell, table_of
+from trainingkit.core.units import format_seconds
+from trainingkit.report.figures.style import Figure, axes, label, numbers
+from trainingkit.report.tables import Table
+
+DASHES = ("solid", "dash", "dot")
+"""Line styles that distinguish contenders once the colors repeat."""
+NOTE = (
+    "The target is the mean final validation loss of plain DDP with AdamW. Steps: the median over seeds of the first "
+    "crossing, interpolated linearly between evaluations and rounded to whole sync rounds. '> n': a seed missed the "
+    "target within n steps, so there is no speedup. Speedup is relative to plain DDP. Its bounds multiply the worst "
+    "and best seed by the lower and upper end of the 90 % interval of the step time ratio."
+)
+ABLATION_NOTE = (
+    "The time relative to the winner is the per-seed ratio of steps multiplied by the per-round ratio of step times. "
+    "Its bounds combine the worst and best seed with the 90 % interval of the step time ratio. Minutes are separate "
+    "medians, so their ratio may differ."
+)
+
+
+def tables(result: Result) -> list[Table]:
+    """Build each link's tables of contenders and of the ablation, and the table of synchronizing every 30 steps."""
+    columns: dict[str, Cell] = {
+        "contender": lambda row: f"{row['label']} (judged)" if row["judged"] else str(row["label"]),
+        "run": cell("length", "{} steps".format),
+        "final loss": cell("last_loss", "{:.4f}".format),
+        "steps to target": _at_least("steps_to_loss", "{:.0f}".format),
+        "step": cell("step_s", format_seconds),
+        "minutes": _at_least("minutes", "{:.1f}".format),
+        "speedup": cell("speedup", "{:.1f}".format),
+        "bounds": _bounds("speedup", 1),
+        "over bf16 wire": cell("speedup_vs_bf16", "{:.1f}".format),
+    }
+    compared = {"what": columns["contender"], **{key: columns[key] for key in ("steps to target", "step", "minutes")}}
+    compared |= {"time vs. winner": _at_least("times_judged", "{:.2f}".format), "bounds": _bounds("times_judged", 2)}
+    built = []
+    for link, rows in _rows_by_link(result).items():
+        rho = (result.facts.get("rho_by_link") or {}).get(link)
+        title = f"Minutes to the target loss at {link}" + (f", rho {rho:.1f}" if rho is not None else "")
+        built.append(table_of(title, columns, rows, NOTE))
+        winner = [{**row, "times_judged": 1.0} for row in rows if row["judged"]][:1]
+        variants = [row for row in result.rows if row.get("link") == link and row["kind"] == "ablation"]
+        if winner and variants:
+            built.append(table_of(f"Ablation of the winner, at {link}", compared, winner + variants, ABLATION_NOTE))
+    if gaps := [row for row in result.rows if row["kind"] == "every30"]:
+        losses = {"dense every step": "dense", "every 30, top 1.56 % in 2 bits": "every30", "gap": "gap"}
+        columns = {"rounds": cell("rounds"), **{title: cell(key, "{:.4f}".format) for title, key in losses.items()}}
+        built.append(
+            table_of("Loss by rounds, small scale, AdamW", columns, gaps, "Validation loss of the global model.")
+        )
+    return built
+
+
+def plots(result: Result) -> list[Figure]:
+    """Plot the loss curves of all contenders against minutes, for each link."""
+    return [_loss_by_minutes(link, rows, result.facts.get("target")) for link, rows in _rows_by_link(result).items()]
+
+
+def _rows_by_link(result: Result) -> dict[str, list[Row]]:
+    rows = [row for row in result.rows if "link" in row and row["kind"] != "ablation"]
+    return {link: [row for row in rows if row["link"] == link] for link in dict.fromkeys(row["link"] for row in rows)}
+
+
+def _at_least(key: str, show: Callable[[Any], str]) -> Cell:
+    """Format a value, prefixed with '>' if the target was not reached."""
+    return lambda row: cell(key, show if row.get("reached") else lambda value: f"> {show(value)}")(row)
+
+
+def _bounds(key: str, digits: int) -> Cell:
+    def show(row: Row) -> str:
+        low, high = row.get(f"{key}_low"), row.get(f"{key}_high")
+        return "-" if low is None or high is None else f"{low:.{digits}f} to {high:.{digits}f}"
+
+    return show
+
+
+def _loss_by_minutes(link: str, rows: Sequence[Row], target: float | None) -> Figure:
+    shown = [row for row in rows if row["curve"] and row["step_s"] is not None]
+    data = [_loss_trace(row, number) for number, row in enumerate(shown)]
+    layout = axes("minutes of training", "validation loss")
+    layout["xaxis"] |= {"type": "log"}
+    if target is not None:
+        line = {"color": "#333333", "width": 1, "dash": "dash"}
+        layout["shapes"] = [
+            {"type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": target, "y1": target, "line": line}
+        ]
+    caption = (
+        "Lower and further left is better; the time axis is logarithmic. Step times were measured on the "
+        "rate-limited links. The dashed line is the mean final loss of plain DDP with AdamW. Curves show the first "
+        "seed."
+    )
+    return Figure(f"minutes-{link}", f"Loss against minutes at {link}", caption, data, layout)
+
+
+def _loss_trace(row: Row, number: int) -> dict[str, Any]:
+    name = label(row["label"], 60)
+    points = [(step * row["step_s"] / 60, loss) for step, loss in row["curve"] if step > 0]
+    dash = DASHES[number // len(LINE_COLORS) % len(DASHES)]
+    return {
+        "type": "scatter",
+        "mode": "lines",
+        "name": name,
+        "x": numbers([minutes for minutes, _ in points]),
+        "y": numbers([loss for _, loss in points]),
+        "line": {"color": LINE_COLORS[number % len(LINE_COLORS)], "width": 3 if row["judged"] else 2, "dash": dash},
+        "hovertemplate": f"{name}<br>%{{y:.4f}} after %{{x:.1f}} minutes<extra></extra>",
+    }

@@ -1,0 +1,183 @@
+"""The headline benchmark's arithmetic, on measurements made up by the tests, and its trials and recipes."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from unittest.mock import patch
+from xml.etree import ElementTree
+
+import pytest
+
+from trainingkit import cli
+from trainingkit.bench.cache import write_cached
+from trainingkit.bench.curves import Run
+from trainingkit.bench.render.page import render_bench
+from trainingkit.bench.suite.headline import BENCHMARK, HeadlineSettings
+from trainingkit.bench.suite.headline.cases import FAST, FREE, PLANS, SLOW, Case, Job, Plan, Trial
+from trainingkit.bench.suite.headline.measurements import Cache, ngram_loss
+from trainingkit.bench.suite.headline.ranks import StepTimes
+from trainingkit.bench.suite.headline.render import headline_svg, ratio_table, rows_of
+from trainingkit.config.recipe import read_recipe
+from trainingkit.core.errors import ConfigError
+
+CASE = Case(
+    name="case", title="a <case>", hosts=2, recipe="default", workload={}, target=2, eval_samples=1, evaluations=2
+)
+DDP = Trial(method="ddp", steps=20, batch=2, optimizer={"kind": "adamw"})
+ALONE, LOCAL = DDP.with_settings(method="one-host", batch=4), DDP.with_settings(method="local-sgd", every=10)
+OURS = DDP.with_settings(method="ours", codec="every(2)|all|int2")
+PLAN = Plan(CASE, [OURS, ALONE, LOCAL, DDP])
+
+
+def made_run(last_loss, step_s=1.0):
+    """With a last loss of 1, the target is crossed at step 15."""
+    clock_s = [5 + step_s * step for step in range(21)]
+    return Run(losses=[[0, 5], [10, 3], [20, last_loss]], clock_s=clock_s, sent_bytes=100)
+
+
+def clock(cache, trial, link, *runs):
+    for repeat, each in enumerate(runs):
+        write_cached(cache.clock_path(Job(case=CASE, trial=trial), link, repeat), each)
+
+
+@pytest.fixture
+def cache(tmp_path):
+    cache = Cache(tmp_path)
+    for trial, last_loss, step_s in ((ALONE, 1, 4.0), (LOCAL, 1, 2.0), (DDP, None, 10.0)):
+        job = Job(case=CASE, trial=trial)
+        if last_loss is not None:  # DDP shares the curve of one host with twice the batch.
+            write_cached(cache.curve_path(job), made_run(last_loss))
+        times = StepTimes(start_s=3, eval_s=0.5, sent_bytes=1, step_s={SLOW: step_s, FAST: step_s / 2}, bounded=[])
+        write_cached(cache.times_path(job), times)
+    return cache
+
+
+def result_of(cache, plan=PLAN, part=()):
+    settings = HeadlineSettings(part=part, cache=cache.folder).model_copy(update={"cases": ("case",)})
+    with patch.dict(PLANS, case=plan):
+        return BENCHMARK.run(settings)
+
+
+def checks_of(cache):
+    return {check.name: check for check in result_of(cache).checks}
+
+
+def test_a_codec_flag_does_not_hide_the_sync_interval():
+    assert OURS.with_settings(codec="every(8)|all|int4+embeddings").period == 8
+
+
+def test_a_composed_time_counts_start_up_evaluations_and_whole_rounds(cache):
+    seconds = {row["method"]: row["seconds"] for row in rows_of(result_of(cache), "time", link=SLOW, source="composed")}
+    assert seconds == {"one-host": 3 + 15 * 4 + 1, "ddp": 3 + 15 * 10 + 1, "local-sgd": 3 + 20 * 2 + 1.5}
+
+
+def test_a_run_by_the_clock_replaces_the_composed_time(cache):
+    clock(cache, OURS, SLOW, made_run(1))
+    assert checks_of(cache)["vs_best_stock@case"].value == pytest.approx(44.5 / 21)
+    assert ratio_table(result_of(cache)).rows[0][2] == "2.12 (c)"
+    clock(cache, LOCAL, SLOW, made_run(1, step_s=2.5))
+    assert ratio_table(result_of(cache)).rows[0][2] == f"{55 / 21:.2f}"
+
+
+def test_a_check_holds_only_with_repeats(cache):
+    clock(cache, OURS, SLOW, made_run(1))
+    clock(cache, OURS, FREE, made_run(1))
+    assert not checks_of(cache)["of_free_network@case"].holds
+    clock(cache, OURS, SLOW, made_run(1), made_run(1, step_s=1.125))
+    clock(cache, OURS, FREE, made_run(1), made_run(1))
+    check = checks_of(cache)["of_free_network@case"]
+    assert check.holds and (check.low, check.high) == pytest.approx((21 / 23, 1.0))
+
+
+def test_missing_the_target_is_never_a_win(cache):
+    clock(cache, OURS, SLOW, made_run(1), made_run(1))
+    clock(cache, PLAN.auto.trial, SLOW, made_run(2.5, step_s=0.1), made_run(2.5, step_s=0.1))
+    clock(cache, LOCAL, SLOW, made_run(2.5, step_s=0.1))
+    checks = checks_of(cache)
+    assert not checks["auto_vs_recipe@case,10mbit"].holds
+    assert checks["vs_best_stock@case"].value == checks["vs_one_host@case"].value
+    clock(cache, OURS, SLOW, made_run(2.5, step_s=0.1))
+    assert checks_of(cache)["vs_best_stock@case"].value == 0
+
+
+def test_a_diverged_trial_is_recorded_and_misses_the_target(cache):
+    write_cached(cache.curve_path(Job(case=CASE, trial=LOCAL)), made_run(math.nan))
+    result = result_of(cache)
+    assert not rows_of(result, "time", method="local-sgd")[0]["reached"]
+    assert "diverged" in render_bench(result)
+
+
+def test_what_was_not_measured_is_named_and_fails_the_command(tmp_path, capsys):
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["bench", "headline", "--no-run", "--cases", "lora", "--cache", str(tmp_path)])
+    assert ended.value.code == 1
+    assert "Not measured: vs_best_stock@lora." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        ({"cases": "lorra"}, "--cases"),
+        ({"part": "clok"}, "--part"),
+        ({"links": "1gbit"}, "--links"),
+        ({"repeats": 0}, "--repeats"),
+    ],
+)
+def test_bad_options_are_refused(options, field):
+    with pytest.raises(ConfigError) as caught:
+        HeadlineSettings.from_options(options)
+    assert caught.value.field == field
+
+
+def test_the_chart_and_the_report_show_the_times(cache):
+    clock(cache, OURS, SLOW, made_run(1))
+    result = result_of(cache)
+    texts = [each.text for each in ElementTree.fromstring(headline_svg(result)) if each.text]
+    assert texts[1:6] == ["a <case>", "TrainingKit", "21 s", "Local SGD in bf16", "44 s (c)"]
+    assert "154 s (c)" in render_bench(result)
+
+
+def test_ngram_probabilities_sum_to_one_and_longer_contexts_help():
+    train = [b"abcabdabcabd" * 8]
+    assert sum(math.exp(-ngram_loss(train, [bytes([ord("b"), last])], 3)) for last in range(256)) == pytest.approx(1)
+    assert ngram_loss(train, train, 4) < 0.05 < math.log(2) / 3.2 < ngram_loss(train, train, 3)
+
+
+def test_a_target_can_come_from_one_host(cache, tmp_path):
+    plan = Plan(CASE.model_copy(update={"target": None}), PLAN.chosen, tuned=False)
+    write_cached(cache.curve_path(Job(case=CASE, trial=ALONE)), made_run(1.234))
+    result = result_of(cache, plan)
+    assert result.facts["cases"]["case"]["target"] == 1.24
+    assert "have not been tuned" in result.notes[0]
+    with pytest.raises(ConfigError, match="not known yet"):
+        result_of(Cache(tmp_path / "empty"), plan, ("clock",))
+
+
+@pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))
+def test_the_launched_recipe_trains_what_the_rivals_and_the_curve_do(plan):
+    launched, own = read_recipe(plan.case.recipe, plan.ours.overrides()), plan.ours.recipe()
+    assert (launched.model, launched.lora, launched.step) == (own.model, own.lora, own.step)
+    assert launched.data_section() == own.data_section()
+    assert launched.optimizer_section() == own.optimizer_section()
+    assert launched.schedule_section() == own.schedule_section()
+    assert launched.sync.codec == own.sync.codec
+
+
+@pytest.mark.parametrize(
+    ("case", "rivals"),
+    [("scratch", ["local-sgd"]), ("full", ["one-host", "powersgd"]), ("lora", ["one-host", "local-sgd", "powersgd"])],
+)
+def test_the_closest_rivals_have_as_many_trials_as_ours(case, rivals):
+    trials = Counter(job.trial.method for job in PLANS[case].jobs)
+    assert all(trials[rival] >= trials["ours"] for rival in rivals)
+
+
+@pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))
+def test_the_timed_distributed_methods_share_optimizer_and_batch_and_all_trials_are_valid(plan):
+    ours = plan.ours.trial
+    for trial in (each for each in plan.chosen if each.method not in ("plain", "one-host")):
+        assert (trial.optimizer, trial.batch) == (ours.optimizer, ours.batch)
+    for job in plan.jobs:
+        assert job.trial.steps % job.trial.period == 0
+        assert job.recipe().optimizer_section().lr == job.trial.optimizer["lr"]

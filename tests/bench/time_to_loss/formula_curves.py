@@ -1,0 +1,118 @@
+"""Curves and turns made by formula, for the tests of the time-to-loss bench."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from trainingkit.bench.cache import write_cached
+from trainingkit.bench.result import Result
+from trainingkit.bench.suite.network.trials import NetworkMeasurements
+from trainingkit.bench.suite.time_to_loss import BENCHMARK, TimeToLossSettings
+from trainingkit.bench.suite.time_to_loss.catalog import (
+    GROUPS,
+    groups_on,
+    list_contenders,
+    members_of,
+)
+from trainingkit.bench.suite.time_to_loss.measurements import Cache, Times
+from trainingkit.bench.suite.time_to_loss.search import Curve, CurveSpec, Search, Workload
+from trainingkit.bench.suite.time_to_loss.summary import Summary
+
+WINNER = "every(8)|all|int2+muon"
+"""The judged contender of these tests: of the baseline's batch, at its optimizer's rate."""
+HALVING = {"adamw": 40.0, "muon": 16.0}
+"""Steps in which what is above the least loss halves."""
+
+
+def cache_of(folder: Path, **options: Any) -> Cache:
+    """The cache of the benchmark with these options."""
+    return TimeToLossSettings(cache=folder, **options).open_cache()
+
+
+def workload(**options: Any) -> Workload:
+    """The workload of the benchmark with these options."""
+    return cache_of(Path("unused"), **options).workload
+
+
+def result_of(folder: Path, **options: Any) -> Result:
+    """Run the benchmark, by default only to compose what is cached."""
+    return BENCHMARK.run(TimeToLossSettings(cache=folder, **{"no_run": True} | options))
+
+
+def summary_of(spec: Workload, times: dict[str, Times], find: Any, names: Sequence[str] = ()) -> Summary:
+    """The summary of curves and times in memory."""
+    return Summary(Cache(Path("unused"), spec), Search(spec, find), times, names)
+
+
+def loss_after(spec: CurveSpec, steps: int) -> float:
+    """Falls with the steps; lowest at the rates 3e-3 and 2e-2; a seed moves it a little."""
+    kind, best = ("muon", 2e-2) if "muon" in spec.name else ("adamw", 3e-3)
+    return 1.0 + 4.0 * 0.5 ** (steps / HALVING[kind]) + 0.1 * abs(math.log2(spec.rate / best)) + 0.001 * spec.seed
+
+
+def made(spec: CurveSpec) -> Curve:
+    """The curve of that formula."""
+    steps = [*range(0, spec.steps, spec.eval_every), spec.steps]
+    losses = [[float(at), loss_after(spec, at)] for at in steps]
+    return Curve(spec=spec, losses=losses, proof="p", end="e", sent_bytes=1e6, seconds=1.0, torch=torch.__version__)
+
+
+def finding(kept: dict[CurveSpec, Curve]) -> Callable[[CurveSpec], Curve | None]:
+    """Look a curve up in memory."""
+    return kept.get
+
+
+def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
+    """Turns in which every contender's ratio to all others is the same in each round."""
+    seconds = {name: {number: s * (1 + 0.1 * number) for number in range(rounds)} for name, s in step_s.items()}
+    sent = {name: [1e6 * s] * rounds for name, s in step_s.items()}
+    return NetworkMeasurements(
+        labels={n: n for n in step_s}, seconds=seconds, wire_bytes=sent, said_bytes=sent, rounds=rounds
+    )
+
+
+def run_all(
+    spec: Workload, names: Sequence[str], make: Callable[[CurveSpec], Curve] = made
+) -> tuple[Callable[[CurveSpec], Curve | None], dict[CurveSpec, Curve]]:
+    """Every run that the plan asks for; how to find them, and all by their settings."""
+    kept: dict[CurveSpec, Curve] = {}
+    find = finding(kept)
+    for _ in range(200):
+        if not (missing := Search(spec, find).missing_runs(names)):
+            return find, kept
+        kept[missing[0]] = make(missing[0])
+    raise AssertionError("the plan has no end")
+
+
+def shifted(curve: Curve, by: float) -> Curve:
+    """The same curve, with all losses after the first one moved."""
+    losses = [[step, loss + (by if step else 0.0)] for step, loss in curve.losses]
+    return curve.model_copy(update={"losses": losses})
+
+
+def fill(folder: Path, links: Sequence[str], **options: Any) -> Cache:
+    """Cache curves, times, proofs and whole runs of everybody."""
+    cache = cache_of(folder, **options)
+    spec = cache.workload
+    names = list_contenders(spec.winner)
+    find, kept = run_all(spec, names)
+    for curve in kept.values():
+        write_cached(cache.curve_path(curve.spec), curve)
+    for link, group in itertools.product(links, GROUPS):
+        turns = dict.fromkeys(members_of(group, spec.winner), 3.0) | {"squeezed": 2.0, "none": 1.5, "none again": 1.5}
+        turns |= {"plain": 24.0} if "plain" in turns else {}
+        if group in groups_on(link, tuple(GROUPS)):
+            write_cached(cache.times_path(link, group), measured(turns))
+    while todo := cache.search().missing_every30_runs():
+        write_cached(cache.curve_path(todo[0]), made(todo[0]))
+    for name, whole in itertools.product(names, (False, True)):
+        seen = Search(spec, find).reach(name, 0)
+        assert seen is not None
+        write_cached(cache.shaped_path(seen.curve.spec, whole=whole), seen.curve.model_copy(update={"seconds": 600.0}))
+    return cache
