@@ -15,8 +15,7 @@ from trainingkit.bench.curves import Run
 from trainingkit.bench.render.page import render_bench
 from trainingkit.bench.suite.headline import BENCHMARK, HeadlineSettings
 from trainingkit.bench.suite.headline.cases import FAST, FREE, PLANS, SLOW, Case, Job, Plan, Trial
-from trainingkit.bench.suite.headline.measurements import Cache, ngram_loss
-from trainingkit.bench.suite.headline.ranks import StepTimes
+from trainingkit.bench.suite.headline.measurements import Cache, StepTimes, ngram_loss
 from trainingkit.bench.suite.headline.render import headline_svg, ratio_table, rows_of
 from trainingkit.config.recipe import read_recipe
 from trainingkit.core.errors import ConfigError

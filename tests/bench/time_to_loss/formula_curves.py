@@ -20,9 +20,8 @@ from trainingkit.bench.suite.time_to_loss.catalog import (
     list_contenders,
     members_of,
 )
-from trainingkit.bench.suite.time_to_loss.measurements import Cache, Times
+from trainingkit.bench.suite.time_to_loss.measurements import Cache, Summary, Times
 from trainingkit.bench.suite.time_to_loss.search import Curve, CurveSpec, Search, Workload
-from trainingkit.bench.suite.time_to_loss.summary import Summary
 
 WINNER = "every(8)|all|int2+muon"
 """The judged contender of these tests: of the baseline's batch, at its optimizer's rate."""

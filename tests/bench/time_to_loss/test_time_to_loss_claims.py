@@ -15,9 +15,8 @@ from trainingkit.bench.suite.time_to_loss.catalog import (
     LIMIT,
     ablation_of,
 )
-from trainingkit.bench.suite.time_to_loss.measurements import Cache, Times
+from trainingkit.bench.suite.time_to_loss.measurements import Cache, Summary, Times, bits_checks
 from trainingkit.bench.suite.time_to_loss.search import Search
-from trainingkit.bench.suite.time_to_loss.summary import Summary, bits_checks
 
 SPEC = workload(winner=WINNER, steps=160)
 ONE_SEED = {"winner": WINNER, "steps": 160, "links": ("100mbit",), "seeds": 1}

@@ -15,9 +15,8 @@ from trainingkit.bench.suite.network.trials import NetworkJob, Phases
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,
 )
-from trainingkit.bench.suite.time_to_loss.measurements import train_on_rank
+from trainingkit.bench.suite.time_to_loss.measurements import Summary, train_on_rank
 from trainingkit.bench.suite.time_to_loss.search import CurveSpec
-from trainingkit.bench.suite.time_to_loss.summary import Summary
 from trainingkit.bench.workers import Worker
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync

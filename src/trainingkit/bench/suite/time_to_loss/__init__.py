@@ -142,7 +142,7 @@ def _run_parts(settings: TimeToLossSettings, cache: Cache, limit: TimeLimit, sho
 
 def summarize(settings: TimeToLossSettings, measured: tuple[Cache, TimeLimit]) -> Result:
     """Build the result from the cache. Raise `TrainingKitError` if it is empty although measuring was asked for."""
-    from trainingkit.bench.suite.time_to_loss.summary import Summary
+    from trainingkit.bench.suite.time_to_loss.measurements import Summary
 
     cache, limit = measured
     search, times = cache.search(), {link: cache.times(link) for link in settings.links}

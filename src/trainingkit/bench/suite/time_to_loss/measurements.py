@@ -1,7 +1,12 @@
-"""Take and cache the measurements of `bench time-to-loss`, with the curve engine and the network benchmark's trials.
+"""Measure and cache loss curves and step times, and combine them into the time to the target loss.
 
-Curves come from unshaped links and step times from shaped ones. Combining them is valid if the first steps on a shaped
-link give bitwise identical parameters, and a whole run there takes about the estimated time.
+Curves come from the curve engine on unshaped links, and step times from the network benchmark's trials on shaped ones.
+Combining them is valid if the first steps on a shaped link give bitwise identical parameters, and a whole run there
+takes about the estimated time.
+
+The speedup is the ratio of step counts (median over seeds) times the ratio of step times (median over shared rounds).
+Its bounds combine the worst and best seed with the bounds of the time ratio. If any seed misses the target, the speedup
+and both bounds are 0.
 """
 
 from __future__ import annotations
@@ -10,23 +15,38 @@ import hashlib
 import math
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from pydantic import TypeAdapter
 
 from trainingkit.bench.cache import read_cached, write_cached
-from trainingkit.bench.contenders import PLAIN, REFERENCE
+from trainingkit.bench.contenders import PLAIN, REFERENCE, TWIN
 from trainingkit.bench.curves import TIMEOUT_S, Run, record_curve, show_progress, train_in_lab, train_on_loopback
 from trainingkit.bench.rank import Rank, RankSettings, open_rank
-from trainingkit.bench.stats import FEWEST
+from trainingkit.bench.result import Check, Result, describe_aa, known, make_check, make_result
+from trainingkit.bench.stats import FEWEST, Interval, median_interval
 from trainingkit.bench.suite.network.trials import NO_TIME, NetworkJob, NetworkMeasurements, time_contenders
-from trainingkit.bench.suite.time_to_loss.catalog import COMPRESSION_ALONE, GROUPS, TIMED_AS, members_of
+from trainingkit.bench.suite.time_to_loss.catalog import (
+    BASELINE,
+    BF16,
+    COMPRESSION_ALONE,
+    EVERY30,
+    GROUPS,
+    ONLY_ON,
+    TIMED_AS,
+    groups_on,
+    kinds_of,
+    label_of,
+    members_of,
+)
 from trainingkit.bench.suite.time_to_loss.search import (
     RATE_SETTING,
+    RATES,
     Curve,
     CurveSpec,
     Search,
@@ -186,3 +206,190 @@ def train_on_rank(rank: Rank, spec: CurveSpec, steps: int, worker: Worker) -> Ru
     rates, lr_factor = {RATE_SETTING[optimizer_of(spec.name)]: spec.rate}, partial(schedule.factor, total=spec.steps)
     replica = rank.enter(spec.name, rates=rates, lr_factor=lr_factor, compute=spec.compute)
     return record_curve(rank, replica, worker, steps, spec.proof_steps)
+
+
+GOALS = {"100mbit": 9.0, "25mbit": 30.0, "10mbit": 70.0}
+"""The speedup over plain DDP to reach on each link. It is 1 on other links, and half as much over bf16 gradients."""
+REFERENCES = {"speedup": BASELINE, "speedup_vs_bf16": BF16}
+BOUNDS = "worst seed x lower bound of the seconds' 90 % interval to best seed x upper bound"
+MISSED = Interval.exact(0.0)
+
+
+@dataclass(frozen=True)
+class Summary:
+    """Builds the result from the curves that `search` finds and the trials on each link.
+
+    Attributes:
+        names: The contenders that should have curves. Those that the catalog lacks get rows, too.
+        groups: The groups that should have step times.
+    """
+
+    cache: Cache
+    search: Search
+    times: Mapping[str, Times]
+    names: Sequence[str] = ()
+    groups: Sequence[str] = ()
+
+    def result(self) -> Result:
+        """Build the checks, rows, facts and notes."""
+        speedups, bits = list(self.speedup_checks()), self.same_bits()
+        checks = [*speedups, *bits_checks(bits, claims=bool(speedups)), *self.every30_checks()]
+        rows, notes = [*self.rows(), *self.every30_rows()], [*self._notes_on_runs(bits), *self._notes_on_gaps()]
+        return make_result("time-to-loss", checks=checks, rows=rows, aa=self._aa(), facts=self._facts(), notes=notes)
+
+    def speedup(self, link: str, name: str, reference: str) -> Interval | None:
+        """Return the speedup, which has no bounds while a curve is missing, or None without a usable seed or round."""
+        steps = self.search.step_ratios(name, reference)
+        seconds = median_interval(self.times[link].speed_ratios(name, reference))
+        if not steps or known(seconds.value) is None:
+            return None
+        if 0.0 in steps:
+            return MISSED
+        value = statistics.median(steps) * seconds.value
+        if not (self.search.is_settled(name) and self.search.is_settled(reference)):
+            return Interval(value, math.nan, math.nan)
+        return Interval(value, min(steps) * seconds.low, max(steps) * seconds.high)
+
+    def speedup_checks(self) -> Iterator[Check]:
+        """Check the speedup over plain DDP with fp32 and with bf16 gradients on each link."""
+        for link in self.times:
+            for key, reference in REFERENCES.items():
+                goal = GOALS.get(link, 1.0) / (2 if reference == BF16 else 1)
+                if speedup := self.speedup(link, self.search.workload.winner, reference):
+                    yield make_check(f"{key}@{link}", speedup, f">= {goal:g}", bounds=BOUNDS)
+
+    def same_bits(self) -> dict[str, bool | None]:
+        """Return whether a shaped link gave identical parameters, or None if untested, for each contender in use."""
+        bits: dict[str, bool | None] = {}
+        for name in (*self.search.workload.compared, *filter(self.search.reaches, self.names)):
+            result = self.search.reach(name, 0)
+            shaped = result and self.cache.shaped_run(result.curve.spec, whole=False)
+            bits[name] = shaped.proof == result.curve.proof if result and shaped else None
+        return bits
+
+    def rows(self) -> Iterator[dict[str, Any]]:
+        """Yield one row per link, kind and contender that has a curve or a step time."""
+        for link, times in self.times.items():
+            for kind, labels in kinds_of(self.search.workload.winner, self.names).items():
+                for name, label in labels.items() if ONLY_ON.get(kind, link) == link else ():
+                    if self.search.reaches(name) or times.step_s(name) is not None:
+                        yield {"link": link, "kind": kind, "name": name, "label": label, **self._row(link, kind, name)}
+
+    def every30_rows(self) -> list[dict[str, Any]]:
+        """Return the losses of the baseline and of `EVERY30` after every tenth sync round, if both have been run."""
+        curves = [curve for run in self.search.every30_runs()[1] if (curve := self.search.find(run))]
+        dense, local = (curve.losses for curve in curves) if len(curves) == 2 else ([], [])
+        return [
+            {"kind": "every30", "rounds": round(step / 30), "dense": plain, "every30": loss, "gap": loss - plain}
+            for step, loss in local
+            for dense_step, plain in dense
+            if step == dense_step and step % 300 == 0
+        ]
+
+    def every30_checks(self) -> Iterator[Check]:
+        """Check the bytes of `EVERY30` relative to plain DDP, and its exchange's share of the step, with encoding."""
+        link = ONLY_ON["every30"]
+        times = self.times.get(link, Times({}))
+        if (share := times.bytes_ratio(EVERY30, BASELINE)) is not None:
+            yield make_check("every30_bytes_share", Interval.exact(share), "<= 2.5e-4", bounds="no bounds: counted")
+        if stalls := [1 - speed for speed in times.speed_ratios(EVERY30, REFERENCE)]:
+            yield make_check(f"stall_share@{link}", median_interval(stalls), "<= 0.05")
+
+    def _row(self, link: str, kind: str, name: str) -> dict[str, Any]:
+        winner, seeds, step_s = self.search.workload.winner, self.search.reaches(name), self.times[link].step_s(name)
+        steps = statistics.median(each.steps for each in seeds) if seeds else None
+        row = {
+            "judged": name == winner,
+            "rate": seeds[0].curve.spec.rate if seeds else None,
+            "length": seeds[0].curve.steps if seeds else None,
+            "last_loss": statistics.fmean(each.curve.last_loss for each in seeds) if seeds else None,
+            "steps_to_loss": steps,
+            "steps_by_seed": self._steps_by_seed(name),
+            "reached": all(each.reached for each in seeds) if seeds else None,
+            "step_s": step_s,
+            "minutes": steps * step_s / 60 if steps is not None and step_s is not None else None,
+        }
+        pairs = {key: (name, reference) for key, reference in REFERENCES.items()}
+        for key, pair in (pairs | ({"times_judged": (winner, name)} if kind == "ablation" else {})).items():
+            ratio = self.speedup(link, *pair)
+            ratio = Interval.exact(math.nan) if ratio is None or ratio == MISSED else ratio
+            row |= {key: known(ratio.value), f"{key}_low": known(ratio.low), f"{key}_high": known(ratio.high)}
+        return row | {"curve": seeds[0].curve.losses if seeds else []}
+
+    def _steps_by_seed(self, name: str) -> list[float | None]:
+        return [each.steps if each.reached else None for each in self.search.reaches(name)]
+
+    def _facts(self) -> dict[str, Any]:
+        search, workload = self.search, self.search.workload
+        reported = next((group.facts for times in self.times.values() for group in times.groups.values()), {})
+        return {
+            "hosts": workload.hosts,
+            "scale": workload.scale,
+            "compute": workload.compute,
+            "baseline": f"{label_of(BASELINE)}, AdamW, {workload.steps} steps with a cosine",
+            "judged": workload.winner,
+            "target": search.target,
+            "baseline_ends_by_seed": [curve.last_loss for curve in search.curves_at(BASELINE, workload.steps)],
+            "steps_by_seed": {name: self._steps_by_seed(name) for name in (BASELINE, workload.winner)},
+            "sweep_by_optimizer": {optimizer: search.describe_sweep(optimizer) for optimizer in RATES},
+            "rho_by_link": {link: times.rho() for link, times in self.times.items()},
+            **{name: value for name, value in reported.items() if name not in ("optimizer", STOPPED)},
+        }
+
+    def _aa(self) -> dict[str, Any]:
+        """Describe the A/A comparison of the noisiest group on any link."""
+        noisiest = "no communication against itself, the noisiest"
+        tests = [
+            (group.turns.ratio(TWIN, REFERENCE), group.rounds, f"{noisiest}: {link}, {name}")
+            for link, times in self.times.items()
+            for name, group in times.groups.items()
+        ]
+        return describe_aa(*max(tests, key=lambda test: abs(test[0].value - 1.0))) if tests else {}
+
+    def _notes_on_runs(self, bits: Mapping[str, bool | None]) -> Iterator[str]:
+        """Report whole runs on a shaped link, missed targets, rates at the edge of their sweep, and unequal bits."""
+        search, winner, link = self.search, self.search.workload.winner, CONFIRMED_LINK
+        for name in dict.fromkeys((BASELINE, winner)):
+            if (result := search.reach(name, 0)) and (run := self.cache.shaped_run(result.curve.spec, whole=True)):
+                step_s = self.times.get(link, Times({})).step_s(name)
+                estimate = "" if step_s is None else f"; estimated from step times: {run.steps * step_s / 60:.1f}"
+                yield (
+                    f"Confirmed at {link}: {label_of(name)}, {run.steps} steps to loss {run.last_loss:.4f}, took "
+                    f"{run.seconds / 60:.1f} minutes by the clock{estimate}."
+                )
+        effects = (winner, "there is no speedup"), (BF16, "its full length is used, which understates its time")
+        for name, effect in effects:
+            for curve in (result.curve for result in search.reaches(name) if not result.reached):
+                yield (
+                    f"Not reached: {label_of(name)}, seed {curve.spec.seed}, ends its {curve.steps} steps at "
+                    f"{curve.last_loss:.4f}, above the target {search.target:.4f}; {effect}."
+                )
+        for optimizer in RATES:
+            if (sweep := search.describe_sweep(optimizer))["rate"] is not None and not sweep["half_and_double_worse"]:
+                yield (
+                    f"The best learning rate of {optimizer}, {sweep['rate']:g}, is at the edge of the range tried over "
+                    f"{sweep['steps']} steps."
+                )
+        if unequal := [name for name, same in bits.items() if same is False]:
+            yield f"Parameters at {link} differ from those on unlimited links: {', '.join(unequal)}."
+        if untested := [name for name, same in bits.items() if same is None]:
+            yield f"Bitwise equality was not verified at {link}: {', '.join(untested)}."
+
+    def _notes_on_gaps(self) -> Iterator[str]:
+        """Report the missing curves and times, and the contenders that failed while they were timed."""
+        every30 = self.search.missing_every30_runs() if "every30" in self.groups else []
+        for run in (*self.search.missing_runs(self.names), *every30):
+            scale = "" if run.scale == "full" else f", {run.scale}"
+            yield f"Missing curve: {run.name}, rate {run.rate:g}, {run.steps} steps, seed {run.seed}{scale}."
+        for link, times in self.times.items():
+            if missing := [group for group in groups_on(link, self.groups) if group not in times.groups]:
+                yield f"Missing times at {link}: {', '.join(missing)}."
+            for group in times.groups.values():
+                yield from (f"At {link} {label_of(name)} stopped: {why}" for name, why in group.failed.items())
+
+
+def bits_checks(bits: Mapping[str, bool | None], *, claims: bool) -> list[Check]:
+    """Check that all these contenders are bitwise reproducible. There is no check if none was tested or claimed."""
+    if not claims and all(same is None for same in bits.values()):
+        return []
+    return [make_check("same_bits", Interval.exact(float(all(bits.values()))), ">= 1", bounds="no bounds: all or not")]
