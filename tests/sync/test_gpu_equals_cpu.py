@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.compressed_models import INT4, TOPK, digest, gradients
-from support.gpu_sync_runs import Run, device_of
 from torch.utils._pytree import tree_leaves
 
 from ranks import Context, Pool
+from support.compressed_models import INT4, TOPK, digest, gradients
+from support.gpu_sync_runs import Run, device_of
 from trainingkit import compress
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import allocated_bytes
