@@ -25,8 +25,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.device import find_cuda
 
-UNPORTED = {path.stem.replace("_", "-") for path in Path(cli.__file__).parent.glob("bench/*.py")}
-NAMES = [name for name in benchmark_names() if name not in UNPORTED]
+NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"changes": "can_lab", "network": "can_lab"}
@@ -56,7 +55,7 @@ class ToySettings(Settings):
     """How often they are added."""
     scale: Annotated[str, one_of(["full", "tiny"])] = "full"
     """Ignored."""
-    set_: list[str] | None = None
+    set_: list[Annotated[str, one_of(["a", "b,c"])]] | None = None
     """Ignored, too."""
     quick: Flag = False
     """Also ignored."""
@@ -197,6 +196,7 @@ def test_a_new_file_runs_and_records_its_settings(toy: Toy, tmp_path: Path) -> N
         ("--repeat-count", "0", "greater than or equal to 1"),
         ("--terms", "1,x", "number"),
         ("--scale", "tinny", "'tiny'?"),
+        ("--set", "d", "one of a; b,c"),
     ],
 )
 def test_an_invalid_value_names_its_option(toy: Toy, option: str, value: str, advice: str) -> None:

@@ -48,13 +48,7 @@ def __getattr__(name: str) -> cyclopts.App | Callable[..., int]:
 
 def _make_group() -> cyclopts.App:
     group = cyclopts.App(name="bench", help_format="plaintext", help_epilogue="")
-    unported = {path.stem for path in Path(__file__).parent.glob("*.py")}
-    unported -= {"__init__", "finish", "time_to_loss_options"}
-    for name in unported:
-        group.command(f"{__name__}.{name}:bench_{name}", name=name.replace("_", "-"))
     for name in benchmark_names():
-        if name.replace("-", "_") in unported:
-            continue
         description, examples = _split_help(read_help(name))
         group.command(f"{__name__}:run-{name}", name=name, help=description, help_epilogue=examples)
     group.command(bench_page, name="page")
@@ -87,7 +81,9 @@ def _make_option(settings: type[Settings], name: str) -> inspect.Parameter:
     field = settings.model_fields[name]
     kind, default = field.annotation, inspect.Parameter.empty if field.is_required() else field.default
     is_repeatable = any(get_origin(each) is list for each in (kind, *get_args(kind)))
-    if settings.is_comma_separated(name):
+    if is_repeatable:
+        kind = list[str] | None
+    elif settings.is_comma_separated(name):
         kind = str | None if default is None else str
         if isinstance(default, tuple):
             default = ",".join(f"{item:g}" if isinstance(item, float) else str(item) for item in default)
