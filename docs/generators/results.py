@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
-from trainingkit.bench.render.markdown import render_markdown
-from trainingkit.bench.render.pictures import pictures
+from trainingkit.bench.render import pictures, render_markdown
 from trainingkit.bench.result import Result, read
 from trainingkit.bench.suite.headline.render import headline_svg
 from trainingkit.core.units import format_bytes

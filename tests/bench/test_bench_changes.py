@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import TypeAdapter
 
-from trainingkit.bench.render.page import render_bench
+from trainingkit.bench.render import render_bench
 from trainingkit.bench.result import read, write
 from trainingkit.bench.suite.changes import BENCHMARK, ChangesMeasurements, ChangesSettings, Phase, summarize
 from trainingkit.core.errors import ConfigError

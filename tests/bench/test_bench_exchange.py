@@ -8,7 +8,7 @@ import pytest
 
 from trainingkit.bench.benchmark import Context
 from trainingkit.bench.paired import Turns
-from trainingkit.bench.render.page import render_bench
+from trainingkit.bench.render import render_bench
 from trainingkit.bench.result import read, write
 from trainingkit.bench.suite import exchange
 from trainingkit.bench.suite.exchange import (

@@ -8,8 +8,7 @@ import pytest
 from selenium.webdriver.support.ui import WebDriverWait
 
 from support.browser import open_browser
-from trainingkit.bench.render.markdown import render_markdown
-from trainingkit.bench.render.page import render_bench, write_bench_page
+from trainingkit.bench.render import render_bench, render_markdown, write_bench_page
 from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.network import NetworkSettings, summarize

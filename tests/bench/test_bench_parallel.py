@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.bench.render.page import render_bench
+from trainingkit.bench.render import render_bench
 from trainingkit.bench.result import read, write
 from trainingkit.bench.stats import prediction_error
 from trainingkit.bench.suite.parallel.link_scores import RESCORED, rescore, score_links

@@ -7,10 +7,7 @@ from xml.etree import ElementTree
 import pytest
 from test_frontier_sweep import kept
 
-from trainingkit.bench.render.markdown import render_markdown
-from trainingkit.bench.render.page import plots_of, render_bench
-from trainingkit.bench.render.pictures import pictures
-from trainingkit.bench.render.rows import row_tables
+from trainingkit.bench.render import pictures, render_bench, render_markdown, result_plots, row_tables
 from trainingkit.bench.result import Result, read, write
 from trainingkit.bench.suite.frontier.coders import Exact
 from trainingkit.bench.suite.frontier.render import frontier_svg
@@ -157,7 +154,7 @@ def test_tables_are_by_task_from_many_bits_to_few():
 
 def test_plots_and_page():
     found = result()
-    plots = plots_of(found)
+    plots = result_plots(found)
     assert [plot.name for plot in plots] == ["frontier-decoder", "frontier-resnet"]
     marks = [trace for trace in plots[0].data if trace["mode"] == "markers"]
     assert sum(len(trace["x"]) for trace in marks) == 5

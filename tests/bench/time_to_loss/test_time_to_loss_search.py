@@ -23,9 +23,7 @@ from hypothesis import strategies as st
 
 from trainingkit.bench.contenders import builder_of, quiet_step, read_name, sync_period
 from trainingkit.bench.curves import first_crossing
-from trainingkit.bench.render.markdown import render_markdown
-from trainingkit.bench.render.page import render_bench
-from trainingkit.bench.render.rows import row_tables
+from trainingkit.bench.render import render_bench, render_markdown, row_tables
 from trainingkit.bench.result import read, write
 from trainingkit.bench.suite.time_to_loss import BENCHMARK, TimeToLossSettings, catalog
 from trainingkit.bench.suite.time_to_loss.catalog import (

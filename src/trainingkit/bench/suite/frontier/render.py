@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.bench.render.markdown import markdown_table
+from trainingkit.bench.render import markdown_table
 from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table

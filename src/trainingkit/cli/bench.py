@@ -103,7 +103,7 @@ def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
     if settings.json_ is not None and not benchmark.writes_report:
         write(result, settings.json_)
     if settings.page is not None:
-        from trainingkit.bench.render.page import write_bench_page
+        from trainingkit.bench.render import write_bench_page
 
         write_bench_page(result, settings.page)
     _print_result(result, with_checks=not benchmark.writes_report)
@@ -128,8 +128,7 @@ def without_options(words: list[str], names: Collection[str]) -> list[str]:
 
 
 def _print_result(result: Result, *, with_checks: bool) -> None:
-    from trainingkit.bench.render.rows import row_tables
-    from trainingkit.bench.render.tables import aa_sentence, checks_table
+    from trainingkit.bench.render import aa_sentence, checks_table, row_tables
     from trainingkit.cli.output import print_table
 
     for table in row_tables(result):
@@ -158,9 +157,7 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
     title
         Heading of the Markdown page.
     """
-    from trainingkit.bench.render.markdown import render_markdown
-    from trainingkit.bench.render.page import write_bench_page
-    from trainingkit.bench.render.pictures import pictures
+    from trainingkit.bench.render import pictures, render_markdown, write_bench_page
 
     loaded = [read(path) for path in results]
     if output.suffix == ".md":

@@ -1,0 +1,262 @@
+"""Present benchmark results: as tables for the terminal, as an HTML report, and as the pages in docs/benchmarks.
+
+The HTML report has the same style as a run's report. A benchmark can replace the generic table of its rows, and add
+plots, through its own `render` module (see `benchmark.find_renderer`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from markupsafe import Markup
+
+from trainingkit.bench.benchmark import find_renderer
+from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import write_atomic
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.report.cards import Card
+from trainingkit.report.figures.style import Figure
+from trainingkit.report.page import asset, drawing, plotly, script_json, template
+from trainingkit.report.tables import Table, facts
+
+DISPLAY_NAMES = {"rung": "compression level", "steps_to_rung": "steps_to_level", "said_mb": "reported_mb"}
+"""Display names for columns and checks whose stored keys use older terms."""
+
+
+def checks_table(result: Result) -> Table:
+    """Build the table of checks with their bounds, goals and outcomes."""
+    rows = tuple(
+        (
+            _display_name(claim.name),
+            f"{claim.value:.3f}",
+            bounds_text(claim),
+            claim.unit,
+            claim.goal,
+            holds_text(claim, result),
+        )
+        for claim in result.checks
+    )
+    kinds = list(dict.fromkeys(claim.bounds for claim in result.checks)) or [INTERVAL]
+    columns = ("check", "value", kinds[0] if len(kinds) == 1 else "bounds", "unit", "goal", "holds")
+    return Table("Checks", columns, rows, _bounds_note(result) if rows else "This benchmark has no checks.")
+
+
+def _bounds_note(result: Result) -> str:
+    names: dict[str, list[str]] = {}
+    for claim in result.checks:
+        names.setdefault(claim.bounds, []).append(_display_name(claim.name))
+    return "" if len(names) == 1 else " ".join(f"Bounds of {', '.join(of)}: {kind}." for kind, of in names.items())
+
+
+def bounds_text(check: Check) -> str:
+    """Format a check's bounds, such as '0.951 to 0.982'."""
+    return interval_text(check.low, check.high)
+
+
+def interval_text(low: float | None, high: float | None) -> str:
+    """Format an interval, or say that there were too few trials for one."""
+    return "too few trials" if low is None or high is None else f"{low:.3f} to {high:.3f}"
+
+
+def holds_text(check: Check, result: Result) -> str:
+    """Return 'yes', 'no', or a note that the machine was too noisy to tell."""
+    if not result.quiet:
+        return "not judged: noisy machine" if check.holds else "no"
+    return "yes" if check.holds else "no"
+
+
+def rows_table(result: Result) -> Table:
+    """Build the generic table of a result's rows."""
+    names = list(dict.fromkeys(name for row in result.rows for name in row))
+    rows = tuple(tuple(_format_value(name, row.get(name)) for name in names) for row in result.rows)
+    columns = tuple(_display_name(name).replace("_", " ") for name in names)
+    return Table(result.facts.get("title", "Rows"), columns, rows, "" if rows else "No rows.")
+
+
+def _display_name(name: str) -> str:
+    """Return the display name of a key, keeping any "@" suffix."""
+    word, at, about = name.partition("@")
+    return f"{DISPLAY_NAMES.get(word, word)}{at}{about}"
+
+
+def facts_table(result: Result) -> Table:
+    """Build the table of the command and its settings."""
+    shown = {name: value for name, value in result.facts.items() if value is not None}
+    return facts(
+        "What was run", {"command": result.command, "date": result.date, **shown}, "No settings were recorded."
+    )
+
+
+def machine_table(result: Result) -> Table:
+    """Build the table of hardware and package versions."""
+    return facts("Machine", {**result.machine, **result.versions}, "No machine was recorded.")
+
+
+def aa_sentence(result: Result) -> str:
+    """Describe the outcome of the A/A noise test."""
+    aa = result.aa
+    if not aa:
+        return "This benchmark has no A/A noise test."
+    verdict = "quiet enough" if result.quiet else "too noisy for reliable checks"
+    shown = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({interval_text(aa['low'], aa['high'])})"
+    return f"A/A ({aa['of']}, {aa['rounds']} rounds) shows {shown}; the machine is {verdict}."
+
+
+def _format_value(name: str, value: Any) -> str:
+    if isinstance(value, float):
+        return format_seconds(value) if name.endswith("_s") and not name.endswith("per_s") else f"{value:.4g}"
+    return "-" if value is None else str(value)
+
+
+def row_tables(result: Result) -> list[Table]:
+    """Build the tables for a result's rows."""
+    if (tables := find_renderer(result, "tables")) is not None:
+        return tables(result)
+    return [rows_table(result)]
+
+
+def render_bench(result: Result) -> str:
+    """Render a self-contained HTML report."""
+    plots = result_plots(result)
+    return template("figures.html").render(
+        kind="bench",
+        pictures="Side by side",
+        name=result_title(result),
+        date=result.date,
+        command=result.command,
+        status="done" if result.holds else "failed",
+        status_words="all checks hold" if result.holds else "not every check holds",
+        cards=summary_cards(result),
+        warnings=[*([] if result.quiet else [TOO_NOISY]), *result.notes],
+        plots=plots,
+        tables=[checks_table(result), *row_tables(result), facts_table(result), machine_table(result)],
+        trainingkit_version=result.versions.get("trainingkit", ""),
+        css=Markup(asset("page.css")),
+        script=Markup(asset("page.js")),
+        plotly=plotly(),
+        figures_json=Markup(script_json([drawing(plot) for plot in plots if plot.data])),
+    )
+
+
+def write_bench_page(result: Result, path: Path) -> None:
+    """Write the HTML report.
+
+    Raises:
+        ConfigError: the file cannot be written.
+    """
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(path, render_bench(result))
+    except OSError as error:
+        raise ConfigError(
+            f"The report cannot be written: {error.strerror}.",
+            field="--page",
+            found=str(path),
+            expected="a path in a writable folder",
+            next_step="Choose another with --page FILE.html.",
+        ) from error
+
+
+def result_title(result: Result) -> str:
+    """Return a title such as 'network bench: 4 hosts, 100mbit'."""
+    parts = [f"{result.facts['hosts']} hosts"] if "hosts" in result.facts else []
+    parts += [str(result.facts["link"])] if "link" in result.facts else []
+    parts += [f"{format_seconds(result.facts['delay_s'])} delay"] if result.facts.get("delay_s") else []
+    return f"{result.bench} bench" + (f": {', '.join(parts)}" if parts else "")
+
+
+def summary_cards(result: Result) -> list[Card]:
+    """Build the summary cards for the checks and the A/A noise test."""
+    cards = [
+        Card(
+            check.name.replace("_", " "),
+            f"{check.value:.3f}",
+            (f"{_bounds_sentence(check)}; goal {check.goal}.", f"Holds: {holds_text(check, result)}."),
+            unit="" if check.unit == "ratio" else check.unit,
+        )
+        for check in result.checks
+    ]
+    cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
+    if (more_cards := find_renderer(result, "cards")) is not None:
+        return cards + more_cards(result)
+    return cards
+
+
+def _bounds_sentence(check: Check) -> str:
+    given = bounds_text(check)
+    return f"{INTERVAL} {given}" if check.bounds == INTERVAL else f"Bounds {given} ({check.bounds})"
+
+
+def result_plots(result: Result) -> list[Figure]:
+    """Build the plots for this kind of result. Some benchmarks have none."""
+    if (plots := find_renderer(result, "plots")) is not None:
+        return plots(result)
+    return []
+
+
+def render_markdown(title: str, results: Sequence[Result]) -> str:
+    """Render several results of one benchmark as a single page, in the given order."""
+    intro = "Made by `trainingkit bench page`; do not edit. How to read it: [README](README.md)."
+    sections = [_markdown_section(result, number) for number, result in enumerate(results)]
+    return "\n\n".join([f"# {title}", intro, *sections]) + "\n"
+
+
+def markdown_table(table: Table) -> str:
+    """Render a table as Markdown, escaping `|` in cells."""
+    lines = [table.columns, tuple("---" for _ in table.columns), *table.rows]
+    rows = "\n".join("| " + " | ".join(_escape_cell(cell) for cell in line) + " |" for line in lines)
+    return f"{rows}\n\n{table.note}" if table.note else rows
+
+
+def _markdown_section(result: Result, number: int) -> str:
+    parts = [f"## {result_title(result).capitalize()}", _markdown_facts(result)]
+    parts += [f"**{TOO_NOISY}**"] if not result.quiet else []
+    parts += [aa_sentence(result), markdown_table(checks_table(result))]
+    if (sections := find_renderer(result, "markdown")) is not None:
+        parts += sections(result, number)
+    else:
+        parts += _tables(row_tables(result))
+    notes = "\n".join(f"- {_escape_cell(note)}" for note in result.notes)
+    return "\n\n".join([*parts, notes] if notes else parts)
+
+
+def _tables(tables: Sequence[Table]) -> list[str]:
+    """Render tables, with headings if there are several."""
+    titles = [f"### {table.title}" for table in tables] if len(tables) > 1 else []
+    shown = [markdown_table(table) for table in tables]
+    return [part for pair in zip(titles, shown, strict=True) for part in pair] if titles else shown
+
+
+def _markdown_facts(result: Result) -> str:
+    machine = result.machine
+    cpu = machine.get("cpu") or machine.get("processor") or "unknown processor"
+    ram = f", {format_bytes(machine['ram_bytes'])} of memory" if "ram_bytes" in machine else ""
+    versions = ", ".join(f"{name} {version}" for name, version in result.versions.items())
+    lines = [
+        f"- Date: {result.date}",
+        f"- Command: `{result.command}`",
+        f"- Machine: {cpu}, {machine.get('cores', '?')} cores{ram}; {versions}",
+    ]
+    rho = result.facts.get("rho")
+    if rho is not None:
+        lines.append(f"- rho: {rho:.2f} (seconds plain DDP adds / seconds of a step without communication)")
+    for name in ("parameters", "batch", "data", "compute"):
+        if name in result.facts:
+            lines.append(f"- {name.capitalize()}: {result.facts[name]}")
+    return "\n".join(lines)
+
+
+def _escape_cell(text: str) -> str:
+    return text.replace("|", "\\|").replace("\n", " ")
+
+
+def pictures(results: Sequence[Result]) -> dict[str, str]:
+    """Return the SVG plots of all results by file name."""
+    files: dict[str, str] = {}
+    for number, result in enumerate(results):
+        if (draw := find_renderer(result, "pictures")) is not None:
+            files |= draw(result, number)
+    return files

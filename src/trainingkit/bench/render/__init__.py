@@ -1,1 +1,0 @@
-"""Render benchmark results as tables, figures, Markdown and HTML, with the components of `trainingkit.report`."""
