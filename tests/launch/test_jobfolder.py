@@ -38,7 +38,7 @@ def test_a_request_waits_until_it_is_done(tmp_path: Path) -> None:
 
     def answer(request: str, rate: str) -> None:
         asked.append(rate)
-        folder.fulfil(request)
+        folder.fulfill(request)
 
     over = threading.Event()
     thread = threading.Thread(target=folder.follow, args=(answer, over.is_set))

@@ -7,7 +7,6 @@ no barrier latency.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +27,7 @@ from trainingkit.bench.scales import SCALES, Scale
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.machine import has_fast_bf16, threads_per_worker
 from trainingkit.cluster.messages import max_over_ranks
+from trainingkit.cluster.network import connect_group
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, join, leave
 from trainingkit.core.errors import ClusterError
@@ -147,8 +147,7 @@ class Rank:
         model = choose(MODELS, self.scale.model, field="model").build(self.corpus.info)
         table = {**({"lr": PEAK_LR} if rates is None else rates), **named.optimizer}
         optimizer = choose(OPTIMIZERS, table, field="optimizer").build(model)
-        group = dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=settings.timeout_s))
-        assert isinstance(group, dist.ProcessGroup)
+        group = connect_group(range(dist.get_world_size()), backend="gloo", timeout_s=settings.timeout_s)
         setting = Setting(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
         contender = (build or builder_of(named.method))(model, setting)
         compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size

@@ -157,7 +157,7 @@ def run_in_lab(
                 return
             for host in lab.hosts:
                 lab.set_rate(host, line["rate"])
-            call.files.fulfil(line[REQUEST])
+            call.files.fulfill(line[REQUEST])
 
         ranks = pool.submit(lab.launch, [sys.executable, *call.arguments], deadline_s=deadline_s, env=env)
         try:

@@ -80,7 +80,7 @@ class JobFolder:
                 )
             time.sleep(POLL_S)
 
-    def fulfil(self, request: str) -> None:
+    def fulfill(self, request: str) -> None:
         """Mark a request as completed."""
         (self.path / request).touch()
 

@@ -238,17 +238,14 @@ class RankExchange:
     @classmethod
     def connect(cls, kind: str, islands: Islands, workload: Workload, rank: int) -> RankExchange:
         """Create the exchange of a real rank, with process groups of its own. All ranks must call this."""
-        import torch.distributed as dist
-
+        from trainingkit.cluster.network import connect_group
         from trainingkit.exchange import EXCHANGES
         from trainingkit.exchange.communicator import Communicator
 
         communicators = []
         for grouping in EXCHANGES.get(kind).groups(islands):
-            groups = [dist.new_group(list(ranks), backend="gloo") for ranks in grouping]
-            own = next(group for group, ranks in zip(groups, grouping, strict=True) if rank in ranks)
-            assert isinstance(own, dist.ProcessGroup)
-            communicators.append(Communicator(own))
+            own = next(ranks for ranks in grouping if rank in ranks)
+            communicators.append(Communicator(connect_group(own, backend="gloo", timeout_s=DEADLINE_S)))
         codec = Codec(workload.codec)
         codec.warm()
         return cls(kind, communicators, codec, workload.buckets, rank)
