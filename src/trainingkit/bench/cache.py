@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from pathlib import Path
@@ -12,6 +13,11 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.section import Section, check
 
 SectionT = TypeVar("SectionT", bound=Section)
+
+
+def hash_settings(settings: object) -> str:
+    """Return the SHA-256 of JSON values, for naming the measurement that they determine."""
+    return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
 def require_writable(folder: Path) -> None:

@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -65,9 +65,8 @@ class RankSettings:
     max_every: int | None = None
 
 
-@dataclass(kw_only=True)
 class Replica(StockLoop):
-    """A contender's model and training state on this rank.
+    """A contender's model on this rank, which trains in the stock loop with autocast and gradient clipping.
 
     Attributes:
         compute: "bf16" or "fp32".
@@ -77,14 +76,23 @@ class Replica(StockLoop):
         losses: [steps taken, validation loss] for each evaluation.
     """
 
-    name: str
-    contender: Contender
-    model: nn.Module
-    compute: str
-    batch_size: int
-    is_alone: bool = False
-    reported_bytes: float = 0.0
-    losses: list[list[float]] = field(default_factory=list)
+    def __init__(
+        self,
+        name: str,
+        contender: Contender,
+        model: nn.Module,
+        optimizer: Optimizer,
+        compute: str,
+        batch_size: int,
+        lr_factor: Callable[[int], float],
+        is_alone: bool = False,
+    ) -> None:
+        contexts = {"forward_context": partial(forward_context, compute, CPU), "backward_context": contender.backward}
+        super().__init__(contender.module, optimizer, clip_norm=CLIP_NORM, lr_factor=lr_factor, **contexts)
+        self.name, self.contender, self.model = name, contender, model
+        self.compute, self.batch_size, self.is_alone = compute, batch_size, is_alone
+        self.reported_bytes = 0.0
+        self.losses: list[list[float]] = []
 
     def digest(self) -> str:
         """Return the SHA-256 of the model's parameters."""
@@ -151,7 +159,7 @@ class Rank:
         setting = Setting(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
         contender = (build or builder_of(named.method))(model, setting)
         compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size
-        return make_replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
+        return Replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
 
     def batch(self, replica: Replica, ahead: int = 0) -> Batch:
         """Return this rank's batch for an upcoming step. Contenders with equal batch sizes get the same data."""
@@ -237,31 +245,6 @@ class Rank:
         self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - asked_s), self._lead_s / 2))
         time.sleep(max(0.0, start_s - now_s))
         return start_s
-
-
-def make_replica(
-    name: str,
-    contender: Contender,
-    model: nn.Module,
-    optimizer: Optimizer,
-    compute: str,
-    batch_size: int,
-    lr_factor: Callable[[int], float],
-) -> Replica:
-    """Put a contender into the stock loop, with autocast and gradient clipping."""
-    return Replica(
-        contender.module,
-        optimizer,
-        forward_context=partial(forward_context, compute, CPU),
-        backward_context=contender.backward,
-        clip_norm=CLIP_NORM,
-        lr_factor=lr_factor,
-        name=name,
-        contender=contender,
-        model=model,
-        compute=compute,
-        batch_size=batch_size,
-    )
 
 
 @contextlib.contextmanager

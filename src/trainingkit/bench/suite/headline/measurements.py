@@ -10,8 +10,6 @@ start-up is timed, so this module imports TrainingKit's trainer and `compress` o
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
 import statistics
 import time
@@ -29,7 +27,7 @@ from torch import nn
 from torch.distributed.rendezvous import rendezvous
 
 from trainingkit.bench import contenders
-from trainingkit.bench.cache import read_cached, write_cached
+from trainingkit.bench.cache import hash_settings, read_cached, write_cached
 from trainingkit.bench.contenders import Builder, Contender, Setting
 from trainingkit.bench.curves import (
     RUN_FOLDER,
@@ -40,7 +38,7 @@ from trainingkit.bench.curves import (
     train_in_lab,
     train_on_loopback,
 )
-from trainingkit.bench.rank import Rank, RankSettings, Replica, make_replica
+from trainingkit.bench.rank import Rank, RankSettings, Replica
 from trainingkit.bench.scales import Scale
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import (
@@ -55,7 +53,6 @@ from trainingkit.bench.suite.headline.cases import (
     Job,
     Method,
     Plan,
-    Trial,
 )
 from trainingkit.bench.workers import Interrupted, Worker, run_in_lab
 from trainingkit.cluster.allocator import keep_freed_memory
@@ -73,12 +70,18 @@ from trainingkit.netlab.spec import parse_rate
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.state.rng import seed_all
 
+VERSION = 1
 ALONE = "one-host"
 EVAL_BATCH = 4
 DENSE_ELEMENT_BYTES = {"plain": 4, "ddp": 2, "local-sgd": 2}
 LONGEST_EXCHANGE_S = 3.0
 """An exchange whose bytes alone take longer is not run. Its time is bounded from below instead."""
 WARM_STEPS, TURNS, SHORTEST_TURN_S = 2, 2, 0.7
+DEADLINE_S = 3600.0
+AUTO_LIMIT = 2.0
+"""A run of "auto" is ended when it has taken this many times as long as the recipe's own codec."""
+ONE_THREAD = {"OMP_NUM_THREADS": "1"}
+NGRAM_ORDERS, DISCOUNT = (3, 4, 5, 6), 0.75
 
 
 class StepTimes(Section):
@@ -148,14 +151,6 @@ def _build(rank: Rank, job: Job) -> Replica:
     model = recipe.build_model(rank.corpus.info).train()
     optimizer = recipe.optimizer_section().build(model)
     seed_all(rank.settings.seed + 1 + (0 if is_alone else rank.joined.rank))
-    contender = _builder(trial)(model, Setting(rank.joined.group, trial.codec, TIMEOUT_S, optimizer))
-    lr_factor = partial(recipe.schedule_section().factor, total=trial.steps)
-    replica = make_replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor)
-    replica.is_alone = is_alone
-    return replica
-
-
-def _builder(trial: Trial) -> Builder:
     builders: dict[Method, Builder] = {
         ALONE: lambda model, _setting: Contender("one host", model),
         "plain": contenders.plain_ddp,
@@ -164,7 +159,9 @@ def _builder(trial: Trial) -> Builder:
         "local-sgd": partial(contenders.local_sgd, period=trial.every, outer_momentum=trial.outer_momentum),
         "compressed": _with_compress,
     }
-    return builders[trial.method]
+    contender = builders[trial.method](model, Setting(rank.joined.group, trial.codec, TIMEOUT_S, optimizer))
+    lr_factor = partial(recipe.schedule_section().factor, total=trial.steps)
+    return Replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor, is_alone)
 
 
 def _with_compress(model: nn.Module, setting: Setting) -> Contender:
@@ -220,14 +217,6 @@ def _step_s(rank: Rank, replica: Replica) -> float:
         turns.clear()
     turns += [rank.turn(replica, steps).seconds for _ in range(TURNS - len(turns))]
     return min(turns)
-
-
-VERSION = 1
-DEADLINE_S = 3600.0
-AUTO_LIMIT = 2.0
-"""A run of "auto" is ended when it has taken this many times as long as the recipe's own codec."""
-ONE_THREAD = {"OMP_NUM_THREADS": "1"}
-NGRAM_ORDERS, DISCOUNT = (3, 4, 5, 6), 0.75
 
 
 class NgramBaseline(Section):
@@ -299,7 +288,8 @@ class Cache:
 
     def ngram_path(self, case: Case) -> Path:
         """Return the path of a case's n-gram baseline."""
-        return self.folder / f"ngram-{_digest(case.workload, case.eval_samples, case.ngram_samples)}.json"
+        digest = hash_settings([VERSION, case.workload, case.eval_samples, case.ngram_samples])
+        return self.folder / f"ngram-{digest[:16]}.json"
 
     def ngram(self, case: Case) -> NgramBaseline | None:
         """Read a case's n-gram baseline."""
@@ -354,12 +344,8 @@ class Cache:
         return [timing for timing in timings if timing is not None]
 
     def _path(self, kind: str, job: Job, *more: object) -> Path:
-        digest = _digest(torch.__version__, has_fast_bf16(), job.trial.model_dump(), *more)
+        digest = hash_settings([VERSION, torch.__version__, has_fast_bf16(), job.trial.model_dump(), *more])[:16]
         return self.folder / kind / f"{job.case.name}-{job.trial.method}-{digest}.json"
-
-
-def _digest(*key: object) -> str:
-    return hashlib.sha256(json.dumps([VERSION, *key], sort_keys=True).encode()).hexdigest()[:16]
 
 
 def _link_for(job: Job, link: str) -> str:
@@ -443,11 +429,8 @@ def _run_whole(job: Job, link: str, limit_s: float, show: Show) -> Run:
         settings = [*job.overrides(), *as_overrides({"run.folder": str(run_folder)})]
         return ["-m", "trainingkit", "train", job.case.recipe, *(f"--set={each}" for each in settings)]
 
-    lab, watch, ours = (
-        _lab_spec(job.case, link),
-        _watch(job, link, show),
-        command if job.trial.method == "ours" else None,
-    )
+    lab, watch = _lab_spec(job.case, link), _watch(job, link, show)
+    ours = command if job.trial.method == "ours" else None
     return train_in_lab(train, job, lab, watch, target=job.case.target, limit_s=limit_s, env=ONE_THREAD, arguments=ours)
 
 

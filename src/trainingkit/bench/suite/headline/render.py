@@ -69,7 +69,9 @@ def time_table(result: Result, case: str) -> Table:
         times = (seconds_text(by_link[link]) if link in by_link else "-" for link in LINKS)
         rows.append((*names, steps, format_bytes(first["sent_bytes"]), f"{first['start_s']:.0f} s", *times))
     columns = ("contender", "settings", "batch", "steps", "sent per step", "start-up", *LINKS.values())
-    return Table(_title(result, case), columns, tuple(rows), "" if rows else "Nothing was timed.")
+    facts = result.facts["cases"][case]
+    title = f"{case}: {facts['title']}" + (f", to a loss of {facts['target']}" if facts["target"] else "")
+    return Table(title, columns, tuple(rows), "" if rows else "Nothing was timed.")
 
 
 def trial_table(result: Result, case: str) -> Table:
@@ -109,11 +111,6 @@ def _ratio(rows: list[Row]) -> str:
     if row["low"] is not None and row["high"] is not None:
         text += f" ({row['low']:.2f} to {row['high']:.2f})"
     return text + (" (c)" if row["composed"] else "")
-
-
-def _title(result: Result, case: str) -> str:
-    facts = result.facts["cases"][case]
-    return f"{case}: {facts['title']}" + (f", to a loss of {facts['target']}" if facts["target"] else "")
 
 
 def headline_svg(result: Result) -> str:

@@ -117,7 +117,8 @@ def _sent_bytes(rows: Sequence[Row]) -> Figure:
 
 def _loss_by_step(rows: Sequence[Row]) -> Figure:
     """Plot validation loss against steps."""
-    data = [_loss_trace(row, number, 1.0, "step") for number, row in enumerate(row for row in rows if row["curve"])]
+    shown = [row for row in rows if row["curve"]]
+    data = [loss_trace(label(row["label"], 40), row["curve"], n, "at step %{x}") for n, row in enumerate(shown)]
     caption = "Lower is better. All contenders saw the same batches and differ only in how gradients were synchronized."
     return Figure("loss-steps", "Loss after equal steps", caption, data, axes("step", "validation loss"))
 
@@ -125,8 +126,9 @@ def _loss_by_step(rows: Sequence[Row]) -> Figure:
 def _loss_by_time(rows: Sequence[Row]) -> Figure:
     """Plot validation loss against time, using each contender's median step time on the rate-limited links."""
     shown = [row for row in rows if row["curve"] and row.get("step_s") is not None]
-    data = [_loss_trace(row, number, row["step_s"], "second") for number, row in enumerate(shown)]
-    times = [row["curve"][-1][0] * row["step_s"] for row in shown]
+    curves = [[(step * row["step_s"], loss) for step, loss in row["curve"]] for row in shown]
+    data = [loss_trace(label(row["label"], 40), curves[n], n, "at second %{x}") for n, row in enumerate(shown)]
+    times = [curve[-1][0] for curve in curves]
     layout = axes("seconds of training", "validation loss")
     caption = (
         "Lower and further left is better. These are the same losses, plotted against time on the rate-limited links."
@@ -160,14 +162,14 @@ def _height(rows: Sequence[Row]) -> int:
     return FRAME_PX + ROW_PX * max(2, len(rows))
 
 
-def _loss_trace(row: Row, number: int, scale: float, unit: str) -> dict[str, Any]:
-    name = label(row["label"], 40)
+def loss_trace(name: str, points: Sequence[Sequence[float]], number: int, where: str, **line: Any) -> dict[str, Any]:
+    """Draw the `number`th loss curve of a plot. `where` describes the x value in the tooltip."""
     return {
         "type": "scatter",
         "mode": "lines+markers",
         "name": name,
-        "x": numbers([step * scale for step, _ in row["curve"]]),
-        "y": numbers([loss for _, loss in row["curve"]]),
-        "line": {"color": LINE_COLORS[number % len(LINE_COLORS)], "width": 2},
-        "hovertemplate": f"{name}<br>%{{y:.4f}} at {unit} %{{x}}<extra></extra>",
+        "x": numbers([x for x, _ in points]),
+        "y": numbers([loss for _, loss in points]),
+        "line": {"color": LINE_COLORS[number % len(LINE_COLORS)], "width": 2, **line},
+        "hovertemplate": f"{name}<br>%{{y:.4f}} {where}<extra></extra>",
     }

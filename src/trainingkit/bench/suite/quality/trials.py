@@ -7,7 +7,6 @@ would add noise to the comparison. The validation loss is computed without autoc
 from __future__ import annotations
 
 import hashlib
-import json
 import re
 import time
 from collections.abc import Sequence
@@ -25,7 +24,7 @@ from torch.nn import functional as F
 from torch.optim import Optimizer
 
 from trainingkit.api import compress
-from trainingkit.bench.cache import read_cached, require_writable, write_cached
+from trainingkit.bench.cache import hash_settings, read_cached, require_writable, write_cached
 from trainingkit.bench.contenders import POWERSGD_DENSE_STEPS, data_parallel
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.result import known
@@ -119,10 +118,10 @@ def measure(trials: Sequence[Trial], cache: Path, show: Show) -> list[Outcome]:
     """
     require_writable(cache)
     shared = {"text": hashlib.sha256(_read_text(trials[0].text).encode()).hexdigest(), "versions": describe_versions()}
-    paths = {}
-    for trial in trials:
-        digest = hashlib.sha256(json.dumps(trial.model_dump() | shared, sort_keys=True).encode()).hexdigest()
-        paths[trial] = cache / f"{trial.task}-seed{trial.seed}-{digest[:16]}.json"
+    paths = {
+        trial: cache / f"{trial.task}-seed{trial.seed}-{hash_settings(trial.model_dump() | shared)[:16]}.json"
+        for trial in trials
+    }
     outcomes = {trial: outcome for trial in trials if (outcome := read_cached(paths[trial], Outcome))}
     if missing := [trial for trial in trials if trial not in outcomes]:
         _token_rows(trials[0])  # refuses a wrong model or a short text before any worker starts

@@ -69,6 +69,11 @@ GROUP_MINUTES = 2.0
 """The time per link and group for trials beyond the minimum number."""
 CURVES_SHARE = 0.4
 """The fraction of the time limit that timing leaves for the curves."""
+GOALS = {"100mbit": 9.0, "25mbit": 30.0, "10mbit": 70.0}
+"""The speedup over plain DDP to reach on each link. It is 1 on other links, and half as much over bf16 gradients."""
+REFERENCES = {"speedup": BASELINE, "speedup_vs_bf16": BF16}
+BOUNDS = "worst seed x lower bound of the seconds' 90 % interval to best seed x upper bound"
+MISSED = Interval.exact(0.0)
 
 
 @dataclass(frozen=True)
@@ -206,13 +211,6 @@ def train_on_rank(rank: Rank, spec: CurveSpec, steps: int, worker: Worker) -> Ru
     rates, lr_factor = {RATE_SETTING[optimizer_of(spec.name)]: spec.rate}, partial(schedule.factor, total=spec.steps)
     replica = rank.enter(spec.name, rates=rates, lr_factor=lr_factor, compute=spec.compute)
     return record_curve(rank, replica, worker, steps, spec.proof_steps)
-
-
-GOALS = {"100mbit": 9.0, "25mbit": 30.0, "10mbit": 70.0}
-"""The speedup over plain DDP to reach on each link. It is 1 on other links, and half as much over bf16 gradients."""
-REFERENCES = {"speedup": BASELINE, "speedup_vs_bf16": BF16}
-BOUNDS = "worst seed x lower bound of the seconds' 90 % interval to best seed x upper bound"
-MISSED = Interval.exact(0.0)
 
 
 @dataclass(frozen=True)

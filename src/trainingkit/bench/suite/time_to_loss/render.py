@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from trainingkit.bench.result import Result
-from trainingkit.bench.suite.network.render import LINE_COLORS, Cell, Row, cell, table_of
+from trainingkit.bench.suite.network.render import LINE_COLORS, Cell, Row, cell, loss_trace, table_of
 from trainingkit.core.units import format_seconds
-from trainingkit.report.figures.style import Figure, axes, label, numbers
+from trainingkit.report.figures.style import Figure, axes, label
 from trainingkit.report.tables import Table
 
 DASHES = ("solid", "dash", "dot")
@@ -83,8 +83,12 @@ def _bounds(key: str, digits: int) -> Cell:
 
 
 def _loss_by_minutes(link: str, rows: Sequence[Row], target: float | None) -> Figure:
-    shown = [row for row in rows if row["curve"] and row["step_s"] is not None]
-    data = [_loss_trace(row, number) for number, row in enumerate(shown)]
+    data = []
+    for number, row in enumerate(row for row in rows if row["curve"] and row["step_s"] is not None):
+        points = [(step * row["step_s"] / 60, loss) for step, loss in row["curve"] if step > 0]
+        line = {"width": 3 if row["judged"] else 2, "dash": DASHES[number // len(LINE_COLORS) % len(DASHES)]}
+        trace = loss_trace(label(row["label"], 60), points, number, "after %{x:.1f} minutes", **line)
+        data.append(trace | {"mode": "lines"})
     layout = axes("minutes of training", "validation loss")
     layout["xaxis"] |= {"type": "log"}
     if target is not None:
@@ -98,18 +102,3 @@ def _loss_by_minutes(link: str, rows: Sequence[Row], target: float | None) -> Fi
         "seed."
     )
     return Figure(f"minutes-{link}", f"Loss against minutes at {link}", caption, data, layout)
-
-
-def _loss_trace(row: Row, number: int) -> dict[str, Any]:
-    name = label(row["label"], 60)
-    points = [(step * row["step_s"] / 60, loss) for step, loss in row["curve"] if step > 0]
-    dash = DASHES[number // len(LINE_COLORS) % len(DASHES)]
-    return {
-        "type": "scatter",
-        "mode": "lines",
-        "name": name,
-        "x": numbers([minutes for minutes, _ in points]),
-        "y": numbers([loss for _, loss in points]),
-        "line": {"color": LINE_COLORS[number % len(LINE_COLORS)], "width": 3 if row["judged"] else 2, "dash": dash},
-        "hovertemplate": f"{name}<br>%{{y:.4f}} after %{{x:.1f}} minutes<extra></extra>",
-    }

@@ -12,8 +12,6 @@ upward if one misses.
 from __future__ import annotations
 
 import functools
-import hashlib
-import json
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +21,7 @@ from typing import Any
 import torch
 from pydantic import Field
 
+from trainingkit.bench.cache import hash_settings
 from trainingkit.bench.contenders import Compute, read_name, sync_period
 from trainingkit.bench.curves import Run
 from trainingkit.bench.scales import SCALES
@@ -322,5 +321,4 @@ def optimizer_of(name: str, *, field: str = "--only") -> str:
 
 def digest_of(settings: Mapping[str, Any]) -> str:
     """Hash settings together with `VERSION` and torch's version."""
-    text = json.dumps({**settings, "version": VERSION, "torch": torch.__version__}, sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()
+    return hash_settings({**settings, "version": VERSION, "torch": torch.__version__})
