@@ -76,7 +76,7 @@ nav:
       - Compatibility: compatibility.md
       - File formats: file-formats.md
       - Wire format: wire-format.md
-      - Glossary: words.md
+      - Glossary: glossary.md
       - Benchmarks: benchmarks/README.md
       - Claims: claims.md
       - Changelog: CHANGELOG.md

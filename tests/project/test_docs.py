@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -95,6 +96,25 @@ def test_make_targets_on_pages_exist() -> None:
     command = ["make", "--dry-run", *sorted(used)]
     planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert planned.returncode == 0, planned.stderr
+
+
+def test_source_and_test_files_named_on_pages_and_in_docstrings_exist() -> None:
+    package, missing = ROOT / "src" / "trainingkit", []
+    packages = {path.name for path in package.iterdir() if (path / "__init__.py").is_file()}
+    for file in [*(page for page in PAGES if page.name != "CHANGELOG.md"), *SOURCES]:
+        for path, top in re.findall(r"\b(?<![/.])((\w+)/[\w/]*\w\.py)\b", file.read_text(encoding="utf-8")):
+            roots = [ROOT] if top in ("src", "tests") else [package, *file.parents[:2]] if top in packages else []
+            if roots and not any((root / path).exists() for root in roots):
+                missing.append(f"{_name(file)}: {path}")
+    assert missing == []
+
+
+def test_the_diagram_of_packages_shows_the_enforced_order() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    enforced = [re.findall(r"trainingkit\.(\w+)", layer) for layer in contracts[0]["layers"]]
+    diagram = _FENCE.findall((ROOT / "docs" / "architecture.md").read_text(encoding="utf-8"))[0][1]
+    rows = re.findall(r"^\w.*?  +(\w.*)$", diagram, re.MULTILINE)
+    assert [layer.split(", ") for row in rows for layer in row.split(" > ")] == enforced
 
 
 def test_examples_in_docstrings() -> None:

@@ -33,7 +33,7 @@ def ignore(status: Status) -> None:
 
 
 class Pace:
-    """Displays a worker's progress reports (`cluster.jobfolder`) with an estimate of the remaining time."""
+    """Displays a worker's progress reports (`launch.jobfolder`) with an estimate of the remaining time."""
 
     def __init__(self, show: Show) -> None:
         self._show = show
