@@ -1,7 +1,8 @@
 """Benchmarks. Contenders alternate within one set of processes, and are compared by per-round ratios with intervals.
 
+`suite` holds the benchmarks, and `benchmark` says what one consists of. `workers` runs their functions on many ranks,
 `paired` schedules the trials, `stats` computes intervals, `result` defines the common JSON format, and `render` turns a
-result into tables and HTML.
+result into tables, HTML and Markdown. `loop`, `rank`, `contenders`, `curves` and `training` train what they compare.
 """
 
 from trainingkit.bench.paired import Plan, Turns, measure

@@ -1,4 +1,4 @@
-"""Cache benchmark results as atomically written JSON files, each named by a hash of its settings."""
+"""Cache measurements as atomically written JSON files, each named by a hash of its settings."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import os
 from pathlib import Path
 from typing import TypeVar
 
+from trainingkit.bench.result import write_output
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import write_atomic
 from trainingkit.core.section import Section, check
 
 SectionT = TypeVar("SectionT", bound=Section)
@@ -23,12 +23,12 @@ def hash_settings(settings: object) -> str:
 def require_writable(folder: Path) -> None:
     """Create a cache folder and raise ConfigError if it is not writable, before hours of work depend on it."""
     probe = folder / f".writable.{os.getpid()}"
-    keep(probe, "")
+    write_cached(probe, Section())
     probe.unlink()
 
 
-def read_kept(path: Path, kind: type[SectionT]) -> SectionT | None:
-    """Return the cached result, or None if the file is missing or corrupt."""
+def read_cached(path: Path, kind: type[SectionT]) -> SectionT | None:
+    """Return a cached measurement, or None if its file is missing or corrupt."""
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
         return check(kind, values) if isinstance(values, dict) else None
@@ -36,26 +36,6 @@ def read_kept(path: Path, kind: type[SectionT]) -> SectionT | None:
         return None
 
 
-def read_cached(path: Path, kind: type[SectionT]) -> SectionT | None:
-    """Return a cached measurement, or None if its file is missing or corrupt."""
-    return read_kept(path, kind)
-
-
 def write_cached(path: Path, measurement: Section) -> None:
     """Cache a measurement atomically. Raise ConfigError if that fails."""
-    keep(path, measurement.model_dump_json())
-
-
-def keep(path: Path, text: str) -> None:
-    """Write a cache file atomically. Raise ConfigError if that fails."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(path, text)
-    except OSError as error:
-        raise ConfigError(
-            f"The measurements cannot be cached: {error.strerror}.",
-            field="--cache",
-            found=str(path.parent),
-            expected="a folder that can be written",
-            next_step="Choose another with --cache DIR.",
-        ) from error
+    write_output(path, measurement.model_dump_json(), problem="The measurements cannot be cached", option="--cache DIR")

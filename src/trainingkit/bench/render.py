@@ -13,9 +13,7 @@ from typing import Any
 from markupsafe import Markup
 
 from trainingkit.bench.benchmark import find_renderer
-from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result
-from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import write_atomic
+from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result, write_output
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure
@@ -26,54 +24,14 @@ DISPLAY_NAMES = {"rung": "compression level", "steps_to_rung": "steps_to_level",
 """Display names for columns and checks whose stored keys use older terms."""
 
 
-def checks_table(result: Result) -> Table:
-    """Build the table of checks with their bounds, goals and outcomes."""
-    rows = tuple(
-        (
-            _display_name(claim.name),
-            f"{claim.value:.3f}",
-            bounds_text(claim),
-            claim.unit,
-            claim.goal,
-            holds_text(claim, result),
-        )
-        for claim in result.checks
-    )
-    kinds = list(dict.fromkeys(claim.bounds for claim in result.checks)) or [INTERVAL]
-    columns = ("check", "value", kinds[0] if len(kinds) == 1 else "bounds", "unit", "goal", "holds")
-    return Table("Checks", columns, rows, _bounds_note(result) if rows else "This benchmark has no checks.")
-
-
-def _bounds_note(result: Result) -> str:
-    names: dict[str, list[str]] = {}
-    for claim in result.checks:
-        names.setdefault(claim.bounds, []).append(_display_name(claim.name))
-    return "" if len(names) == 1 else " ".join(f"Bounds of {', '.join(of)}: {kind}." for kind, of in names.items())
-
-
-def bounds_text(check: Check) -> str:
-    """Format a check's bounds, such as '0.951 to 0.982'."""
-    return interval_text(check.low, check.high)
-
-
-def interval_text(low: float | None, high: float | None) -> str:
-    """Format an interval, or say that there were too few trials for one."""
-    return "too few trials" if low is None or high is None else f"{low:.3f} to {high:.3f}"
-
-
-def holds_text(check: Check, result: Result) -> str:
-    """Return 'yes', 'no', or a note that the machine was too noisy to tell."""
-    if not result.quiet:
-        return "not judged: noisy machine" if check.holds else "no"
-    return "yes" if check.holds else "no"
-
-
-def rows_table(result: Result) -> Table:
-    """Build the generic table of a result's rows."""
+def row_tables(result: Result) -> list[Table]:
+    """Build the benchmark's own tables of a result's rows, or else one generic table."""
+    if (tables := find_renderer(result, "tables")) is not None:
+        return tables(result)
     names = list(dict.fromkeys(name for row in result.rows for name in row))
     rows = tuple(tuple(_format_value(name, row.get(name)) for name in names) for row in result.rows)
     columns = tuple(_display_name(name).replace("_", " ") for name in names)
-    return Table(result.facts.get("title", "Rows"), columns, rows, "" if rows else "No rows.")
+    return [Table(result.facts.get("title", "Rows"), columns, rows, "" if rows else "No rows.")]
 
 
 def _display_name(name: str) -> str:
@@ -82,17 +40,45 @@ def _display_name(name: str) -> str:
     return f"{DISPLAY_NAMES.get(word, word)}{at}{about}"
 
 
-def facts_table(result: Result) -> Table:
-    """Build the table of the command and its settings."""
-    shown = {name: value for name, value in result.facts.items() if value is not None}
-    return facts(
-        "What was run", {"command": result.command, "date": result.date, **shown}, "No settings were recorded."
+def _format_value(name: str, value: Any) -> str:
+    if isinstance(value, float):
+        return format_seconds(value) if name.endswith("_s") and not name.endswith("per_s") else f"{value:.4g}"
+    return "-" if value is None else str(value)
+
+
+def checks_table(result: Result) -> Table:
+    """Build the table of checks with their bounds, goals and outcomes."""
+    rows = tuple(
+        (_display_name(each.name), f"{each.value:.3f}", _bounds(each), each.unit, each.goal, _verdict(each, result))
+        for each in result.checks
     )
+    kinds = list(dict.fromkeys(check.bounds for check in result.checks)) or [INTERVAL]
+    columns = ("check", "value", kinds[0] if len(kinds) == 1 else "bounds", "unit", "goal", "holds")
+    return Table("Checks", columns, rows, _bounds_note(result) if rows else "This benchmark has no checks.")
 
 
-def machine_table(result: Result) -> Table:
-    """Build the table of hardware and package versions."""
-    return facts("Machine", {**result.machine, **result.versions}, "No machine was recorded.")
+def _bounds_note(result: Result) -> str:
+    names: dict[str, list[str]] = {}
+    for check in result.checks:
+        names.setdefault(check.bounds, []).append(_display_name(check.name))
+    return "" if len(names) == 1 else " ".join(f"Bounds of {', '.join(of)}: {kind}." for kind, of in names.items())
+
+
+def _bounds(check: Check) -> str:
+    """Format a check's bounds, such as '0.951 to 0.982'."""
+    return _interval(check.low, check.high)
+
+
+def _interval(low: float | None, high: float | None) -> str:
+    """Format an interval, or say that there were too few trials for one."""
+    return "too few trials" if low is None or high is None else f"{low:.3f} to {high:.3f}"
+
+
+def _verdict(check: Check, result: Result) -> str:
+    """Return 'yes', 'no', or a note that the machine was too noisy to tell."""
+    if not result.quiet:
+        return "not judged: noisy machine" if check.holds else "no"
+    return "yes" if check.holds else "no"
 
 
 def aa_sentence(result: Result) -> str:
@@ -101,38 +87,31 @@ def aa_sentence(result: Result) -> str:
     if not aa:
         return "This benchmark has no A/A noise test."
     verdict = "quiet enough" if result.quiet else "too noisy for reliable checks"
-    shown = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({interval_text(aa['low'], aa['high'])})"
-    return f"A/A ({aa['of']}, {aa['rounds']} rounds) shows {shown}; the machine is {verdict}."
-
-
-def _format_value(name: str, value: Any) -> str:
-    if isinstance(value, float):
-        return format_seconds(value) if name.endswith("_s") and not name.endswith("per_s") else f"{value:.4g}"
-    return "-" if value is None else str(value)
-
-
-def row_tables(result: Result) -> list[Table]:
-    """Build the tables for a result's rows."""
-    if (tables := find_renderer(result, "tables")) is not None:
-        return tables(result)
-    return [rows_table(result)]
+    ratio = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({_interval(aa['low'], aa['high'])})"
+    return f"A/A ({aa['of']}, {aa['rounds']} rounds) shows {ratio}; the machine is {verdict}."
 
 
 def render_bench(result: Result) -> str:
     """Render a self-contained HTML report."""
     plots = result_plots(result)
+    run = {"command": result.command, "date": result.date}
+    run |= {name: value for name, value in result.facts.items() if value is not None}
+    about = [
+        facts("What was run", run, "No settings were recorded."),
+        facts("Machine", {**result.machine, **result.versions}, "No machine was recorded."),
+    ]
     return template("figures.html").render(
         kind="bench",
         pictures="Side by side",
-        name=result_title(result),
+        name=_title(result),
         date=result.date,
         command=result.command,
         status="done" if result.holds else "failed",
         status_words="all checks hold" if result.holds else "not every check holds",
-        cards=summary_cards(result),
+        cards=_summary_cards(result),
         warnings=[*([] if result.quiet else [TOO_NOISY]), *result.notes],
         plots=plots,
-        tables=[checks_table(result), *row_tables(result), facts_table(result), machine_table(result)],
+        tables=[checks_table(result), *row_tables(result), *about],
         trainingkit_version=result.versions.get("trainingkit", ""),
         css=Markup(asset("page.css")),
         script=Markup(asset("page.js")),
@@ -142,25 +121,11 @@ def render_bench(result: Result) -> str:
 
 
 def write_bench_page(result: Result, path: Path) -> None:
-    """Write the HTML report.
-
-    Raises:
-        ConfigError: the file cannot be written.
-    """
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(path, render_bench(result))
-    except OSError as error:
-        raise ConfigError(
-            f"The report cannot be written: {error.strerror}.",
-            field="--page",
-            found=str(path),
-            expected="a path in a writable folder",
-            next_step="Choose another with --page FILE.html.",
-        ) from error
+    """Write the HTML report. Raise `ConfigError` if that fails."""
+    write_output(path, render_bench(result), problem="The report cannot be written", option="--page FILE.html")
 
 
-def result_title(result: Result) -> str:
+def _title(result: Result) -> str:
     """Return a title such as 'network bench: 4 hosts, 100mbit'."""
     parts = [f"{result.facts['hosts']} hosts"] if "hosts" in result.facts else []
     parts += [str(result.facts["link"])] if "link" in result.facts else []
@@ -168,13 +133,13 @@ def result_title(result: Result) -> str:
     return f"{result.bench} bench" + (f": {', '.join(parts)}" if parts else "")
 
 
-def summary_cards(result: Result) -> list[Card]:
+def _summary_cards(result: Result) -> list[Card]:
     """Build the summary cards for the checks and the A/A noise test."""
     cards = [
         Card(
             check.name.replace("_", " "),
             f"{check.value:.3f}",
-            (f"{_bounds_sentence(check)}; goal {check.goal}.", f"Holds: {holds_text(check, result)}."),
+            (f"{_bounds_sentence(check)}; goal {check.goal}.", f"Holds: {_verdict(check, result)}."),
             unit="" if check.unit == "ratio" else check.unit,
         )
         for check in result.checks
@@ -186,8 +151,8 @@ def summary_cards(result: Result) -> list[Card]:
 
 
 def _bounds_sentence(check: Check) -> str:
-    given = bounds_text(check)
-    return f"{INTERVAL} {given}" if check.bounds == INTERVAL else f"Bounds {given} ({check.bounds})"
+    bounds = _bounds(check)
+    return f"{INTERVAL} {bounds}" if check.bounds == INTERVAL else f"Bounds {bounds} ({check.bounds})"
 
 
 def result_plots(result: Result) -> list[Figure]:
@@ -212,22 +177,22 @@ def markdown_table(table: Table) -> str:
 
 
 def _markdown_section(result: Result, number: int) -> str:
-    parts = [f"## {result_title(result).capitalize()}", _markdown_facts(result)]
+    parts = [f"## {_title(result).capitalize()}", _markdown_facts(result)]
     parts += [f"**{TOO_NOISY}**"] if not result.quiet else []
     parts += [aa_sentence(result), markdown_table(checks_table(result))]
     if (sections := find_renderer(result, "markdown")) is not None:
         parts += sections(result, number)
     else:
-        parts += _tables(row_tables(result))
+        parts += _markdown_tables(row_tables(result))
     notes = "\n".join(f"- {_escape_cell(note)}" for note in result.notes)
     return "\n\n".join([*parts, notes] if notes else parts)
 
 
-def _tables(tables: Sequence[Table]) -> list[str]:
+def _markdown_tables(tables: Sequence[Table]) -> list[str]:
     """Render tables, with headings if there are several."""
     titles = [f"### {table.title}" for table in tables] if len(tables) > 1 else []
-    shown = [markdown_table(table) for table in tables]
-    return [part for pair in zip(titles, shown, strict=True) for part in pair] if titles else shown
+    rendered = [markdown_table(table) for table in tables]
+    return [part for pair in zip(titles, rendered, strict=True) for part in pair] if titles else rendered
 
 
 def _markdown_facts(result: Result) -> str:

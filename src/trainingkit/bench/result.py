@@ -48,7 +48,7 @@ class Check(Section):
 class Result(Section):
     """The complete result of a benchmark. `aa` holds the A/A test, which times a contender against itself."""
 
-    bench: str = Field(min_length=1, description="name of the bench")
+    bench: str = Field(min_length=1, description="name of the benchmark")
     date: str = Field(description="when it was finished, UTC")
     command: str = Field(description="the command that reproduces this result")
     checks: list[Check] = Field(description="claims with bounds")
@@ -68,7 +68,7 @@ class Result(Section):
     @property
     def holds(self) -> bool:
         """Whether the noise test and all checks passed."""
-        return self.quiet and all(claim.holds for claim in self.checks)
+        return self.quiet and all(each.holds for each in self.checks)
 
 
 def judge(goal: str, low: float | None, high: float | None) -> bool:
@@ -132,15 +132,29 @@ def write(result: Result, path: Path) -> None:
     try:
         text = json.dumps(result.model_dump(), indent=1, allow_nan=False) + "\n"
         _parse(text, path)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(path, text)
-    except (ValueError, OSError) as error:
+    except ValueError as error:
         raise ConfigError(
             f"The result cannot be written: {error}",
             field="--json",
             found=str(path),
-            expected="a path in a writable folder, and finite numbers",
-            next_step="Choose another file. A NaN or Inf value means that a measurement failed.",
+            expected="finite numbers",
+            next_step="A NaN or Inf value means that a measurement failed. Run the benchmark again.",
+        ) from error
+    write_output(path, text, problem="The result cannot be written", option="--json FILE")
+
+
+def write_output(path: Path, text: str, *, problem: str, option: str) -> None:
+    """Write a file atomically, creating its folder. On failure, raise a `ConfigError` that suggests `option`."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(path, text)
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"{problem}: {getattr(error, 'strerror', None) or error}.",
+            field=option.split()[0],
+            found=str(path),
+            expected="a path in a writable folder",
+            next_step=f"Choose another with {option}.",
         ) from error
 
 

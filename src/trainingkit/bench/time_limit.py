@@ -19,7 +19,7 @@ class TimeLimit:
     """A context manager that exits its block without an error at the time limit or on Ctrl-C.
 
     Args:
-        given: The limit in minutes, or None for no limit.
+        minutes: The limit in minutes, or None for no limit.
 
     Attributes:
         partial: What the workers had saved if the block ended while they were running (see `Interrupted`), or None.
@@ -30,9 +30,9 @@ class TimeLimit:
         return limit.noted(build_result(), "later trials")
     """
 
-    def __init__(self, given: float | None) -> None:
-        self._minutes = given
-        self._end_s = math.inf if given is None else time.monotonic() + 60 * given
+    def __init__(self, minutes: float | None) -> None:
+        self._minutes = minutes
+        self._end_s = math.inf if minutes is None else time.monotonic() + 60 * minutes
         self._timer: threading.Timer | None = None
         self._previous_handler: object = None
         self._expired = False

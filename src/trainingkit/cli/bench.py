@@ -79,7 +79,8 @@ def _make_command(name: str) -> Callable[..., int]:
 def _make_option(settings: type[Settings], name: str) -> inspect.Parameter:
     """Describe one field to cyclopts, which only converts the text. The settings class validates the value."""
     field = settings.model_fields[name]
-    kind, default = field.annotation, inspect.Parameter.empty if field.is_required() else field.default
+    kind = field.annotation
+    default = inspect.Parameter.empty if field.is_required() else field.get_default(call_default_factory=True)
     is_repeatable = any(get_origin(each) is list for each in (kind, *get_args(kind)))
     if is_repeatable:
         kind = list[str] | None

@@ -25,6 +25,7 @@ from pydantic import Field, field_validator
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.scales import BALANCE_SCALES
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.workers import Worker, run_here
@@ -41,10 +42,6 @@ if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
     from trainingkit.trainer.session.session import Session
 
-SCALES: dict[str, dict[str, int]] = {
-    "full": {"layers": 4, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4, "seq_len": 64, "batch": 24},
-    "tiny": {"layers": 1, "hidden": 32, "feed_forward": 64, "heads": 2, "kv_heads": 2, "seq_len": 16, "batch": 4},
-}
 EQUAL, AUTO, LOCAL = "off", "auto", "every"
 """The contenders: equal batches, automatic balancing, and automatic balancing with local steps."""
 DROPPED = {AUTO: "auto without slowest", LOCAL: "every without slowest"}
@@ -100,7 +97,7 @@ class BalanceSettings(Settings):
     """CPU cores shared by all workers. Leave some of the host's capacity free."""
     codec: str = "none"
     """Gradient codec."""
-    scale: Annotated[str, one_of(SCALES)] = "full"
+    scale: Annotated[str, one_of(BALANCE_SCALES)] = "full"
     """"full": a decoder of 0.9 M parameters, 24 x 64 bytes for each worker. "tiny": for a quick test."""
     minutes: float = Field(default=7.5, gt=0)
     """Total time limit."""
@@ -136,11 +133,10 @@ class BalanceSettings(Settings):
 
     def overrides(self, contender: str) -> list[str]:
         """Return a contender's overrides of the default recipe."""
-        size = SCALES[self.scale]
-        values: dict[str, Any] = {f"model.{name}": size[name] for name in size if name not in ("seq_len", "batch")}
+        scale = BALANCE_SCALES[self.scale]
         workers = self.ranks - 1 if contender in DROPPED.values() else self.ranks
-        batch = round(size["batch"] * self.ranks / workers)
-        values |= {"data.seq_len": size["seq_len"], "batch.size": batch, "workers": workers}
+        values = scale.recipe_settings()
+        values |= {"batch.size": round(scale.batch_size * self.ranks / workers), "workers": workers}
         codec = f"every({LOCAL_STEPS})|{self.codec}" if contender in (LOCAL, DROPPED[LOCAL]) else self.codec
         values |= {"balance": repr("off" if contender == EQUAL else "auto"), "sync.codec": repr(codec)}
         values |= {"eval.every": 0, "snapshot.every": 0, "run.log_every": 0}

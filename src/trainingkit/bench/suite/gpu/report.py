@@ -10,9 +10,8 @@ from typing import Any, Literal
 
 from pydantic import BaseModel
 
+from trainingkit.bench.result import write_output
 from trainingkit.cluster.machine import VERSIONED, describe_machine, describe_versions
-from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import write_atomic
 
 INT4 = "all|int4(block=64)"
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "PYTORCH_ALLOC_CONF", "CC")
@@ -119,15 +118,6 @@ class Report(BaseModel):
 
     def write(self, path: Path | None) -> None:
         """Replace the file atomically, if there is one. Raise `ConfigError` if it cannot be written."""
-        if path is None:
-            return
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(path, self.model_dump_json(indent=1) + "\n")
-        except (OSError, ValueError) as error:
-            raise ConfigError(
-                f"The report cannot be written: {error}",
-                field="--json",
-                found=str(path),
-                next_step="Choose a file in a writable folder.",
-            ) from error
+        if path is not None:
+            text = self.model_dump_json(indent=1) + "\n"
+            write_output(path, text, problem="The report cannot be written", option="--json FILE")
