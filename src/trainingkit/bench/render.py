@@ -135,24 +135,17 @@ def _title(result: Result) -> str:
 
 def _summary_cards(result: Result) -> list[Card]:
     """Build the summary cards for the checks and the A/A noise test."""
-    cards = [
-        Card(
-            check.name.replace("_", " "),
-            f"{check.value:.3f}",
-            (f"{_bounds_sentence(check)}; goal {check.goal}.", f"Holds: {_verdict(check, result)}."),
-            unit="" if check.unit == "ratio" else check.unit,
-        )
-        for check in result.checks
-    ]
+    cards = []
+    for check in result.checks:
+        bounds = _bounds(check)
+        bounds = f"{INTERVAL} {bounds}" if check.bounds == INTERVAL else f"Bounds {bounds} ({check.bounds})"
+        lines = (f"{bounds}; goal {check.goal}.", f"Holds: {_verdict(check, result)}.")
+        unit = "" if check.unit == "ratio" else check.unit
+        cards.append(Card(check.name.replace("_", " "), f"{check.value:.3f}", lines, unit=unit))
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
     if (more_cards := find_renderer(result, "cards")) is not None:
         return cards + more_cards(result)
     return cards
-
-
-def _bounds_sentence(check: Check) -> str:
-    bounds = _bounds(check)
-    return f"{INTERVAL} {bounds}" if check.bounds == INTERVAL else f"Bounds {bounds} ({check.bounds})"
 
 
 def result_plots(result: Result) -> list[Figure]:
@@ -183,16 +176,11 @@ def _markdown_section(result: Result, number: int) -> str:
     if (sections := find_renderer(result, "markdown")) is not None:
         parts += sections(result, number)
     else:
-        parts += _markdown_tables(row_tables(result))
+        tables = row_tables(result)
+        for table in tables:
+            parts += [f"### {table.title}", markdown_table(table)] if len(tables) > 1 else [markdown_table(table)]
     notes = "\n".join(f"- {_escape_cell(note)}" for note in result.notes)
     return "\n\n".join([*parts, notes] if notes else parts)
-
-
-def _markdown_tables(tables: Sequence[Table]) -> list[str]:
-    """Render tables, with headings if there are several."""
-    titles = [f"### {table.title}" for table in tables] if len(tables) > 1 else []
-    rendered = [markdown_table(table) for table in tables]
-    return [part for pair in zip(titles, rendered, strict=True) for part in pair] if titles else rendered
 
 
 def _markdown_facts(result: Result) -> str:

@@ -151,7 +151,7 @@ def write_output(path: Path, text: str, *, problem: str, option: str) -> None:
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"{problem}: {getattr(error, 'strerror', None) or error}.",
-            field=option.split()[0],
+            field=option.partition(" ")[0],
             found=str(path),
             expected="a path in a writable folder",
             next_step=f"Choose another with {option}.",

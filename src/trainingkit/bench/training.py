@@ -46,7 +46,7 @@ def build_model(recipe: Recipe, corpus: Corpus, session: Session) -> tuple[nn.Mo
 
 
 class Training:
-    """A model with its `Kit` and an endless stream of batches.
+    """A model with its `Kit` and its stream of batches.
 
     Args:
         session: Several instances may share its process groups, but each needs its own run folder.
@@ -54,9 +54,9 @@ class Training:
 
     def __init__(self, session: Session, recipe: Recipe) -> None:
         self.recipe = recipe
-        corpus: Any = recipe.data_section().open()
+        self.corpus = corpus = recipe.data_section().open()
         model, optimizer = build_model(recipe, corpus, session)
-        rate = RecipeSchedule(optimizer, recipe.schedule_section(), STEPS)
+        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps)
         self.kit = Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info)
         self.kit.model.train()
         loader = Loader(corpus.train, recipe.batch.size, recipe.run.seed, session.rank, session.world_size)

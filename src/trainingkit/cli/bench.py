@@ -26,8 +26,9 @@ from trainingkit.bench.benchmark import (
     option_name,
     read_help,
 )
-from trainingkit.bench.result import TOO_NOISY, Result, read, write
+from trainingkit.bench.result import TOO_NOISY, read, write
 from trainingkit.bench.time_limit import STOPPED
+from trainingkit.cli.output import print_table
 from trainingkit.cli.progress import progress
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import FAILED, INTERRUPTED
@@ -103,11 +104,16 @@ def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
         result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *typed])))
     if settings.json_ is not None and not benchmark.writes_report:
         write(result, settings.json_)
-    if settings.page is not None:
-        from trainingkit.bench.render import write_bench_page
+    from trainingkit.bench import render  # It loads the report's libraries, which --help must not wait for.
 
-        write_bench_page(result, settings.page)
-    _print_result(result, with_checks=not benchmark.writes_report)
+    if settings.page is not None:
+        render.write_bench_page(result, settings.page)
+    for table in render.row_tables(result):
+        print_table(table)
+    if not benchmark.writes_report:
+        print_table(render.checks_table(result))
+        for line in (render.aa_sentence(result), *([] if result.quiet else [TOO_NOISY]), *result.notes):
+            sys.stdout.write(line + "\n")
     for label, path in (("Report" if benchmark.writes_report else "Result", settings.json_), ("Page", settings.page)):
         if path is not None:
             sys.stdout.write(f"{label}: {path}\n")
@@ -126,18 +132,6 @@ def without_options(words: list[str], names: Collection[str]) -> list[str]:
             remaining.append(word)
         skip = not skip and name in names and not equals
     return remaining
-
-
-def _print_result(result: Result, *, with_checks: bool) -> None:
-    from trainingkit.bench.render import aa_sentence, checks_table, row_tables
-    from trainingkit.cli.output import print_table
-
-    for table in row_tables(result):
-        print_table(table)
-    if with_checks:
-        print_table(checks_table(result))
-        for line in (aa_sentence(result), *([] if result.quiet else [TOO_NOISY]), *result.notes):
-            sys.stdout.write(line + "\n")
 
 
 def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
-from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.workers import Worker, gather_here
@@ -344,8 +344,12 @@ def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
     errors = [abs(row["error"]) for row in rows]
     worst_error = Interval(max(errors), min(errors), max(errors))
     share_met = Interval.exact(sum(row.get("kept", 0) for row in rows) / len(settings.recipes))
-    checks = [
-        *(_size_check(WHOLE_RUNS[name], peak) for name, peak in measured.unconstrained.items() if name in WHOLE_RUNS),
+    checks = []
+    for name, peak in measured.unconstrained.items():
+        if (run := WHOLE_RUNS.get(name)) is not None:
+            size = Interval.exact(peak.bytes / peak.parameters)
+            checks.append(make_check(run.check, size, f"<= {run.goal}", unit="bytes per parameter", bounds="one run"))
+    checks += [
         make_check("peak_error", worst_error, "<= 0.1", bounds="smallest and largest over the recipes"),
         make_check("budget_kept", share_met, ">= 1", bounds="of all recipes"),
     ]
@@ -354,11 +358,6 @@ def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
     facts = {"budget": {name: BUDGETS.get(name, BUDGET) for name in settings.recipes}}
     result = make_result("memory", checks=checks, rows=rows, facts=facts, notes=NOTES)
     return measured.limit.noted(result, "recipes and budgets")
-
-
-def _size_check(run: WholeRun, peak: Peak) -> Check:
-    size = Interval.exact(peak.bytes / peak.parameters)
-    return make_check(run.check, size, f"<= {run.goal}", unit="bytes per parameter", bounds="one run")
 
 
 def _row(name: str, measured: MemoryMeasurements) -> dict[str, Any]:

@@ -20,10 +20,6 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
 from trainingkit.core.status import Status
-from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.layout import Job
-from trainingkit.planner.models import find_model
-from trainingkit.planner.search import Space, search
 
 if TYPE_CHECKING:
     from trainingkit.planner.score import Score
@@ -85,7 +81,11 @@ def measured_runs() -> Path:
 
 def measure(settings: PlannerSettings, context: Context) -> Scores:
     """Score the files and time the search. Raise `DataError` if a file is unreadable or invalid."""
+    from trainingkit.planner.cluster import cluster_of
+    from trainingkit.planner.layout import Job
+    from trainingkit.planner.models import find_model
     from trainingkit.planner.score import score_file
+    from trainingkit.planner.search import Space, search
 
     def score(file: Path, part: str) -> Score:
         return score_file(file, show=lambda done: context.show(Status(part, done)))
@@ -116,7 +116,9 @@ def summarize(settings: PlannerSettings, scores: Scores) -> Result:
     if unseen is not None:
         rows += [{**row, "source": f"unseen: {row['source']}"} for row in _source_rows(unseen)]
         facts |= {f"unseen_{name}": unseen.checks[name] for name in UNSEEN if not _is_nan(unseen.checks[name])}
-        notes.insert(0, _unseen_note(unseen))
+        figures = ", ".join(f"{name} {unseen.checks[name]:.3f}" for name in UNSEEN)
+        about = f"On {len(unseen.predictions)} runs from {len(unseen.sources)} unseen sources: {figures}."
+        notes.insert(0, f"{about} Of the checks above, only coverage includes these runs.")
     return make_result("planner", checks=checks, rows=rows, facts=facts, notes=notes)
 
 
@@ -140,14 +142,6 @@ def _coverage_checks(scores: list[Score]) -> list[Check]:
         if not math.isnan(value)
         for suffix, goal in COVERAGE_GOALS.items()
     ]
-
-
-def _unseen_note(score: Score) -> str:
-    figures = ", ".join(f"{name} {score.checks[name]:.3f}" for name in UNSEEN)
-    return (
-        f"On {len(score.predictions)} runs from {len(score.sources)} unseen sources: {figures}. Of the checks above, "
-        "only coverage includes these runs."
-    )
 
 
 def _source_rows(score: Score) -> list[dict[str, Any]]:

@@ -396,20 +396,16 @@ def cpu_overhead(rounds: Sequence[Round], interval_s: float) -> Interval:
     return figure_interval(columns, lambda journal, snapshot, busy: journal + snapshot / (busy * interval_s))
 
 
-def wall_overhead(rounds: Sequence[Round], interval_s: float) -> Interval:
-    """Return the relative increase in wall-clock time from the journal and snapshots."""
-    columns = [[r.wall.journal_share for r in rounds], [r.wall.one_snapshot for r in rounds]]
-    return figure_interval(columns, lambda journal, snapshot: journal + snapshot / interval_s)
-
-
 def _row(rounds: Sequence[Round], interval_s: float) -> dict[str, Any]:
     overhead = cpu_overhead(rounds, interval_s)
+    wall = [[each.wall.journal_share for each in rounds], [each.wall.one_snapshot for each in rounds]]
+    wall_overhead = figure_interval(wall, lambda journal, snapshot: journal + snapshot / interval_s)
     return {
         "snapshot_every_s": interval_s,
         "rounds": len(rounds),
         "cpu_overhead": round(overhead.value, 4),
         **({"low": round(overhead.low, 4), "high": round(overhead.high, 4)} if len(rounds) >= FEWEST else {}),
-        "wall_overhead": round(wall_overhead(rounds, interval_s).value, 4),
+        "wall_overhead": round(wall_overhead.value, 4),
         "journal_share": round(statistics.median(each.cpu.journal_share for each in rounds), 4),
         "snapshot_cpu_s": round(statistics.median(each.cpu.one_snapshot for each in rounds), 4),
         "waited_s": round(sum(each.waited_s for each in rounds), 4),

@@ -277,29 +277,22 @@ def _compare_states(folder: Path, seeds: int, budget_s: float, pace: Pace) -> li
 def _final_loss(folder: Path, states: str, seed: int) -> float:
     import torch
 
-    from trainingkit.bench.training import build_model
+    from trainingkit.bench.training import Training
     from trainingkit.config.recipe import load_recipe
     from trainingkit.data.batch import eval_batches
-    from trainingkit.data.loader import Loader
-    from trainingkit.trainer.kit import Kit
-    from trainingkit.trainer.loss import call_model
     from trainingkit.trainer.session.session import open_session
-    from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
     run = [f"run.steps={TRAINING_STEPS}", f"run.seed={seed}", "snapshot.every=0"]
     recipe = load_recipe("default", [*SMALL_DECODER, *run, f"optimizer.states='{states.removesuffix('_again')}'"])
-    session, corpus = open_session(recipe, run=RunFolder(folder)), recipe.data_section().open()
-    model, optimizer = build_model(recipe, corpus, session)
-    if states == "fp32_again":
-        generator = torch.Generator().manual_seed(0)
-        for parameter in model.parameters():
-            noise = torch.randn(parameter.shape, generator=generator).to(parameter.device)
-            parameter.detach().mul_(1 + PERTURBATION * noise)
-    rate = RecipeSchedule(optimizer, recipe.schedule_section(), TRAINING_STEPS)
-    with Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info) as kit:
-        for batch in kit.batches(Loader(corpus.train, recipe.batch.size, seed, 0, 1)):
-            kit.step(call_model, batch)
-        return kit.evaluate(eval_batches(corpus.validation, recipe.batch.size, limit=EVAL_SAMPLES))["loss"]
+    training = Training(open_session(recipe, run=RunFolder(folder)), recipe)
+    with training.kit as kit:
+        if states == "fp32_again":
+            generator = torch.Generator().manual_seed(0)
+            for parameter in kit.model.parameters():
+                noise = torch.randn(parameter.shape, generator=generator).to(parameter.device)
+                parameter.detach().mul_(1 + PERTURBATION * noise)
+        training.take(TRAINING_STEPS)
+        return kit.evaluate(eval_batches(training.corpus.validation, recipe.batch.size, limit=EVAL_SAMPLES))["loss"]
 
 
 def summarize(settings: UpdateSettings, measured: UpdateMeasurements) -> Result:

@@ -285,42 +285,27 @@ def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[
     optimizer = SmallStates(optimizer) if small else optimizer
     names = {parameter: name for name, parameter in model.named_parameters()}
     updates = make_updates(optimizer, names, weights=section.weights, seed=0, notify=lambda _: None) or optimizer
-    compute, counter, activations = build_cpu_compute(section, model), _SavedTensorCounter(model), 0
+    compute, saved_bytes = build_cpu_compute(section, model), dict[int, int]()
+
+    def count(saved: Tensor) -> Tensor:
+        saved_bytes[saved.untyped_storage().data_ptr()] = saved.untyped_storage().nbytes()  # Views count once.
+        return saved
+
     for step in range(2):
         optimizer.zero_grad()
-        with torch.autograd.graph.saved_tensors_hooks(counter.add, lambda saved: saved):
-            with compute.forward():
-                loss = job.loss(model, job.batch(step, 0))
-            activations = counter.take()
+        saved_bytes.clear()
+        with torch.autograd.graph.saved_tensors_hooks(count, lambda saved: saved), compute.forward():
+            loss = job.loss(model, job.batch(step, 0))
         loss.backward()
         updates.step()
+    weights = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
     state = (value for each in optimizer.state.values() for value in each.values() if isinstance(value, torch.Tensor))
     return {
-        "activations": activations,
+        "activations": sum(size for address, size in saved_bytes.items() if address not in weights),
         "weights": _bytes(model.parameters()),
         "gradients": _bytes(each.grad for each in model.parameters() if each.grad is not None),
         "optimizer": _bytes(state),
     }
-
-
-class _SavedTensorCounter:
-    """Counts the memory saved for backward, without duplicates or parameters."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._parameter_storages = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
-        self._storages: dict[int, int] = {}
-
-    def add(self, saved: torch.Tensor) -> torch.Tensor:
-        """Count a tensor that autograd saves for backward."""
-        storage = saved.untyped_storage()
-        if storage.data_ptr() not in self._parameter_storages:
-            self._storages[storage.data_ptr()] = storage.nbytes()
-        return saved
-
-    def take(self) -> int:
-        """Return the bytes counted since the previous call."""
-        storages, self._storages = self._storages, {}
-        return sum(storages.values())
 
 
 def _bytes(tensors: Iterable[torch.Tensor]) -> int:

@@ -91,29 +91,20 @@ def draw_faults(steps: int, seed: int) -> list[str]:
     return faults
 
 
-class Outlier(nn.Module):
-    """Amplifies one channel in some batches, imitating the SwiGLU outliers that appear late in training."""
-
-    large = False
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Apply the outlier, if active, to an input of shape [n, WIDTH]."""
-        if not self.large:
-            return x
-        return x * torch.ones(WIDTH).index_fill(0, torch.tensor([3]), OUTLIER)
-
-
 class Network(nn.Module):
-    """A three-layer network that contains an `Outlier`."""
+    """A three-layer network. `has_outlier` amplifies one channel, like the SwiGLU outliers late in a training run."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.first, self.outlier = nn.Linear(FEATURES, WIDTH), Outlier()
+        self.first, self.has_outlier = nn.Linear(FEATURES, WIDTH), False
         self.middle, self.head = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, CLASSES)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Map [n, FEATURES] inputs to [n, CLASSES] logits."""
-        return self.head(torch.tanh(self.middle(self.outlier(torch.tanh(self.first(x))))))
+        hidden = torch.tanh(self.first(x))
+        if self.has_outlier:
+            hidden = hidden * torch.ones(WIDTH).index_fill(0, torch.tensor([3]), OUTLIER)
+        return self.head(torch.tanh(self.middle(hidden)))
 
 
 class Task:
@@ -135,7 +126,7 @@ class Task:
     def loss(self, model: Any, batch: tuple[torch.Tensor, torch.Tensor], fault: str) -> torch.Tensor:
         """Return a batch's loss with the fault `fault` injected."""
         self.passes += 1
-        self.model.outlier.large = fault == VALUES
+        self.model.has_outlier = fault == VALUES
         return cross_entropy(model(batch[0]).float(), batch[1]) * FACTORS.get(fault, 1.0)
 
     def clean_loss(self) -> float:
