@@ -56,7 +56,7 @@ class Training:
         self.recipe = recipe
         self.corpus = corpus = recipe.data_section().open()
         model, optimizer = build_model(recipe, corpus, session)
-        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps)
+        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps or STEPS)
         self.kit = Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info)
         self.kit.model.train()
         loader = Loader(corpus.train, recipe.batch.size, recipe.run.seed, session.rank, session.world_size)
