@@ -27,7 +27,7 @@ from trainingkit.bench.benchmark import (
     read_help,
 )
 from trainingkit.bench.result import TOO_NOISY, read, write
-from trainingkit.bench.time_limit import STOPPED
+from trainingkit.bench.workers import STOPPED
 from trainingkit.cli.output import print_table
 from trainingkit.cli.progress import progress
 from trainingkit.core.errors import ConfigError

@@ -27,8 +27,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.scales import BALANCE_SCALES
 from trainingkit.bench.stats import Interval, median_interval
-from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.bench.workers import Worker, run_here
+from trainingkit.bench.workers import TimeLimit, Worker, run_here
 from trainingkit.cluster.cpucap import CpuCap, capped
 from trainingkit.cluster.rank import ALONE
 from trainingkit.core import decisions

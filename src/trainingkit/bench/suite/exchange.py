@@ -26,8 +26,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.paired import Plan, Turns
 from trainingkit.bench.result import Result, known, make_check, make_result
 from trainingkit.bench.stats import median_interval
-from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.bench.workers import Worker, run_here, run_in_lab
+from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec, parse
 from trainingkit.codec.size import granule, is_low_rank

@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
 from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
-from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.bench.workers import Worker, gather_here
+from trainingkit.bench.workers import TimeLimit, Worker, gather_here
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder

@@ -31,7 +31,7 @@ from trainingkit.bench.suite.chaos.settings import (
     Findings,
     Outcome,
 )
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 
 RIVALS = ("torchrun", "torchft")

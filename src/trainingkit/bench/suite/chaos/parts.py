@@ -22,7 +22,7 @@ from typing import Any
 
 from pydantic import Field
 
-from trainingkit.bench.cache import read_cached, write_cached
+from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.chaos.lab_run import (
     HANG_S,

@@ -26,7 +26,7 @@ from trainingkit.bench.paired import order
 from trainingkit.bench.result import Check, Result, make_check, make_result, read, write
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
 from trainingkit.bench.suite.finetune.contenders import CONTENDERS, DEFAULT, OURS, Launch, launch, require_trl
-from trainingkit.bench.time_limit import STOPPED
+from trainingkit.bench.workers import STOPPED
 from trainingkit.cluster.machine import VERSIONED, describe_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path

@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.cache import read_cached, require_writable, write_cached
+from trainingkit.bench.result import read_cached, require_writable, write_cached
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
 from trainingkit.bench.suite.frontier.simulate import simulate
 from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of

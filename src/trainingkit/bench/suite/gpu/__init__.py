@@ -25,8 +25,7 @@ from pydantic import Field
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
 from trainingkit.bench.result import Result, make_result
 from trainingkit.bench.suite.gpu.report import CHECKS, CheckResult, Report
-from trainingkit.bench.time_limit import STOPPED
-from trainingkit.bench.workers import GRACE_S, Worker, prepare_call
+from trainingkit.bench.workers import GRACE_S, STOPPED, Worker, prepare_call
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import capture_output

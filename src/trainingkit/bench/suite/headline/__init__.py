@@ -22,11 +22,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
-from trainingkit.bench.cache import require_writable
-from trainingkit.bench.result import Result, known, make_check, make_result
+from trainingkit.bench.result import Result, known, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.files import cache_folder
 
 if TYPE_CHECKING:

@@ -27,7 +27,6 @@ from torch import nn
 from torch.distributed.rendezvous import rendezvous
 
 from trainingkit.bench import contenders
-from trainingkit.bench.cache import hash_settings, read_cached, write_cached
 from trainingkit.bench.contenders import Builder, Contender, Setting
 from trainingkit.bench.curves import (
     RUN_FOLDER,
@@ -39,6 +38,7 @@ from trainingkit.bench.curves import (
     train_on_loopback,
 )
 from trainingkit.bench.rank import Rank, RankSettings, Replica
+from trainingkit.bench.result import hash_settings, read_cached, write_cached
 from trainingkit.bench.scales import Scale
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import (

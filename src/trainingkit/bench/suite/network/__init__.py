@@ -25,7 +25,7 @@ from pydantic import Field
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Result, describe_aa, known, make_check, make_result
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.time_limit import STOPPED
+from trainingkit.bench.workers import STOPPED
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.units import parse_seconds
 

@@ -20,8 +20,7 @@ from trainingkit.bench.contenders import BF16, JUDGED, PLAIN, REFERENCE, TWIN, b
 from trainingkit.bench.rank import Rank, RankSettings, Replica, open_rank
 from trainingkit.bench.result import known
 from trainingkit.bench.stats import FEWEST
-from trainingkit.bench.time_limit import STOPPED
-from trainingkit.bench.workers import Interrupted, Worker, run_in_lab
+from trainingkit.bench.workers import STOPPED, Interrupted, Worker, run_in_lab
 from trainingkit.codec import parse
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import Section

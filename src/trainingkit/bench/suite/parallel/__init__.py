@@ -16,7 +16,7 @@ from typing import Any
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Result
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 
 
 class ParallelSettings(Settings):

@@ -13,9 +13,8 @@ from typing import Any
 import torch.distributed as dist
 
 from trainingkit.bench.paired import order
-from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, quiet_worker
-from trainingkit.bench.workers import Worker, run_here, run_in_lab
+from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.core.status import Pace, Show, Status

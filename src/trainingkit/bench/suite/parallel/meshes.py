@@ -21,9 +21,8 @@ from trainingkit.bench.paired import order
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, prediction_error, worst_prediction_error
 from trainingkit.bench.suite.parallel.link_scores import WORST_LAYOUT
-from trainingkit.bench.time_limit import TimeLimit
 from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, own_records, quiet_worker
-from trainingkit.bench.workers import Worker, run_here
+from trainingkit.bench.workers import TimeLimit, Worker, run_here
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json, max_over_ranks
 from trainingkit.cluster.peak_memory import PeakRam
 from trainingkit.cluster.probe.inventory import probe_cluster

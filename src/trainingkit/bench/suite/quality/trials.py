@@ -24,10 +24,9 @@ from torch.nn import functional as F
 from torch.optim import Optimizer
 
 from trainingkit.api import compress
-from trainingkit.bench.cache import hash_settings, read_cached, require_writable, write_cached
 from trainingkit.bench.contenders import POWERSGD_DENSE_STEPS, data_parallel
 from trainingkit.bench.loop import StockLoop
-from trainingkit.bench.result import known
+from trainingkit.bench.result import hash_settings, known, read_cached, require_writable, write_cached
 from trainingkit.bench.workers import Worker, run_here
 from trainingkit.cluster.allocator import keep_all_freed_memory
 from trainingkit.cluster.machine import describe_versions

@@ -27,11 +27,10 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.cache import require_writable
-from trainingkit.bench.result import Result
+from trainingkit.bench.result import Result, require_writable
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.time_to_loss.catalog import BASELINE, GROUPS, WINNER, groups_on, list_contenders
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 from trainingkit.cluster.machine import cpu_name
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import cache_folder

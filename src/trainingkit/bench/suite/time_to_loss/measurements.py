@@ -24,11 +24,19 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter
 
-from trainingkit.bench.cache import read_cached, write_cached
 from trainingkit.bench.contenders import PLAIN, REFERENCE, TWIN
 from trainingkit.bench.curves import TIMEOUT_S, Run, record_curve, show_progress, train_in_lab, train_on_loopback
 from trainingkit.bench.rank import Rank, RankSettings, open_rank
-from trainingkit.bench.result import Check, Result, describe_aa, known, make_check, make_result
+from trainingkit.bench.result import (
+    Check,
+    Result,
+    describe_aa,
+    known,
+    make_check,
+    make_result,
+    read_cached,
+    write_cached,
+)
 from trainingkit.bench.stats import FEWEST, Interval, median_interval
 from trainingkit.bench.suite.network.trials import NO_TIME, NetworkJob, NetworkMeasurements, time_contenders
 from trainingkit.bench.suite.time_to_loss.catalog import (
@@ -54,8 +62,7 @@ from trainingkit.bench.suite.time_to_loss.search import (
     digest_of,
     optimizer_of,
 )
-from trainingkit.bench.time_limit import STOPPED, TimeLimit
-from trainingkit.bench.workers import Worker
+from trainingkit.bench.workers import STOPPED, TimeLimit, Worker
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
 from trainingkit.core.status import Show

@@ -21,9 +21,9 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.cache import hash_settings
 from trainingkit.bench.contenders import Compute, read_name, sync_period
 from trainingkit.bench.curves import Run
+from trainingkit.bench.result import hash_settings
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,

@@ -13,7 +13,7 @@ from trainingkit.bench.suite.chaos import summarize
 from trainingkit.bench.suite.chaos.lab_run import History, goodput, usual_step_s
 from trainingkit.bench.suite.chaos.parts import ANY, EXCHANGE, FIRST, RECOVERY, find_periods, plan_kills
 from trainingkit.bench.suite.chaos.settings import ChaosSettings, Findings, Outcome
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.records import EventRecord, StartRecord, StepRecord
 
 

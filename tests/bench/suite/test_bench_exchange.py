@@ -28,8 +28,7 @@ from trainingkit.bench.suite.exchange import (
     speedups,
     summarize,
 )
-from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.bench.workers import Worker
+from trainingkit.bench.workers import TimeLimit, Worker
 from trainingkit.codec.size import message_bytes
 from trainingkit.core.errors import ConfigError
 from trainingkit.exchange.messages import HEADER_BYTES

@@ -9,8 +9,8 @@ import pytest
 import torch
 from formula_curves import cache_of, made
 
-from trainingkit.bench.cache import write_cached
 from trainingkit.bench.rank import Rank, RankSettings
+from trainingkit.bench.result import write_cached
 from trainingkit.bench.suite.network.trials import NetworkJob, Phases
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,

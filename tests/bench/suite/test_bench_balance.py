@@ -17,8 +17,7 @@ from trainingkit.bench.suite.balance import (
     summarize,
     time_scenarios,
 )
-from trainingkit.bench.time_limit import TimeLimit
-from trainingkit.bench.workers import Worker, prepare_call
+from trainingkit.bench.workers import TimeLimit, Worker, prepare_call
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.stage_partition import StagePartition
 

@@ -10,7 +10,7 @@ import pytest
 from support.clocks import uncontended_s
 from trainingkit.bench.benchmark import Context
 from trainingkit.bench.suite.network import BENCHMARK, NetworkSettings
-from trainingkit.bench.time_limit import STOPPED
+from trainingkit.bench.workers import STOPPED
 from trainingkit.core.status import Status
 
 pytestmark = pytest.mark.long

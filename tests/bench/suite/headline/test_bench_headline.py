@@ -10,9 +10,9 @@ from xml.etree import ElementTree
 import pytest
 
 from trainingkit import cli
-from trainingkit.bench.cache import write_cached
 from trainingkit.bench.curves import Run
 from trainingkit.bench.render import render_bench
+from trainingkit.bench.result import write_cached
 from trainingkit.bench.suite.headline import BENCHMARK, HeadlineSettings
 from trainingkit.bench.suite.headline.cases import FAST, FREE, PLANS, SLOW, Case, Job, Plan, Trial
 from trainingkit.bench.suite.headline.measurements import Cache, StepTimes, ngram_loss

@@ -10,8 +10,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.bench.cache import write_cached
-from trainingkit.bench.result import Result
+from trainingkit.bench.result import Result, write_cached
 from trainingkit.bench.suite.network.trials import NetworkMeasurements
 from trainingkit.bench.suite.time_to_loss import BENCHMARK, TimeToLossSettings
 from trainingkit.bench.suite.time_to_loss.catalog import (

@@ -11,8 +11,8 @@ from formula_curves import cache_of, fill, made, measured, result_of, workload
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.cache import write_cached
 from trainingkit.bench.rank import default_compute
+from trainingkit.bench.result import write_cached
 from trainingkit.bench.suite.time_to_loss import measurements
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,
@@ -20,7 +20,7 @@ from trainingkit.bench.suite.time_to_loss.catalog import (
 )
 from trainingkit.bench.suite.time_to_loss.measurements import Cache
 from trainingkit.bench.suite.time_to_loss.search import CurveSpec
-from trainingkit.bench.time_limit import TimeLimit
+from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.exitcodes import FAILED
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from trainingkit.bench.benchmark import Context
-from trainingkit.bench.cache import read_cached, write_cached
+from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier import BENCHMARK, FrontierSettings
 from trainingkit.bench.suite.frontier.coders import SIGN, Exact, FewLevels
