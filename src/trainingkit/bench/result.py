@@ -30,6 +30,7 @@ TOO_NOISY = (
     "The machine is too noisy: timing a contender against itself did not give 1.00 +- 0.02, so the checks are "
     "unreliable."
 )
+SectionT = TypeVar("SectionT", bound=Section)
 
 
 class Check(Section):
@@ -180,9 +181,6 @@ def read(path: Path) -> Result:
 
 def _parse(text: str, path: Path) -> Result:
     return check(Result, json.loads(text), field=path.name)
-
-
-SectionT = TypeVar("SectionT", bound=Section)
 
 
 def hash_settings(settings: object) -> str:

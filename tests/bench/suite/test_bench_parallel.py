@@ -49,7 +49,7 @@ def test_the_bubble_of_equal_stages() -> None:
     assert prediction_error(0.2, [0.25] * 5).value == pytest.approx(0.2)
 
 
-LINKS = Path(__file__).parents[2] / "benchmarks" / "results" / "parallel-links.json"
+LINKS = Path(__file__).parents[3] / "benchmarks" / "results" / "parallel-links.json"
 
 
 def test_the_planner_predicts_the_stored_steps_of_two_hosts() -> None:

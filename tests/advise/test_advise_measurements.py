@@ -1,0 +1,104 @@
+"""What advise measures: bytes against rounds that are run, codec seconds, and the link from all-reduces."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_buckets
+from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
+from trainingkit.advise.link_rate import link_of, stated_link
+from trainingkit.advise.run import failure_line
+from trainingkit.cluster.probe.collectives import AllReduceTiming
+from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
+from trainingkit.sync.gradients.buckets import BucketShape
+
+SIZES = {"first": 70_000, "norm": 300, "second": 9_000}
+SHAPE = BucketShape(tuple(SIZES), SIZES)
+
+
+class Counting(Loopback):
+    """Counts what a real communicator would send."""
+
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor):
+        self.sent_bytes += sent.numel() // self.world_size * (self.world_size - 1)
+        return super().all_to_all(received, sent)
+
+    def all_gather(self, received: torch.Tensor, sent: torch.Tensor):
+        self.sent_bytes += sent.numel() * (self.world_size - 1)
+        return super().all_gather(received, sent)
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize("level", LEVELS[1:], ids=str)
+def test_the_bytes_of_a_load_are_those_of_the_rounds(monkeypatch, level: Level, ranks: int):
+    communicators: list[Counting] = []
+
+    def communicator(ranks: int) -> Counting:
+        communicators.append(Counting(ranks))
+        return communicators[-1]
+
+    monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", communicator)
+    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
+    gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
+    before = gradient.clone()
+    (load,) = [each for each, of in zip(bench.loads([SHAPE]), LEVELS, strict=True) if of == level]
+    assert bench.code_s(level, [SHAPE], [gradient]) > 0
+    rounds = 3
+    assert sum(each.sent_bytes for each in communicators) == rounds * load.sent_bytes
+    assert not torch.equal(gradient, before)
+
+
+def test_plain_codes_nothing_and_sends_a_ring():
+    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, 4)
+    assert bench.code_s(LEVELS[0], [SHAPE], [torch.zeros(1)]) == 0.0
+    assert bench.loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
+
+
+def test_a_sample_of_buckets_is_spread_and_large_enough():
+    assert sample_buckets([10] * 20, wanted=1000) == list(range(20))
+    picked = sample_buckets([10] * 20, wanted=40)
+    assert picked == [2, 7, 12, 17]
+    assert sample_buckets([100, 1, 1], wanted=1) == [1]
+
+
+def test_the_link_follows_from_the_largest_all_reduce():
+    collectives = [AllReduceTiming(n, 0.002 + 1.5 * n / 1e6, 0.0) for n in (1 << 16, 1 << 20)]
+    found = link_of(collectives, 0.002, 4)
+    assert found.bytes_per_s == pytest.approx(1e6) and found.latency_s == 0.002
+    stated = stated_link("100mbit", "20ms")
+    assert stated is not None and stated.bytes_per_s == pytest.approx(12.5e6 * 0.9564, rel=1e-3)
+    assert stated.latency_s == 0.02 and stated_link("unshaped", "0ms") is None
+
+
+def test_numbers_alone_make_a_situation_that_survives_json():
+    asked = StatedWorkload(params=1_000_000_000, step_s=2.0, ranks=8, link=Link(1e8, 1e-3))
+    facts = estimate_inputs(asked)
+    again = ForecastInputs.from_json(facts.to_json())
+    assert again == facts
+    plain = facts.situation.loads[0]
+    assert plain.sent_bytes == pytest.approx(2 * 7 / 8 * 4e9, rel=1e-3)
+    assert facts.situation.window.hide_s == pytest.approx(4 / 3)
+    assert all(load.code_s == 0 for load in facts.situation.loads)
+    for level, load in zip(facts.situation.levels, facts.situation.loads, strict=True):
+        if level.low_rank:  # seven other ranks get factors of matrices about 2200 wide, in one collective
+            assert load.trips == 1 and level.ratio / 2 < plain.sent_bytes / load.sent_bytes < level.ratio, level
+        else:
+            assert plain.sent_bytes / load.sent_bytes == pytest.approx(level.ratio, rel=0.01), level
+
+
+def test_codecs_are_timed_where_that_is_asked_for():
+    asked = StatedWorkload(params=4_000_000, step_s=2.0, ranks=2, link=Link(1e8), code_here=True)
+    situation = estimate_inputs(asked).situation
+    assert situation.window.shared == 1.0
+    told = zip(situation.levels, situation.loads, strict=True)
+    assert all((load.code_s > 0) == (level.codec != PLAIN) for level, load in told)
+
+
+def test_a_log_tells_why_its_process_died():
+    assert failure_line("") == "its log is empty"
+    assert failure_line("one\nThe port is taken.\n\n") == "The port is taken."
+    crash = "Fatal Python error: Aborted\n\nThread 0x1 (most recent call first):\n  File x\nExtension modules: numpy\n"
+    assert failure_line(crash) == "Fatal Python error: Aborted"
+    assert failure_line(f"terminate called\n  what(): broken pipe\n{crash}").startswith("what(): broken pipe, Fatal ")
