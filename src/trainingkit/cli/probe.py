@@ -45,10 +45,8 @@ def probe(
     if workers is not None and place.alone:
         return _print_and_save(_launch(workers, seconds), output, json)
     from trainingkit.cluster.probe.inventory import probe as measure
-    from trainingkit.cluster.rendezvous import leave
 
-    table = measure(place, budget_s=seconds, join_s=60.0, timeout_s=120.0).table()
-    leave()
+    table = measure(place, budget_s=seconds).table()
     return _print_and_save(table, output, json) if place.rank == 0 else 0
 
 

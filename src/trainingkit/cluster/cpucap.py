@@ -21,6 +21,7 @@ from trainingkit.core.errors import ClusterError, ConfigError
 PERIOD_US = 10_000
 LEAST_QUOTA_US = 1_000
 """The kernel's minimum quota. Smaller shares use a longer period instead."""
+_NEEDS_ROOT = "Run it as root on the machine itself, or in a container that may write to /sys/fs/cgroup."
 
 
 class CpuCap:
@@ -71,20 +72,22 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
     quota_of(share)
     home, parent = _home(pid, root, proc)
     folder = parent / f"trainingkit-cap-{pid}-{os.getpid()}"
-    try:
-        folder.mkdir()
-    except OSError as error:
-        raise _refused(folder, error) from error
     cap = CpuCap(folder, home)
-    try:
+    with contextlib.ExitStack() as stack:
         try:
+            folder.mkdir()
+            stack.callback(cap.remove)
             cap.change(share)
             (folder / "cgroup.procs").write_text(str(pid))
         except OSError as error:
-            raise _refused(folder, error) from error
+            raise ClusterError(
+                "The process cannot be capped.",
+                field=str(folder),
+                found=error.strerror or str(error),
+                expected="permission to create a cgroup and move a process into it",
+                next_step=_NEEDS_ROOT,
+            ) from error
         yield cap
-    finally:
-        cap.remove()
 
 
 def quota_of(share: float) -> tuple[int, int]:
@@ -133,15 +136,5 @@ def _home(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
         field=str(root),
         found="no 'cpu' controller in the process's cgroups",
         expected="cgroups of version 1 or 2 with the controller 'cpu'",
-        next_step="Run it as root on the machine itself, or in a container that may write to /sys/fs/cgroup.",
-    )
-
-
-def _refused(folder: Path, error: OSError) -> ClusterError:
-    return ClusterError(
-        "The process cannot be capped.",
-        field=str(folder),
-        found=error.strerror or str(error),
-        expected="permission to create a cgroup and move a process into it",
-        next_step="Run it as root on the machine itself, or in a container that may write to /sys/fs/cgroup.",
+        next_step=_NEEDS_ROOT,
     )

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 import torch
 
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.rank import ALONE
 from trainingkit.cluster.rendezvous import Rendezvous
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import CudaDevices, find_cuda, gpu_uuid, set_current_device
 
-FIELD = "run.device"
 CPU = torch.device("cpu")
 SIDE = 8
 
@@ -51,7 +51,9 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
     Raises:
         ConfigError: On all ranks, if CUDA is required and a rank has no usable device, or if only some ranks have one.
     """
-    settings = _collect(rendezvous, "device/setting", wanted)
+    collect = rendezvous.collect if rendezvous else lambda _key, value: [value]
+    place = rendezvous.place if rendezvous else ALONE
+    settings = collect("device/setting", wanted)
     if "cpu" in settings:
         reason = f"run.device is 'cpu' on rank {settings.index('cpu')}"
         if "cuda" in settings:
@@ -62,20 +64,18 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
                 next_step="Set run.device to the same value on all hosts, or to 'auto'.",
             )
         return DeviceChoice(CPU, "" if wanted == "cpu" else f"Training on the CPU: {reason}.")
-    rank = rendezvous.place.rank if rendezvous else 0
-    cuda = find_cuda()
-    local_ranks = rendezvous.place.local_world_size if rendezvous else 1
-    identities = _collect(rendezvous, "cuda/seen", _identity(cuda.count, local_ranks))
+    rank, cuda = place.rank, find_cuda()
+    identities = collect("cuda/seen", _identity(cuda.count, place.local_world_size))
     index = first_index + identities[:rank].count(identities[rank])
     problem = _problem(cuda, index, ranks=identities.count(identities[rank]))
-    answers = _collect(rendezvous, "cuda/tried", json.dumps([host_key().split()[0], problem]))
+    answers = collect("cuda/tried", json.dumps([host_key().split()[0], problem]))
     problems = {at: (host, text) for at, (host, text) in enumerate(map(json.loads, answers)) if text is not None}
     if not problems:
         device = torch.device("cuda", index)
         set_current_device(device)
         return DeviceChoice(device)
     reasons = {at: (host, text) for at, (host, text) in problems.items() if text}
-    own_launch = rendezvous is None or rendezvous.place.launcher == "trainingkit"
+    own_launch = rendezvous is None or place.launcher == "trainingkit"
     if wanted == "cuda" or not (own_launch or len(problems) == len(answers)):
         raise _refusal(wanted, reasons or problems, len(answers))
     return DeviceChoice(CPU, f"Training on the CPU: {next(iter(reasons.values()))[1]}." if reasons else "")
@@ -119,12 +119,8 @@ def _refusal(wanted: str, problems: dict[int, tuple[str, str]], ranks: int) -> C
     rank, (host, text) = next(iter(problems.items()))
     return ConfigError(
         "Not every worker has a usable CUDA device.",
-        field=FIELD,
+        field="run.device",
         found=f"{wanted!r}; rank {rank} of {ranks} on {host}: {text or 'no CUDA device is there'}",
         expected="one device per worker",
         next_step="Use as many workers as devices, repair that host, or set run.device = 'cpu'.",
     )
-
-
-def _collect(rendezvous: Rendezvous | None, key: str, value: str) -> list[str]:
-    return rendezvous.collect(key, value) if rendezvous else [value]

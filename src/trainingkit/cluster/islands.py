@@ -99,47 +99,27 @@ def find_islands(costs_s: Sequence[Sequence[float]]) -> DetectedIslands:
         costs_s: [ranks][ranks] positive costs. Each pair's slower direction is used, and the diagonal is ignored.
     """
     ranks = len(costs_s)
-    tree = _spanning_tree([[max(costs_s[a][b], costs_s[b][a]) for b in range(ranks)] for a in range(ranks)])
-    steps = [tree[i + 1][0] / tree[i][0] for i in range(len(tree) - 1)]
-    cut = max((number + 1 for number, step in enumerate(steps) if step >= RATIO), default=0)
+    links = sorted((max(costs_s[a][b], costs_s[b][a]), a, b) for a in range(ranks) for b in range(a + 1, ranks))
+    tree: list[float] = []  # the costs of the spanning tree's edges, in ascending order
+    labels = [list(range(ranks))]  # each rank's component, after each number of edges
+    for cost, a, b in links:
+        label = labels[-1]
+        if label[a] != label[b]:
+            tree.append(cost)
+            labels.append([label[a] if each == label[b] else each for each in label])
+    if not tree:
+        return DetectedIslands(Islands.flat(ranks), "there is one rank only")
+    cut = max((edge for edge in range(1, len(tree)) if tree[edge] / tree[edge - 1] >= RATIO), default=0)
     if not cut:
-        return DetectedIslands(Islands.flat(ranks), _one_island(tree))
-    islands = Islands.from_groups(_merge_into_islands(ranks, [(a, b) for _, a, b in tree[:cut]]))
-    inside, between = tree[cut - 1][0], tree[cut][0]
+        return DetectedIslands(
+            Islands.flat(ranks),
+            f"{SAMPLE_BYTES >> 10} kB take {tree[0] * 1e3:.3g} to {tree[-1] * 1e3:.3g} ms between nearest ranks, and "
+            f"no step from one to the next is {RATIO:g} times",
+        )
+    label, inside, between = labels[cut], tree[cut - 1], tree[cut]
+    islands = Islands.from_groups([rank for rank in range(ranks) if label[rank] == island] for island in set(label))
     return DetectedIslands(
         islands,
         f"between the islands {islands} {SAMPLE_BYTES >> 10} kB take {between * 1e3:.3g} ms, inside at most "
         f"{inside * 1e3:.3g} ms: {between / inside:.3g} times as long",
     )
-
-
-def _one_island(tree: Sequence[tuple[float, int, int]]) -> str:
-    if not tree:
-        return "there is one rank only"
-    low, high = tree[0][0], tree[-1][0]
-    return (
-        f"{SAMPLE_BYTES >> 10} kB take {low * 1e3:.3g} to {high * 1e3:.3g} ms between nearest ranks, and no step "
-        f"from one to the next is {RATIO:g} times"
-    )
-
-
-def _spanning_tree(costs: Sequence[Sequence[float]]) -> list[tuple[float, int, int]]:
-    """Return the minimum spanning tree's edges as (cost, a, b), sorted by cost and then by rank."""
-    ranks = len(costs)
-    home = list(range(ranks))
-    tree = []
-    links = [(costs[one][other], one, other) for one in range(ranks) for other in range(one + 1, ranks)]
-    for cost, a, b in sorted(links):
-        if home[a] != home[b]:
-            tree.append((cost, a, b))
-            old, new = home[b], home[a]
-            home = [new if each == old else each for each in home]
-    return tree
-
-
-def _merge_into_islands(ranks: int, links: Iterable[tuple[int, int]]) -> list[list[int]]:
-    home = list(range(ranks))
-    for a, b in links:
-        old, new = home[b], home[a]
-        home = [new if each == old else each for each in home]
-    return [[rank for rank in range(ranks) if home[rank] == island] for island in sorted(set(home))]

@@ -193,7 +193,7 @@ def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
         variables = {
             "RANK": env[rank],
             "WORLD_SIZE": env[ranks],
-            "MASTER_PORT": _mpi_port(env, job),
+            "MASTER_PORT": env.get("MASTER_PORT") or (_job_port(job) if job else str(MPI_DEFAULT_PORT)),
             "JOB": f"mpi {job}",
         }
         if local_rank in env and local_ranks in env:
@@ -203,9 +203,9 @@ def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
     return None
 
 
-def _mpi_port(env: Mapping[str, str], job: str) -> str:
-    """Return MASTER_PORT, or a port derived from the job's name so that jobs on one host do not collide."""
-    return env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000 if job else MPI_DEFAULT_PORT)
+def _job_port(job: str) -> str:
+    """Derive a port from a job's name, so that jobs on one host do not collide."""
+    return str(20000 + zlib.crc32(job.encode()) % 12000)
 
 
 def _loopback_if_one_host(variables: Mapping[str, str]) -> str:
@@ -248,7 +248,7 @@ def _slurm_variables(env: Mapping[str, str]) -> dict[str, str] | None:
     variables = {
         "RANK": env["SLURM_PROCID"],
         "WORLD_SIZE": tasks,
-        "MASTER_PORT": env.get("MASTER_PORT") or str(20000 + zlib.crc32(job.encode()) % 12000),
+        "MASTER_PORT": env.get("MASTER_PORT") or _job_port(job),
         "MASTER_ADDR": env.get("MASTER_ADDR")
         or first_host(env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST", "")),
         "JOB": job,

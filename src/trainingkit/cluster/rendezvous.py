@@ -153,7 +153,11 @@ def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
     rendezvous = Rendezvous(place, PrefixStore(name, job_store), job_store)
     hosts = rendezvous.collect("host", host_key())
     _HOST_NAMES[:] = [host.partition(" ")[0] for host in hosts]
-    return rendezvous if place.hosts_known else dataclasses.replace(rendezvous, place=_with_local_rank(place, hosts))
+    if not place.hosts_known:
+        own = hosts[place.rank]
+        local_rank, local_ranks = hosts[: place.rank].count(own), hosts.count(own)
+        place = dataclasses.replace(place, local_rank=local_rank, local_world_size=local_ranks, hosts_known=True)
+    return dataclasses.replace(rendezvous, place=place)
 
 
 def host_names() -> tuple[str, ...]:
@@ -209,13 +213,6 @@ def _as_initialized(place: Place) -> Place:
     if not place.alone and (place.rank, place.world_size) == (rank, ranks):
         return place
     return Place(rank, ranks, 0, 1, "script", hosts_known=False)
-
-
-def _with_local_rank(place: Place, hosts: list[str]) -> Place:
-    """Fill in the local rank and local world size from each rank's host key."""
-    rank = place.rank
-    before, together = hosts[:rank].count(hosts[rank]), hosts.count(hosts[rank])
-    return dataclasses.replace(place, local_rank=before, local_world_size=together, hosts_known=True)
 
 
 def _check_job(store: Store, place: Place, join_s: float) -> None:

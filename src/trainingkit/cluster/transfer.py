@@ -19,6 +19,7 @@ import torch.distributed as dist
 import xxhash
 
 from trainingkit.core.errors import PeerLost
+from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_seconds
 
 MIN_CHUNK_BYTES = 1 << 16
@@ -136,7 +137,9 @@ class _Transfer:
     def announce(self, n_bytes: int) -> int:
         """Return the source's byte count on every rank."""
         with self._explaining_failure():
-            return self._from_source(n_bytes)
+            message = torch.tensor([n_bytes], device=self._device)
+            dist.broadcast(message, group=self._group, group_src=self._source)
+            return int(message)
 
     def run(self, parts: list[torch.Tensor], n_bytes: int, after_chunk: Callable[[], None] = lambda: None) -> None:
         """Transfer flat uint8 tensors as one stream, so that small tensors share a chunk."""
@@ -179,11 +182,6 @@ class _Transfer:
         proposal = torch.tensor([int(size * growth)], device=self._device)
         dist.all_reduce(proposal, dist.ReduceOp.MIN, group=self._group)
         return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(proposal)))
-
-    def _from_source(self, value: int) -> int:
-        message = torch.tensor([value], device=self._device)
-        dist.broadcast(message, group=self._group, group_src=self._source)
-        return int(message)
 
     @contextlib.contextmanager
     def _explaining_failure(self) -> Iterator[None]:
@@ -240,8 +238,7 @@ def transfer_progress(label: str, n_bytes: int) -> Iterator[Callable[[int], None
             bar.start()
             shown_s = elapsed_s
         elif shown_s is None or done == n_bytes or elapsed_s - shown_s >= LINE_EVERY_S:
-            sys.stdout.write(f"{label}: {status}\n")
-            sys.stdout.flush()
+            print_line(f"{label}: {status}")
             shown_s = elapsed_s
 
     try:

@@ -27,7 +27,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 
@@ -89,13 +89,12 @@ class ForkedWorker:
             os.kill(self.pid, number)
 
 
-class _Server:
+class _Server(NamedTuple):
     """The launcher's handle on the server, which runs `main(*arguments)` of `module` in each fork."""
 
-    def __init__(self, pid: int, connection: Connection, module: str) -> None:
-        self.process = ForkedWorker(pid)
-        self.connection = connection
-        self.command = (sys.executable, "-u", "-m", module)
+    process: ForkedWorker
+    connection: Connection
+    module: str
 
     def fork(self, arguments: Sequence[str], environment: Mapping[str, str]) -> ForkedWorker:
         """Start a worker. Raise EOFError or OSError if the server cannot."""
@@ -154,7 +153,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
         ours.close()
         _exit_after(lambda: contextvars.Context().run(_serve, theirs, module, preload))
     theirs.close()
-    _servers.append(_Server(pid, ours, module))
+    _servers.append(_Server(ForkedWorker(pid), ours, module))
     atexit.register(stop_fork_server)
     if _has_other_threads():  # only now, because OpenBLAS stops its threads for a fork
         LOG.debug("Workers start as new interpreters, because this process already has threads")
@@ -177,7 +176,7 @@ def forked_workers() -> Iterator[None]:
     def popen(fallback: Callable[..., Any], args: Sequence[str], **options: Any) -> Any:
         words = (args[0], "-u", *args[2 if args[1] == "-u" else 1 :])
         redirected = options.get("stdout") or options.get("stderr")
-        if _servers and words[:4] == _servers[0].command and not redirected:
+        if _servers and words[:4] == (sys.executable, "-u", "-m", _servers[0].module) and not redirected:
             try:
                 return _servers[0].fork(words[4:], options["env"])
             except BaseException as error:

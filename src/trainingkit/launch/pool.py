@@ -128,7 +128,9 @@ class WorkerPool:
         from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
         from torch.distributed.launcher.api import elastic_launch
 
-        _quiet_agent()
+        for name in list(logging.root.manager.loggerDict):  # the agent's warnings duplicate ours
+            if name.startswith("torch.distributed.elastic"):  # each of its modules sets its own level
+                logging.getLogger(name).setLevel(logging.CRITICAL)
         store = serve_store(LOOPBACK)  # the agent reuses it instead of listening on all addresses
         config = launch_config(
             min_nodes=1,
@@ -291,10 +293,3 @@ def _kill_children(*, but: Container[int] = ()) -> list[psutil.Process]:
 def _second_interrupt(_number: int, _frame: FrameType | None) -> None:
     _kill_children()
     raise KeyboardInterrupt
-
-
-def _quiet_agent() -> None:
-    """Silence the agent's warnings, which duplicate ours. Each of its modules sets its own log level."""
-    for name in list(logging.root.manager.loggerDict):
-        if name.startswith("torch.distributed.elastic"):
-            logging.getLogger(name).setLevel(logging.CRITICAL)

@@ -150,9 +150,7 @@ def measure_growing_all_reduces(
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
     """Measure both directions between two ranks, and return the incoming one. Both ranks must call this."""
     rank = dist.get_rank(group)
-    first = rank == one
-    peer = other if first else one
-    latency_s = _ping(group, peer, effort.pings) if first else _pong(group, peer, effort.pings)
+    latency_s = _ping(group, other, effort.pings) if rank == one else _pong(group, one, effort.pings)
     links = []
     for source, target in ((one, other), (other, one)):
         if rank == source:
@@ -189,7 +187,10 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
     ranks = dist.get_world_size(group)
     if ranks < FEWEST_RANKS:
         return DetectedIslands(Islands.flat(ranks), f"{ranks} ranks are too few for islands of several ranks each")
-    if _on_one_host(group):
+    own_host = torch.frombuffer(bytearray(hashlib.sha256(host_key().encode()).digest()[:8]), dtype=torch.int64)
+    hosts = [torch.zeros_like(own_host) for _ in range(ranks)]
+    dist.all_gather(hosts, own_host, group=group)
+    if len({int(host) for host in hosts}) == 1:
         return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
     links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
     if links is None:
@@ -293,29 +294,15 @@ def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffo
     """Double the transfer size until it can be timed, and return the best rate in bits per second."""
     n_bytes, rates = effort.first_bytes, list[float]()
     while n_bytes:
-        later_s = _receive(group, peer, n_bytes)
-        if 2 * later_s >= effort.enough_s or n_bytes >= effort.most_bytes:
-            rates.append(4 * n_bytes / max(later_s, 1e-9))
+        block, arrivals = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8), []
+        for _ in range(BLOCKS):
+            dist.recv(block, group=group, group_src=peer)
+            arrivals.append(time.perf_counter())
+        second_half_s = arrivals[-1] - arrivals[BLOCKS // 2 - 1]
+        if 2 * second_half_s >= effort.enough_s or n_bytes >= effort.most_bytes:
+            rates.append(4 * n_bytes / max(second_half_s, 1e-9))
             n_bytes = 0 if len(rates) == effort.transfers else n_bytes
         else:
             n_bytes *= 2
         dist.send(torch.tensor([n_bytes]), group=group, group_dst=peer)
     return max(rates)
-
-
-def _receive(group: dist.ProcessGroup, peer: int, n_bytes: int) -> float:
-    """Receive one transfer and return the duration of its second half."""
-    block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
-    times = []
-    for _ in range(BLOCKS):
-        dist.recv(block, group=group, group_src=peer)
-        times.append(time.perf_counter())
-    return times[-1] - times[BLOCKS // 2 - 1]
-
-
-def _on_one_host(group: dist.ProcessGroup) -> bool:
-    name = hashlib.sha256(host_key().encode()).digest()
-    own = torch.frombuffer(bytearray(name[:8]), dtype=torch.int64)
-    everybody = [torch.zeros_like(own) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(everybody, own, group=group)
-    return len({int(each) for each in everybody}) == 1

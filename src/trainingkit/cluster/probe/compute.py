@@ -12,11 +12,11 @@ sizes. The parallelism overheads are fitted in the same way.
 from __future__ import annotations
 
 import socket
-import statistics
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from statistics import median
 
 import psutil
 import torch
@@ -97,12 +97,19 @@ def gemm_gflops(dtype: torch.dtype, side: int, try_s: float) -> float:
 def fastest(work: Callable[[], object], try_s: float) -> float:
     """Return the shortest time of the runs that fit in `try_s` (at least two), after one warm-up run."""
     work()
-    best, begin, runs = float("inf"), time.perf_counter(), 0
-    while runs < 2 or time.perf_counter() - begin < try_s:
-        before = time.perf_counter()
+    return min(_time_runs(work, 2, try_s))
+
+
+def _time_runs(
+    work: Callable[[], object], min_runs: int, try_s: float = 0.0, clock: Callable[[], float] = time.perf_counter
+) -> list[float]:
+    """Run `work` at least `min_runs` times and until `try_s` has passed, and return the seconds of each run."""
+    end, times = time.perf_counter() + try_s, list[float]()
+    while len(times) < min_runs or time.perf_counter() < end:
+        begin = clock()
         work()
-        best, runs = min(best, time.perf_counter() - before), runs + 1
-    return best
+        times.append(clock() - begin)
+    return times
 
 
 @dataclass(frozen=True)
@@ -143,7 +150,8 @@ def measure_training(
     def seconds(work: Callable[[], object]) -> float:
         if group is not None:
             dist.barrier(group=group)
-        return median_seconds(work, try_s, clock)
+        work()  # warm-up
+        return median(_time_runs(work, MIN_RUNS, try_s, clock))
 
     starts, rates = [], []
     for width in WIDTHS:
@@ -179,8 +187,9 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
             change(block)
             work = _training_pass(block, width, tokens, "fp32")
             dist.barrier(group=group)
-            runs = max_over_ranks(group, float(MIN_RUNS), try_s / median_seconds(work, 0.0, time.perf_counter))[1]
-            walls.append(max_over_ranks(group, _median_of(work, max(MIN_RUNS, int(runs)), time.perf_counter))[0])
+            work()  # warm-up
+            runs = max_over_ranks(group, try_s / median(_time_runs(work, MIN_RUNS)))[0]
+            walls.append(max_over_ranks(group, median(_time_runs(work, max(MIN_RUNS, int(runs)))))[0])
         return max(0.0, walls[1] - part * walls[0])  # each rank still does this fraction of the work
 
     def shard(block: Block) -> None:
@@ -224,7 +233,7 @@ def _message_costs(group: dist.ProcessGroup) -> dict[str, tuple[float, float]]:
         points = []
         for n_bytes in MESSAGE_BYTES:
             work = partial(move, torch.ones(n_bytes // 4))
-            points.append((n_bytes, max_over_ranks(group, _median_of(work, MESSAGES, time.perf_counter))[0]))
+            points.append((n_bytes, max_over_ranks(group, median(_time_runs(work, MESSAGES)))[0]))
         costs[kind] = _fit_line(*points)
     return costs
 
@@ -232,24 +241,6 @@ def _message_costs(group: dist.ProcessGroup) -> dict[str, tuple[float, float]]:
 def pass_flops(width: int) -> float:
     """Return the FLOPs per token of a block's forward and backward pass."""
     return 3 * 2.0 * (12.25 * width**2 + 2 * SEQ * width)
-
-
-def median_seconds(work: Callable[[], object], try_s: float, clock: Callable[[], float]) -> float:
-    """Return the median time of the runs that fit in `try_s` (at least `MIN_RUNS`), after one warm-up run."""
-    work()
-    end, times = time.perf_counter() + try_s, list[float]()
-    while len(times) < MIN_RUNS or time.perf_counter() < end:
-        times.append(_median_of(work, 1, clock))
-    return statistics.median(times)
-
-
-def _median_of(work: Callable[[], object], runs: int, clock: Callable[[], float]) -> float:
-    times = []
-    for _ in range(runs):
-        begin = clock()
-        work()
-        times.append(clock() - begin)
-    return statistics.median(times)
 
 
 class Block(nn.Module):

@@ -74,21 +74,21 @@ class ProbeResult:
         }
 
 
-def probe(place: Place, *, budget_s: float, join_s: float, timeout_s: float) -> ProbeResult:
-    """Join the job and measure it. All ranks must call this. The process groups stay open until `rendezvous.leave`.
+def probe(place: Place, *, budget_s: float) -> ProbeResult:
+    """Join the job, measure it and leave it. All ranks must call this.
 
     Args:
         budget_s: No new pair is started after this many seconds.
-        join_s: How long to wait for all ranks.
-        timeout_s: The timeout of one transfer.
 
     Raises:
         ClusterError: If ranks are missing.
         RuntimeError: If a rank or a connection is lost during the probe.
     """
     torch.set_num_threads(threads_per_worker(place.local_world_size))
-    joined = join(place, join_s=join_s, timeout_s=timeout_s)
-    return probe_cluster(place.rank, joined.group if joined else None, budget_s=budget_s)
+    joined = join(place, join_s=60.0, timeout_s=120.0)
+    result = probe_cluster(place.rank, joined.group if joined else None, budget_s=budget_s)
+    leave()
+    return result
 
 
 def probe_cluster(
@@ -158,11 +158,6 @@ def host_rates_bps(links: Iterable[PairLink]) -> dict[int, float]:
     return _median_by_rank(slower)
 
 
-def host_latencies_s(links: Iterable[PairLink]) -> dict[int, float]:
-    """Return each rank's median latency to its peers."""
-    return _median_by_rank({(link.source, link.target): link.latency_s for link in links})
-
-
 def _slow_links(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
     rates = host_rates_bps(links)
     slow = outliers(rates, lower_is_worse=True)
@@ -183,7 +178,7 @@ def _slow_links(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
 
 
 def _far_hosts(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
-    latencies = host_latencies_s(links)
+    latencies = _median_by_rank({(link.source, link.target): link.latency_s for link in links})
     return [
         f"{names[rank]} is far away: {format_seconds(latencies[rank])} one way, where the median is "
         f"{format_seconds(median)}. Put it into a group of its own, or leave it out."
@@ -220,10 +215,9 @@ def main(file: str, budget_s: str) -> None:
     """Probe as one rank."""
     die_with_parent()
     place = find_place()
-    inventory = probe(place, budget_s=float(budget_s), join_s=60.0, timeout_s=120.0)
+    inventory = probe(place, budget_s=float(budget_s))
     if place.rank == 0:
         write_atomic(Path(file), json.dumps(inventory.table()))
-    leave()
 
 
 if __name__ == "__main__":
