@@ -12,7 +12,6 @@ SOURCE = Path(__file__).parents[2] / "src" / "trainingkit"
 NETWORK = "cluster/network.py"
 EXEMPT = {
     "cluster/interface.py": "it connects a UDP socket only to look up a route, which sends no packet",
-    "netlab/": "its sockets connect the processes of one machine",
     "report/live.py": "it serves a page to the user's browser, not to other hosts of a run",
     "bench/suite/headline": "a stock rival connects as plain PyTorch does",
     "bench/suite/chaos": "the rival torchft connects as its own documentation shows",

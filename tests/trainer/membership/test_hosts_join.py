@@ -36,6 +36,7 @@ def own_join(hosts, host):
 def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec):
     hosts.train("1:3", *ENDLESS, f"sync.codec={codec}", strikes={0: "forward:3:SIGKILL"})
     hosts.expect(1, "has exited")
+    hosts.finish(1, 0)  # its launcher still writes the report
     shutil.rmtree(hosts.run(0).root)
     hosts.join(0, via=2)
     stop(hosts, 1, 2, 0)
