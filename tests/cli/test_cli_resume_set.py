@@ -9,7 +9,7 @@ import pytest
 from cli_inside import Command
 from cli_runs import losses, recipe
 
-from trainingkit.cli.train.output import conclude
+from trainingkit.cli.train_output import conclude
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Verdict

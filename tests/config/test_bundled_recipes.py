@@ -6,7 +6,7 @@ import pytest
 
 from trainingkit.bench.contenders import read_name
 from trainingkit.bench.suite.time_to_loss.catalog import WINNER
-from trainingkit.cli.train.commands import train
+from trainingkit.cli.train import train
 from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every

@@ -36,7 +36,7 @@ def make_app() -> App:
     from trainingkit.cli.probe import probe
     from trainingkit.cli.recover import recover
     from trainingkit.cli.report import report, watch
-    from trainingkit.cli.train.commands import join, resume, train
+    from trainingkit.cli.train import join, resume, train
     from trainingkit.cli.tune import tune
     from trainingkit.cli.verify import verify
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.small_runs import config
-from trainingkit.cli.train.output import conclude
+from trainingkit.cli.train_output import conclude
 from trainingkit.cluster.rank import Place
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import outcome

@@ -126,9 +126,9 @@ def train(
         return _run(partial(start_or_resume, recipe, overrides, multi_host))
     loaded = load_for_host(recipe, overrides, multi_host)
     if dry_run:
-        from trainingkit.cli.train.dry_run import show
+        from trainingkit.cli.train_output import print_dry_run
 
-        return show(loaded, hosts=count, resuming=resume)
+        return print_dry_run(loaded, hosts=count, resuming=resume)
     return _run(partial(start_run, loaded, multi_host))
 
 
@@ -231,7 +231,7 @@ def resume(
 
 def _run(launcher: Callable[[Conclude], int]) -> int:
     """Call a function of `launch` with the means to print how the run has ended, and return the exit code."""
-    from trainingkit.cli.train.output import conclude, conclude_interrupted
+    from trainingkit.cli.train_output import conclude, conclude_interrupted
     from trainingkit.launch.supervisor import RunInterrupted
 
     try:

@@ -1,1 +1,0 @@
-"""The `train`, `join` and `resume` commands: their options, and what they print at the end."""
