@@ -109,19 +109,15 @@ def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     root = Path(path).expanduser()
     if root.is_dir():
         all_files = _walk_folder(root, field)
-        shown = [each for each in all_files if not _is_hidden(each.relative_to(root))]
+        shown = [each for each in all_files if not any(part.startswith(".") for part in each.relative_to(root).parts)]
         return root, shown, len(all_files) - len(shown)
     if root.exists() or root.is_symlink():
         return root.parent, [root], 0
-    matches = [Path(each) for each in _expand_glob(root)] if glob.has_magic(path) else []
-    matches = [each for each in matches if not each.is_dir()]
+    expanded = glob.glob(str(root), recursive=True) if glob.has_magic(path) else []  # noqa: PTH207 - it is absolute
+    matches = [each for each in map(Path, expanded) if not each.is_dir()]
     if not matches:
         raise missing_path_error(path, field, "a file, a folder or a glob of text files")
     return Path(os.path.commonpath([each.parent for each in matches])), matches, 0
-
-
-def _expand_glob(pattern: Path) -> list[str]:
-    return glob.glob(str(pattern), recursive=True)  # noqa: PTH207 - Path.glob takes no absolute pattern
 
 
 def _walk_folder(root: Path, field: str) -> list[Path]:
@@ -141,10 +137,6 @@ def _walk_folder(root: Path, field: str) -> list[Path]:
         subfolders.sort()
         paths += [Path(folder) / name for name in names]
     return paths
-
-
-def _is_hidden(relative: Path) -> bool:
-    return any(part.startswith(".") for part in relative.parts)
 
 
 def _data_file(path: Path, root: Path, field: str) -> DataFile:
@@ -220,13 +212,7 @@ def _hash_range(digest: hashlib._Hash, file: DataFile, start: int, count: int) -
                 digest.update(block)
                 count -= len(block)
     except OSError as error:
-        raise DataError(
-            f"A data file cannot be read: {error.strerror}.",
-            field="data.path",
-            found=str(file.path),
-            expected="a readable file",
-            next_step="Check its permissions, or remove it from the folder.",
-        ) from error
+        raise _unreadable_error(file.path, "data.path", str(error.strerror)) from error
 
 
 def compression_format(head: bytes) -> str | None:

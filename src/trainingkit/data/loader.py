@@ -12,7 +12,6 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -172,9 +171,17 @@ class Loader:
         self._samples = samples
 
     def _start(self) -> Prefetcher[Batch]:
-        indices = self.order.indices if self.shuffle else partial(_cyclic_indices, self.order.n)
+        source, order, shuffle = self.source, self.order, self.shuffle
         first = self._samples + sum(self.counts[: self.rank])
-        fetch = _BatchReader(self.source, indices, first, self.global_batch, self.counts[self.rank])
+        stride, count = self.global_batch, self.counts[self.rank]
+
+        def fetch(number: int) -> Batch:  # It must not reference the loader, which can thus be garbage-collected.
+            if not count:
+                return {}
+            position = first + number * stride
+            indices = order.indices(position, count) if shuffle else np.arange(position, position + count) % order.n
+            return gather(source, indices, position)
+
         return Prefetcher(fetch, threads=self.threads, depth=self.depth)
 
 
@@ -220,25 +227,6 @@ class HostLoader(Loader):
             threads=self.threads,
             depth=self.depth,
         )
-
-
-@dataclass(frozen=True)
-class _BatchReader:
-    """Reads batches starting at position `first`. It does not reference the Loader, which can thus be collected."""
-
-    source: Source
-    indices: Callable[[int, int], np.ndarray]
-    first: int
-    stride: int
-    count: int
-
-    def __call__(self, number: int) -> Batch:
-        position = self.first + number * self.stride
-        return gather(self.source, self.indices(position, self.count), position) if self.count else {}
-
-
-def _cyclic_indices(n: int, start: int, count: int) -> np.ndarray:
-    return np.arange(start, start + count) % n
 
 
 def _require_at_least(field: str, value: int, least: int) -> None:

@@ -60,13 +60,10 @@ class SampleOrder:
         epochs, positions = np.divmod(numbers, np.uint64(self.n))
         key = np.full(1, self.seed & _LOW_64, dtype=np.uint64)
         keys = _mix(_mix(key + _GOLDEN) + epochs * _GOLDEN)
-        return self._permute(positions, keys).astype(np.int64)
-
-    def _permute(self, positions: np.ndarray, keys: np.ndarray) -> np.ndarray:
-        out = self._feistel(positions, keys)
-        while (outside := np.flatnonzero(out >= self.n)).size:
-            out[outside] = self._feistel(out[outside], keys[outside])
-        return out
+        permuted = self._feistel(positions, keys)
+        while (outside := np.flatnonzero(permuted >= self.n)).size:
+            permuted[outside] = self._feistel(permuted[outside], keys[outside])
+        return permuted.astype(np.int64)
 
     def _feistel(self, values: np.ndarray, keys: np.ndarray) -> np.ndarray:
         """Apply a keyed bijection of [0, a * b). `values` and `keys` are [count] uint64."""

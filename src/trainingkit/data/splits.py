@@ -75,13 +75,11 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     """
     ordered = list(names)
     train_candidates = [
-        (not _is_exact_name(name, TRAIN), place)
-        for place, name in enumerate(ordered)
-        if _group_index(name, (TRAIN,)) == 0
+        (name.lower() not in TRAIN, place) for place, name in enumerate(ordered) if _group_index(name, (TRAIN,)) == 0
     ]
     train = ordered[min(train_candidates)[1]] if train_candidates else None
     validation_candidates = [
-        (rank, _suffix_words(name) != _suffix_words(train or ""), not _is_exact_name(name, HELD_OUT[rank]), place)
+        (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in HELD_OUT[rank], place)
         for place, name in enumerate(ordered)
         if name != train and (rank := _group_index(name, HELD_OUT)) is not None
     ]
@@ -100,11 +98,3 @@ def _group_index(name: str, groups: tuple[tuple[str, ...], ...]) -> int | None:
             if word in group or _ENDINGS.sub("", word) in group:
                 return number
     return None
-
-
-def _is_exact_name(name: str, group: tuple[str, ...]) -> bool:
-    return name.lower() in group
-
-
-def _suffix_words(name: str) -> list[str]:
-    return _words(name)[1:]

@@ -3,9 +3,9 @@
 The model runs its own `forward`, but `chunk_loss` makes its output head return `LazyLogits` in calls that compute a
 loss. Their cross-entropy is computed from the hidden states [N, d] and the head's weight [V, d] in one of two ways:
 
-- `fused_cross_entropy` computes logits only for the tokens that have a label, a few hundred tokens at a time, and their
+- The fused loss computes logits only for the tokens that have a label, a few hundred tokens at a time, and their
   gradient in the same pass. That takes no more matmuls than plain autograd.
-- `chunked_cross_entropy` works on slices of the vocabulary. Forward keeps only each token's log-sum-exp, and backward
+- The chunked loss works on slices of the vocabulary. Forward keeps only each token's log-sum-exp, and backward
   recomputes the logits, which costs another matmul of N V d multiplications. It serves fp16, whose gradients need the
   loss scale, and bf16 weights that are upcast for each use.
 
@@ -283,14 +283,27 @@ class LazyLogits:
         )
 
     def _cross_entropy(self, target: Tensor, ignore_index: int, reduction: str) -> Tensor:
-        call = self.call
+        """Return `cross_entropy(self.float(), target)` for a negative `ignore_index`, and count the top-1 hits."""
+        call, weight = self.call, self.call.weight
         call.counted = target != ignore_index
         project = Projection(call.dtype, self.operations)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
-        loss, call.correct = (fused_cross_entropy if call.fused else chunked_cross_entropy)(
-            project, hidden, call.weight, call.bias, target, ignore_index=ignore_index, reduction=reduction
-        )
-        return loss
+        labeled = (target >= 0) & (target < len(weight))
+        if call.fused:
+            is_traced = type(target) is not Tensor  # Memory prediction has no values, and assumes a label everywhere.
+            rows = torch.arange(len(target), device=target.device) if is_traced else labeled.nonzero().squeeze(1)
+            inputs = project, target[rows], hidden.index_select(0, rows), weight, call.bias
+            upcasts_weight = project.dtype.itemsize > weight.element_size()
+            if reduction == "none" or project.dtype == torch.float16 or upcasts_weight:
+                values, call.correct = _TargetLogProbabilities.apply(*inputs)
+            else:
+                values, call.correct = _OnePassLogProbabilities.apply(*inputs, torch.is_grad_enabled())
+            log_probabilities = values.new_zeros(len(target)).index_copy(0, rows, values)
+        else:
+            log_probabilities, call.correct = _TargetLogProbabilities.apply(project, target, hidden, weight, call.bias)
+        # `nll_loss` rejects invalid targets, and the trainer reads the loss's denominator from its autograd node.
+        first_class = target.masked_fill(labeled, 0)
+        return nll_loss(log_probabilities[:, None], first_class, ignore_index=ignore_index, reduction=reduction)
 
 
 @dataclass(frozen=True)
@@ -311,54 +324,6 @@ class Projection:
         for operation in self.operations:
             logits = operation(logits)
         return logits
-
-
-def chunked_cross_entropy(
-    project: Projection,
-    hidden: Tensor,
-    weight: Tensor,
-    bias: Tensor | None,
-    target: Tensor,
-    *,
-    ignore_index: int = -100,
-    reduction: str = "mean",
-) -> tuple[Tensor, Tensor]:
-    """Return `cross_entropy(project(hidden, weight, bias).float(), target)`, and how many targets have the top logit.
-
-    `ignore_index` must be negative.
-    """
-    log_probabilities, correct = _TargetLogProbabilities.apply(project, target, hidden, weight, bias)
-    return _reduce(log_probabilities, target, len(weight), ignore_index, reduction), correct
-
-
-def fused_cross_entropy(
-    project: Projection,
-    hidden: Tensor,
-    weight: Tensor,
-    bias: Tensor | None,
-    target: Tensor,
-    *,
-    ignore_index: int = -100,
-    reduction: str = "mean",
-) -> tuple[Tensor, Tensor]:
-    """Return the results of `chunked_cross_entropy`, computing logits only where there is a label."""
-    is_traced = type(target) is not Tensor  # Memory prediction has no values, and assumes a label everywhere.
-    labeled = (target >= 0) & (target < len(weight))
-    rows = torch.arange(len(target), device=target.device) if is_traced else labeled.nonzero().squeeze(1)
-    inputs = project, target[rows], hidden.index_select(0, rows), weight, bias
-    upcasts_weight = project.dtype.itemsize > weight.element_size()
-    if reduction == "none" or project.dtype == torch.float16 or upcasts_weight:
-        values, correct = _TargetLogProbabilities.apply(*inputs)
-    else:
-        values, correct = _OnePassLogProbabilities.apply(*inputs, torch.is_grad_enabled())
-    log_probabilities = values.new_zeros(len(target)).index_copy(0, rows, values)
-    return _reduce(log_probabilities, target, len(weight), ignore_index, reduction), correct
-
-
-def _reduce(log_probabilities: Tensor, target: Tensor, classes: int, ignore_index: int, reduction: str) -> Tensor:
-    # `nll_loss` rejects invalid targets, and the trainer reads the loss's denominator from its autograd node.
-    first_class = target.masked_fill((target >= 0) & (target < classes), 0)
-    return nll_loss(log_probabilities[:, None], first_class, ignore_index=ignore_index, reduction=reduction)
 
 
 class _OnePassLogProbabilities(torch.autograd.Function):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
+from trainingkit.core.units import format_names
 
 WEIGHTS_FILE = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -152,7 +152,7 @@ def _check_index(folder: Path) -> None:
     missing = [name for name in names if not (folder / name).is_file()]
     if missing:
         raise _incomplete_error(
-            folder, f"{len(missing)} of {len(names)} files of weights are missing: {_abbreviate(missing)}"
+            folder, f"{len(missing)} of {len(names)} files of weights are missing: {format_names(missing, 3)}"
         )
     for name in names:
         check_weight_file(folder / name)
@@ -199,7 +199,7 @@ def _check_no_unsupported_weights(folder: Path) -> None:
     others = [name for name in names if {suffix.lower() for suffix in Path(name).suffixes} & OTHER_SUFFIXES]
     others += [name for name in names if Path(name).suffix.lower() in PARTIAL_DOWNLOAD_SUFFIXES and name not in others]
     if others:
-        raise _incomplete_error(folder, f"{_abbreviate(others)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")
+        raise _incomplete_error(folder, f"{format_names(others, 3)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")
 
 
 def _incomplete_error(path: Path, what: str) -> ModelError:
@@ -211,8 +211,3 @@ def _incomplete_error(path: Path, what: str) -> ModelError:
         expected=f"{WEIGHTS_FILE}, or {WEIGHTS_INDEX} with all files that it names",
         next_step=f"{fetch}, {FROM_SCRATCH_HINT}.",
     )
-
-
-def _abbreviate(names: Iterable[str], shown: int = 3) -> str:
-    listing = list(names)
-    return ", ".join(listing[:shown]) + (f" and {len(listing) - shown} more" if len(listing) > shown else "")

@@ -45,14 +45,11 @@ class LocalShards(nn.Module):
         for name, parameter in parameters.items():
             shard = parameter
             if isinstance(parameter, DTensor) or parameter in replicated:
-                shard = mark_proxy(
-                    nn.Parameter(local_shard(parameter), requires_grad=parameter.requires_grad), parameter
-                )
-                self._parameter_of_shard[shard] = parameter
+                shard = nn.Parameter(local_shard(parameter), requires_grad=parameter.requires_grad)
+                self._parameter_of_shard[mark_proxy(shard, parameter)] = parameter
             owner, _, leaf = name.rpartition(".")
-            _ensure_submodule(self, owner, EmbeddingOrHeadShards if name in ends else nn.Module).register_parameter(
-                leaf, shard
-            )
+            kind = EmbeddingOrHeadShards if name in ends else nn.Module
+            _ensure_submodule(self, owner, kind).register_parameter(leaf, shard)
         for name, buffer in buffers.items():
             owner, _, leaf = name.rpartition(".")
             _ensure_submodule(self, owner).register_buffer(leaf, buffer)

@@ -87,7 +87,15 @@ class ParallelSection(Section):
                 ranks,
                 _experts_fit,
             )
-        self._check_micro_batches()
+        trained = trained_schedules()[self.schedule].trained if self.pipeline > 1 else None
+        if trained and (lacking := trained.lacking(self.pipeline, self.micro_batches)):
+            raise ConfigError(
+                f"The schedule {self.schedule!r} does not support this number of micro-batches.",
+                field="parallel.micro_batches",
+                found=self.micro_batches,
+                expected=lacking,
+                next_step=f"Set it, for example, to {2 * self.pipeline}.",
+            )
         return wanted
 
     def check_batch(self, samples: int) -> None:
@@ -100,14 +108,6 @@ class ParallelSection(Section):
                 expected=f"a multiple of parallel.micro_batches, which is {self.micro_batches}",
                 next_step="Change one of the two.",
             )
-
-    def _check_micro_batches(self) -> None:
-        if self.pipeline == 1:
-            return
-        trained = trained_schedules()[self.schedule].trained
-        lacking = trained.lacking(self.pipeline, self.micro_batches) if trained else None
-        if lacking:
-            raise _micro_batches_error(self, lacking)
 
 
 def _experts_fit(degrees: Degrees) -> bool:
@@ -126,14 +126,4 @@ def _invalid_mesh_error(
         found=found,
         expected=expected,
         next_step="Try one of: " + "; ".join(map(str, nearest)) + "." if nearest else "Change the number of workers.",
-    )
-
-
-def _micro_batches_error(section: ParallelSection, expected: str) -> ConfigError:
-    return ConfigError(
-        f"The schedule {section.schedule!r} does not support this number of micro-batches.",
-        field="parallel.micro_batches",
-        found=section.micro_batches,
-        expected=expected,
-        next_step=f"Set it, for example, to {2 * section.pipeline}.",
     )

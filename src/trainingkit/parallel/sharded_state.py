@@ -85,7 +85,7 @@ class ShardedState:
                 and isinstance(tensors[name], DTensor)
                 and _stored_layout(parameter) is not parameter
             ):
-                shards[name] = _from_stored_layout(materialize(shards[name]), parameter)
+                shards[name] = _regroup(materialize(shards[name]), _stored_layout(parameter), parameter)
         quantized: dict[str, dict[Region, Tensor]] = {}
         for name, tensor in tensors.items():
             if (region := self._stored_region(name, spec_of(tensor))) is not None:
@@ -154,7 +154,8 @@ class ShardedState:
         parameter = self._dtensors.get(_parameter_of(name) or "")
         if parameter is None or tensor.shape != local_shard(parameter).shape:
             return tensor
-        return dtensor_like(_to_stored_layout(tensor, parameter), _stored_layout(parameter))
+        stored = _stored_layout(parameter)
+        return dtensor_like(_regroup(tensor, parameter, stored), stored)
 
 
 def _is_quantized(name: str, dtype: torch.dtype) -> bool:
@@ -174,7 +175,7 @@ def _parameter_of(name: str) -> str | None:
 def _stored_layout(parameter: DTensor) -> DTensor:
     """Return a DTensor with the placements that `parameter` has in a snapshot. Its values are meaningless.
 
-    Only packed weights differ. Other parameters pass through this and the two conversions unchanged.
+    Only packed weights differ. Any other parameter is returned as it is.
     """
     if _projections(parameter) == 1:
         return parameter
@@ -183,16 +184,6 @@ def _stored_layout(parameter: DTensor) -> DTensor:
     return DTensor.from_local(
         local_shard(parameter), parameter.device_mesh, placements, shape=parameter.shape, stride=parameter.stride()
     )
-
-
-def _to_stored_layout(shard: Tensor, parameter: DTensor) -> Tensor:
-    """Return the slice that this rank saves, given its shard of `parameter` or of an optimizer state."""
-    return _regroup(shard, parameter, _stored_layout(parameter))
-
-
-def _from_stored_layout(shard: Tensor, parameter: DTensor) -> Tensor:
-    """Invert `_to_stored_layout`."""
-    return _regroup(shard, _stored_layout(parameter), parameter)
 
 
 def gather_full(shard: Tensor, parameter: DTensor) -> Tensor:
@@ -211,6 +202,7 @@ def _projections(parameter: DTensor) -> int:
 
 @torch.no_grad()
 def _regroup(shard: Tensor, source: DTensor, target: DTensor) -> Tensor:
+    """Convert this rank's shard of a parameter or an optimizer state from one layout to the other."""
     if source is target:
         return shard
     mesh, full = source.device_mesh, gather_full(shard, source)

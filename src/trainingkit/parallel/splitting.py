@@ -98,12 +98,9 @@ def split_model(
     Raises:
         ConfigError: If the model cannot be split in this way.
     """
-    names, ends, summary, outline = (
-        _canonical_names(model),
-        embedding_and_head_names(model),
-        describe_model(model),
-        outline_model(model),
-    )
+    first_names: dict[nn.Parameter, str] = {}
+    names = {name: first_names.setdefault(p, name) for name, p in model.named_parameters(remove_duplicate=False)}
+    ends, summary, outline = embedding_and_head_names(model), describe_model(model), outline_model(model)
 
     def chunk(root: nn.Module, inner: nn.Module) -> Chunk:
         return Chunk(root, inner, [block for block in model_blocks(inner, outline) if count_parameters(block)])
@@ -153,8 +150,3 @@ def split_model(
     )
     chunks = [chunk(part, part.model) for part in parts.values()]
     return SplitModel(pipeline, mesh, chunks, experts, names, ends, summary, stages, bypassed)
-
-
-def _canonical_names(model: nn.Module) -> dict[str, str]:
-    first: dict[nn.Parameter, str] = {}
-    return {name: first.setdefault(p, name) for name, p in model.named_parameters(remove_duplicate=False)}

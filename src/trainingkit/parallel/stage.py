@@ -54,12 +54,13 @@ class Stage(nn.Module):
         if has_router_loss(model, outline):
             end = self._save_output
             model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
+        names = list(child_table(model.get_submodule(outline.blocks)))
         for place, block in enumerate(all_blocks):
             if place not in blocks:
                 handler = (
                     self._return_received if place == blocks.start - 1 else end if place == blocks.stop else _identity
                 )
-                _replace(model, f"{outline.blocks}.{_name_of(model, outline, place)}", RemoteModule(block, handler))
+                _replace(model, f"{outline.blocks}.{names[place]}", RemoteModule(block, handler))
         for name in outline.before if blocks.start else ():
             _replace(model, name, RemoteModule(model.get_submodule(name), self._return_received))
         for name in () if self.is_last else outline.after:
@@ -198,10 +199,6 @@ def _finish_stage(hidden: torch.Tensor, *_args: Any, **_named: Any) -> None:
 
 def _identity(hidden: Any = None, *_args: Any, **_named: Any) -> Any:
     return hidden
-
-
-def _name_of(model: nn.Module, outline: ModelOutline, place: int) -> str:
-    return list(child_table(model.get_submodule(outline.blocks)))[place]
 
 
 def _replace(model: nn.Module, name: str, other: nn.Module) -> None:

@@ -160,28 +160,20 @@ def preview_stages(
     shard_ranks = degrees.shard * degrees.tensor
     outline = outline_model(model)
     if degrees.pipeline == 1:
-        return [
-            StageShare(
-                "the whole model" if shard_ranks == 1 else f"1/{shard_ranks} of each matrix",
-                count_parameters(model) // shard_ranks,
-            )
-        ]
+        holds = "the whole model" if shard_ranks == 1 else f"1/{shard_ranks} of each matrix"
+        return [StageShare(holds, count_parameters(model) // shard_ranks)]
     stages = plan_stages(model, outline, schedule, degrees.pipeline, tokens=tokens, speeds=speeds)
     assert outline is not None
     blocks = model_blocks(model, outline)
     shares = []
     for numbers in stages.by_rank:
         own = [stages.ranges[stage] for stage in numbers]
-        parameters = sum(count_parameters(block) for part in own for block in blocks[part.start : part.stop])
-        parameters += sum(
-            count_parameters(model.get_submodule(name)) for name in outline.before if any(not p.start for p in own)
-        )
-        last = any(part.stop == len(blocks) for part in own)
-        parameters += sum(count_parameters(model.get_submodule(name)) for name in outline.after if last)
+        modules = [block for part in own for block in blocks[part.start : part.stop]]
+        if any(part.start == 0 for part in own):
+            modules += map(model.get_submodule, outline.before)
+        if any(part.stop == len(blocks) for part in own):
+            modules += map(model.get_submodule, outline.after)
         holds = " and ".join(f"blocks {part.start + 1} to {part.stop}" for part in own)
-        shares.append(
-            StageShare(
-                holds + (f", 1/{shard_ranks} of each matrix" if shard_ranks > 1 else ""), parameters // shard_ranks
-            )
-        )
+        holds += f", 1/{shard_ranks} of each matrix" if shard_ranks > 1 else ""
+        shares.append(StageShare(holds, sum(map(count_parameters, modules)) // shard_ranks))
     return shares

@@ -18,7 +18,6 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from trainingkit.compat.transformers import parallel_plans
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize
-from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.mesh import Mesh
 
 SHARED_NORM = "replicated_with_grad_allreduce"
@@ -65,7 +64,13 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
         if degrees.expert > 1:
             apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), expert_plan)
     except (AttributeError, ValueError) as error:
-        raise _unsupported_layout_error(model, degrees, str(error)) from error
+        raise ConfigError(
+            "The model does not support this tensor-parallel or expert-parallel layout.",
+            field="parallel.tensor" if degrees.tensor > 1 else "parallel.expert",
+            found=f"{type(model).__name__}: {error}",
+            expected="a transformers model with a parallel plan, such as Llama, Mistral or Qwen",
+            next_step="Use parallel.shard instead, which works with any model.",
+        ) from error
     return [name for name, style in expert_plan.items() if style == "ep_dispatch_experts"]
 
 
@@ -145,13 +150,3 @@ def shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: Mi
             sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks
             if degrees.shard * degrees.tensor > degrees.expert:
                 sharded.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale by a custom factor
-
-
-def _unsupported_layout_error(model: nn.Module, degrees: Degrees, why: str) -> ConfigError:
-    return ConfigError(
-        "The model does not support this tensor-parallel or expert-parallel layout.",
-        field="parallel.tensor" if degrees.tensor > 1 else "parallel.expert",
-        found=f"{type(model).__name__}: {why}",
-        expected="a transformers model with a parallel plan, such as Llama, Mistral or Qwen",
-        next_step="Use parallel.shard instead, which works with any model.",
-    )

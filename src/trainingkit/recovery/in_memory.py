@@ -19,11 +19,13 @@ memory. The remaining lines of the file list the earlier IDs.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import itertools
 import os
 import shutil
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,8 +37,8 @@ from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.recovery import diskspace, layout, manifest
 from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
 from trainingkit.recovery.layout import newest_good
-from trainingkit.recovery.manifest import FROZEN, BadManifest, FileRecord, Manifest
-from trainingkit.recovery.staging import find_intact, link_or_copy
+from trainingkit.recovery.manifest import FROZEN, BadManifest, FileRecord, Manifest, is_intact
+from trainingkit.recovery.staging import copy_durably, find_intact, link_or_copy
 from trainingkit.recovery.writing import (
     Assignment,
     SnapshotContent,
@@ -245,41 +247,65 @@ def restore_from_memory(
     Raises:
         CheckpointError: If it cannot be written. The memory is then left unchanged.
     """
-    disks = target.disks
-    parts_by_rank = on_all_ranks(target.group, lambda: _list_local_parts(memory), doing=_RESTORING)
-    parts = [
-        own_parts if leader == disks.leader else []
-        for own_parts, leader in zip(parts_by_rank, disks.leader_of, strict=True)
-    ]
-    on_disk = on_all_ranks(target.group, lambda: _newest_step(target), doing=_RESTORING)[disks.leader]
+    disks, folder = target.disks, target.folder
+    on_all = functools.partial(on_all_ranks, target.group, doing=_RESTORING)
+    parts_by_rank = on_all(lambda: _local_parts(memory))
+    parts = [parts_by_rank[rank] if leader == disks.leader else [] for rank, leader in enumerate(disks.leader_of)]
+
+    def newest_step_on_disk() -> int:
+        newest = newest_good(folder)[0] if disks.is_leader else None
+        return newest.step if newest else 0
+
+    def begin(snapshot: Manifest) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        layout.discard(folder, snapshot.step)
+        layout.begin(folder, snapshot.step)
+
+    def finish(snapshot: Manifest) -> None:
+        seal(folder, snapshot)
+        publish(folder, snapshot.step)
+
+    def free_memory() -> None:
+        for each in (memory, *former) if frees_memory else ():
+            shutil.rmtree(each, ignore_errors=True)
+
+    on_disk = on_all(newest_step_on_disk)[disks.leader]
     newest = _newest_complete(parts)
     chosen = newest if newest is not None and newest.step > on_disk else None
+
+    def run_stage(stage: Callable[[Manifest], None], takes_part: bool) -> None:
+        if chosen is not None and takes_part:
+            with explained_write_errors(folder, chosen.total_bytes):
+                stage(chosen)
+
     # Each disk decides for itself, but all ranks take part in every collective.
-    on_all_ranks(target.group, lambda: chosen and _begin_on_disk(target, chosen), doing=_RESTORING)
-    on_all_ranks(target.group, lambda: chosen and _copy_own(target, chosen, parts), doing=_RESTORING)
-    on_all_ranks(target.group, lambda: chosen and _publish_on_disk(target, chosen), doing=_RESTORING)
-    _free_memory(target, (memory, *former), frees_memory)
+    on_all(lambda: run_stage(begin, disks.is_leader))
+    on_all(lambda: run_stage(functools.partial(_copy_own_files, target, parts), True))
+    on_all(lambda: run_stage(finish, disks.is_leader))
+    on_all(free_memory)
     return (chosen.step, on_disk) if chosen else None
 
 
-def _list_local_parts(memory: Path) -> list[_HostPart]:
-    return [part for path in sorted(memory.glob("rank-*/step-*")) if (part := _verify_part(path)) is not None]
+def _local_parts(memory: Path) -> list[_HostPart]:
+    """Return what this host's memory holds of each snapshot whose manifest is readable."""
+    parts = []
+    for path in sorted(memory.glob("rank-*/step-*")):
+        with contextlib.suppress(BadManifest):
+            snapshot = manifest.read(path)
+            files = {name: path / name for name, sums in snapshot.files.items() if is_intact(path / name, sums)}
+            parts.append(_HostPart(snapshot.step, manifest.render(snapshot), files))
+    return parts
 
 
-def _verify_part(path: Path) -> _HostPart | None:
-    try:
-        snapshot = manifest.read(path)
-    except BadManifest:
-        return None
-    files = {name: path / name for name, record in snapshot.files.items() if manifest.is_intact(path / name, record)}
-    return _HostPart(snapshot.step, manifest.render(snapshot), files)
-
-
-def _newest_step(target: SnapshotTarget) -> int:
-    if not target.disks.is_leader:
-        return 0
-    good, _ = newest_good(target.folder)
-    return good.step if good else 0
+def _copy_own_files(target: SnapshotTarget, parts: Sequence[Sequence[_HostPart]], snapshot: Manifest) -> None:
+    """Copy the files for which this is the lowest rank that has them."""
+    text, folder = manifest.render(snapshot), layout.hidden_path(target.folder, snapshot.step, "partial")
+    copies = [(rank, part.files) for rank, own in enumerate(parts) for part in own if part.text == text]
+    for name in snapshot.files:
+        rank, source = next((rank, files[name]) for rank, files in copies if name in files)
+        if rank == target.rank:
+            copy_durably(source, folder / name)
+    fsync_folder(folder)
 
 
 def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
@@ -293,45 +319,3 @@ def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
         if present >= set(snapshot.files):
             return snapshot
     return None
-
-
-def _begin_on_disk(target: SnapshotTarget, chosen: Manifest) -> None:
-    if target.disks.is_leader:
-        with explained_write_errors(target.folder, chosen.total_bytes):
-            target.folder.mkdir(parents=True, exist_ok=True)
-            layout.discard(target.folder, chosen.step)
-            layout.begin(target.folder, chosen.step)
-
-
-def _copy_own(target: SnapshotTarget, chosen: Manifest, parts: Sequence[Sequence[_HostPart]]) -> None:
-    """Copy the files for which this is the lowest rank that has them."""
-    text = manifest.render(chosen)
-    partial = layout.hidden_path(target.folder, chosen.step, "partial")
-    with explained_write_errors(target.folder, chosen.total_bytes):
-        for name in chosen.files:
-            holders = [
-                rank
-                for rank, own_parts in enumerate(parts)
-                if any(h.text == text and name in h.files for h in own_parts)
-            ]
-            if holders[0] == target.rank:
-                source = next(h.files[name] for h in parts[target.rank] if h.text == text and name in h.files)
-                shutil.copyfile(source, partial / name)
-                with open(partial / name, "rb+") as handle:
-                    os.fsync(handle.fileno())
-        fsync_folder(partial)
-
-
-def _publish_on_disk(target: SnapshotTarget, chosen: Manifest) -> None:
-    if target.disks.is_leader:
-        with explained_write_errors(target.folder, chosen.total_bytes):
-            seal(target.folder, chosen)
-            publish(target.folder, chosen.step)
-
-
-def _free_memory(target: SnapshotTarget, folders: Sequence[Path], frees_memory: bool) -> None:
-    def empty() -> None:
-        for folder in folders if frees_memory else ():
-            shutil.rmtree(folder, ignore_errors=True)
-
-    on_all_ranks(target.group, empty, doing=_RESTORING)

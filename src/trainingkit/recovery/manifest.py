@@ -94,7 +94,10 @@ def parse(raw: bytes) -> Manifest:
         table = json.loads(raw)
         if table["format"] != FORMAT:
             raise BadManifest(f"found format {table['format']!r}, expected {FORMAT}")
-        files = {plain_name(name): _parse_record(entry) for name, entry in table["files"].items()}
+        files = {
+            plain_name(name): FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
+            for name, entry in table["files"].items()
+        }
         manifest = Manifest(
             _parse_count(table["step"]), _parse_count(table["world_size"]), float(table["time_s"]), files
         )
@@ -174,10 +177,6 @@ def plain_name(name: str) -> str:
     if name in ("", ".", "..", MANIFEST) or "/" in name or "\0" in name:
         raise ValueError(f"{name!r} is not the name of a file in the folder")
     return name
-
-
-def _parse_record(entry: Any) -> FileRecord:
-    return FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.compat.tensors import NO_TORCH_FUNCTION, tensor_without_storage
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_names
 from trainingkit.recovery import jsonstate, layout, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.file_plan import owner_of
@@ -135,8 +136,8 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
 
 def _stored_specs(path: Path, rank: int, only: str = "") -> dict[str, TensorSpec]:
     """Return the shape and dtype of each tensor that a verified snapshot holds for `rank`."""
-    everything = store.describe(path)
-    return {n: spec for n, spec in everything.items() if owner_of(n) in (None, rank) and n.startswith(only)}
+    specs = Reader(path).specs
+    return {n: spec for n, spec in specs.items() if owner_of(n) in (None, rank) and n.startswith(only)}
 
 
 def check_all_shards(path: Path) -> None:
@@ -172,7 +173,7 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
     """Raise CheckpointError that names the first few missing and extra names of a snapshot, if there are any."""
     found, expected = set(found), set(expected)
     parts = [
-        f"{label}: {_abbreviate(names)}"
+        f"{label}: {format_names(sorted(names), NAMES_SHOWN)}"
         for label, names in (("missing", expected - found), ("extra", found - expected))
         if names
     ]
@@ -186,18 +187,10 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
         )
 
 
-def _abbreviate(names: set[str]) -> str:
-    first = ", ".join(sorted(names)[:NAMES_SHOWN])
-    return first if len(names) <= NAMES_SHOWN else f"{first} and {len(names) - NAMES_SHOWN} more"
-
-
 def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
     """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
     part, parts = (rank, world_size) if group is not None else (0, 1)
-    return on_all_ranks(group, _checker(path, part, parts), doing=_READING)[0]
 
-
-def _checker(path: Path, part: int, parts: int) -> Callable[[], Manifest]:
     def check() -> Manifest:
         try:
             snapshot = manifest.read(path)
@@ -209,7 +202,7 @@ def _checker(path: Path, part: int, parts: int) -> Callable[[], Manifest]:
             raise _damaged_error(path, problem)
         return snapshot
 
-    return check
+    return on_all_ranks(group, check, doing=_READING)[0]
 
 
 def _damaged_error(path: Path, problem: str) -> CheckpointError:

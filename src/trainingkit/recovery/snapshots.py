@@ -142,9 +142,17 @@ class Snapshots:
         """
         self.wait()
         start = time.perf_counter()
-        content = self._describe_content(
-            step, tensors, state, shared or {}, frozen=frozen, best_steps=best_steps, dtypes=dtypes or {}
-        )
+        try:
+            self._check(tensors)
+            texts = {rank_file(self._target.rank): jsonstate.dumps(state, where="state")}
+            if self._target.rank == 0:
+                texts[SHARED] = jsonstate.dumps(shared or {}, where="shared")
+            unchanged = self._find_unchanged_tensors({name: tensors[name] for name in frozen if owner_of(name) is None})
+            changing = {name: tensor for name, tensor in tensors.items() if name not in unchanged.tensors}
+            streams = {name: TensorStream.from_tensor(t, (dtypes or {}).get(name)) for name, t in changing.items()}
+            content = SnapshotContent(step, streams, texts, unchanged, best_steps)
+        except Exception as problem:  # The other ranks wait for an answer, so it is raised on all of them.
+            content = SnapshotContent(step, problem=problem)
         target, writes_frozen = self._target, False
         with self._deferring_errors(step):
             work = assign_files(target, content, target.folder if memory is None else rank_folder(memory, target.rank))
@@ -200,31 +208,6 @@ class Snapshots:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-    def _describe_content(
-        self,
-        step: int,
-        tensors: Mapping[str, Tensor],
-        state: Mapping[str, Any],
-        shared: Mapping[str, Any],
-        *,
-        frozen: Collection[str],
-        best_steps: Sequence[int],
-        dtypes: Mapping[str, torch.dtype],
-    ) -> SnapshotContent:
-        """Describe this rank's state. An error is stored in the result, because the other ranks wait for an answer."""
-        try:
-            self._check(tensors)
-            texts = {rank_file(self._target.rank): jsonstate.dumps(state, where="state")}
-            if self._target.rank == 0:
-                texts[SHARED] = jsonstate.dumps(shared, where="shared")
-            unchanged = self._find_unchanged_tensors({name: tensors[name] for name in frozen if owner_of(name) is None})
-            streams = {
-                n: TensorStream.from_tensor(t, dtypes.get(n)) for n, t in tensors.items() if n not in unchanged.tensors
-            }
-            return SnapshotContent(step, streams, texts, unchanged, best_steps)
-        except Exception as problem:
-            return SnapshotContent(step, problem=problem)
 
     def _find_unchanged_tensors(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
         """Return the tensors that have been equal in every save. A loop may update a frozen one, as for an EMA."""

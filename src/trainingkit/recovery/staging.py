@@ -146,6 +146,11 @@ def link_or_copy(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError:
-        shutil.copyfile(source, target)
-        with open(target, "rb+") as handle:
-            os.fsync(handle.fileno())
+        copy_durably(source, target)
+
+
+def copy_durably(source: Path, target: Path) -> None:
+    """Copy a file, and fsync the copy."""
+    shutil.copyfile(source, target)
+    with open(target, "rb+") as handle:
+        os.fsync(handle.fileno())

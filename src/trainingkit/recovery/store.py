@@ -151,11 +151,6 @@ def read(folder: Path, tensors: Mapping[str, Tensor]) -> None:
     Reader(folder).read(tensors)
 
 
-def describe(folder: Path) -> dict[str, TensorSpec]:
-    """Return the full shape and the dtype of every tensor in a verified snapshot folder, by name."""
-    return Reader(folder).specs
-
-
 class Reader:
     """Parses the headers of a verified snapshot folder once, for any number of reads.
 

@@ -125,19 +125,16 @@ def parameter_group_names(module: nn.Module, optimizer: Optimizer) -> list[list[
         CheckpointError: If the optimizer holds a parameter that the model does not have.
     """
     names: dict[Tensor, str] = {parameter: name for name, parameter in module.named_parameters()}
-    return [[_name_of(parameter, names) for parameter in group["params"]] for group in optimizer.param_groups]
-
-
-def _name_of(parameter: Tensor, names: Mapping[Tensor, str]) -> str:
-    if parameter not in names:
-        raise CheckpointError(
-            "The optimizer holds a parameter that the model does not have.",
-            field="optimizer",
-            found=str(spec_of(parameter)),
-            expected="parameters of the model that is saved with it",
-            next_step="Build the optimizer from model.parameters().",
-        )
-    return names[parameter]
+    for parameter in (each for group in optimizer.param_groups for each in group["params"]):
+        if parameter not in names:
+            raise CheckpointError(
+                "The optimizer holds a parameter that the model does not have.",
+                field="optimizer",
+                found=str(spec_of(parameter)),
+                expected="parameters of the model that is saved with it",
+                next_step="Build the optimizer from model.parameters().",
+            )
+    return [[names[parameter] for parameter in group["params"]] for group in optimizer.param_groups]
 
 
 def _flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[dict[str, Tensor], dict[str, Any]]:

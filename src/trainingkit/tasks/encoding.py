@@ -296,22 +296,17 @@ def _encode_rows(
 def _encode_batch(encode: Encode, field: str, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
     try:
         results = encode(rows)
-    except ValueError:  # Repeat one row at a time to find the line.
-        results = [_encode_row(row, encode, field) for row in rows]
-    return [replace(result, location=row.location) for row, result in zip(rows, results, strict=True)]
-
-
-def _encode_row(row: Row, encode: Encode, field: str) -> EncodedRow | DroppedRow:
-    try:
-        return encode([row])[0]
     except ValueError as error:
+        if len(rows) > 1:  # Repeat one row at a time to find the line.
+            return [result for row in rows for result in _encode_batch(encode, field, [row])]
         advice = "Correct or remove this row. docs/data.md and docs/chats.md show the accepted formats."
         raise DataError(
             f"A row cannot be used: {str(error).rstrip('.')}.",
             field=field,
-            found=row.location,
+            found=rows[0].location,
             next_step=error.next_step if isinstance(error, RowError) else advice,
         ) from error
+    return [replace(result, location=row.location) for row, result in zip(rows, results, strict=True)]
 
 
 def _count_lines(tables: Sequence[DataFile]) -> int | None:

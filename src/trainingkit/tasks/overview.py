@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from trainingkit.core.units import format_names
 from trainingkit.data.contract import IGNORED, Corpus, Sample
 from trainingkit.data.dataset_files import DatasetFiles
 from trainingkit.data.rows import table_format
@@ -27,8 +28,7 @@ def overview_line(label: str, text: str) -> str:
 
 def name_list(names: Sequence[str]) -> str:
     """Quote the first few names and count the rest."""
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(repr(name[:40]) for name in names[:NAMES_SHOWN]) + more
+    return format_names([repr(name[:40]) for name in names], NAMES_SHOWN)
 
 
 def format_line(files: DatasetFiles, layout: str, columns: Sequence[str]) -> str:

@@ -17,6 +17,7 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
+from trainingkit.core.units import format_names
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import (
     DataFile,
@@ -75,7 +76,12 @@ class ImageFiles:
             DataError: If the file is damaged or has changed since the dataset was opened.
         """
         file, label = self.files[index]
-        return self.normalizer.sample(_decode(file, self.shape, self.resize), label)
+        channels, height, width = self.shape
+        pixels = _read_pixels(file, channels, (height, width) if self.resize else None)
+        if pixels.shape[:2] != (height, width):
+            size = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
+            raise _bad_image_error(file, size, f"{height} x {width} pixels, as when the data were opened")
+        return self.normalizer.sample(pixels, label)
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
@@ -185,7 +191,7 @@ def _split_by_folder(
     notes = () if validation_name == "validation" else (f"Validation is the folder {validation_name!r}.",)
     if unread := len(images) - len(own) - len(validation):
         others = sorted({image.label for image in images} - {train, validation_name})
-        where = _shorten(others) if others else "they are not in a class folder"
+        where = format_names(others, 4) if others else "they are not in a class folder"
         notes += (f"{unread} images in neither the train nor the validation folder were skipped: {where}.",)
     return own, validation, notes
 
@@ -209,7 +215,7 @@ def _nested_folder_notes(images: Sequence[LabeledImage]) -> tuple[str, ...]:
         return ()
     return (
         f"The first folder names the class; {len(below)} nested folders belong to the class above them: "
-        f"{_shorten(below)}.",
+        f"{format_names(below, 4)}.",
     )
 
 
@@ -226,15 +232,10 @@ def _refuse_unclear_classes(images: Sequence[LabeledImage]) -> None:
     raise DataError(
         "It is not clear which folders name the classes.",
         field="data.path",
-        found=f"{_shorten(sorted(repeated))} in each of {_shorten(sorted(below))}",
+        found=f"{format_names(sorted(repeated), 4)} in each of {format_names(sorted(below), 4)}",
         expected="CLASS/*, or train/CLASS/* and validation/CLASS/*",
         next_step="Name the splits train and validation, or put the images of a class into one folder.",
     )
-
-
-def _shorten(names: Sequence[str], shown: int = 4) -> str:
-    more = f" and {len(names) - shown} more" if len(names) > shown else ""
-    return ", ".join(names[:shown]) + more
 
 
 def _is_in_class_folder(file: DataFile) -> bool:
@@ -262,15 +263,9 @@ def _drop_unusable(
     )
     names = [file.name for file in files]
     require_usable([image.label for image in images], names, headers, "data.path")
-    usable = [
-        [image for image, header in pairs if not header.problem]
-        for pairs in (
-            zip(train, headers[: len(train)], strict=True),
-            zip(validation, headers[len(train) :], strict=True),
-        )
-    ]
-    usable_headers = [header for header in headers if not header.problem]
-    return usable[0], usable[1], usable_headers, unusable_image_notes(names, headers)
+    unusable = {image for image, header in zip(images, headers, strict=True) if header.problem}
+    train, validation = ([image for image in split if image not in unusable] for split in (train, validation))
+    return train, validation, [header for header in headers if not header.problem], unusable_image_notes(names, headers)
 
 
 def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:
@@ -293,15 +288,6 @@ def _read_pixels(file: DataFile, channels: int, size: tuple[int, int] | None) ->
             return pixels_of(picture, channels, size=size)
     except (OSError, SyntaxError, ValueError) as error:
         raise _bad_image_error(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
-
-
-def _decode(file: DataFile, shape: tuple[int, int, int], resize: bool) -> np.ndarray:
-    channels, height, width = shape
-    pixels = _read_pixels(file, channels, (height, width) if resize else None)
-    if pixels.shape[:2] != (height, width):
-        size = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
-        raise _bad_image_error(file, size, f"{height} x {width} pixels, as when the data were opened")
-    return pixels
 
 
 def _bad_image_error(file: DataFile, found: str, expected: str) -> DataError:

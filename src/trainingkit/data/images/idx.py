@@ -35,7 +35,13 @@ def read_idx(path: Path, dimensions: int) -> np.ndarray:
             match its header.
     """
     try:
-        raw = _content(path)
+        with open(path, "rb") as handle:
+            is_packed = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
+        if is_packed:
+            with gzip.open(path, "rb") as handle:
+                raw = np.frombuffer(handle.read(), dtype=np.uint8)
+        else:
+            raw = np.memmap(path, dtype=np.uint8, mode="r")
     except (OSError, EOFError, ValueError, zlib.error) as error:
         raise _invalid_idx_error(path, f"{type(error).__name__}: {error}", dimensions) from error
     header = 4 + 4 * dimensions
@@ -69,15 +75,6 @@ def idx_folder(folder: Path) -> Path | None:
         if matches:
             return matches[0] if len(matches) == 1 else None
     return None
-
-
-def _content(path: Path) -> np.ndarray:
-    with open(path, "rb") as handle:
-        packed = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
-    if packed:
-        with gzip.open(path, "rb") as handle:
-            return np.frombuffer(handle.read(), dtype=np.uint8)
-    return np.memmap(path, dtype=np.uint8, mode="r")
 
 
 def _invalid_idx_error(path: Path, what: str, dimensions: int) -> DataError:

@@ -79,21 +79,9 @@ class Normalizer:
         return {"pixel_values": np.ascontiguousarray(values), "labels": np.array(label, dtype=np.int64)}
 
 
-def _channels_of(picture: Any) -> int:
-    """Return 1 for a grayscale pillow image, and 3 otherwise."""
-    return 1 if picture.mode in ("1", "L", "LA") else 3
-
-
 def _has_more_than_8_bits(picture: Any) -> bool:
     """Return whether a pillow image is 16- or 32-bit grayscale, which conversion to 8 bits would clip."""
     return picture.mode[0] in "IF"
-
-
-def _upright_size(picture: Any) -> tuple[int, int]:
-    """Return (height, width) after applying the EXIF orientation, without decoding the image."""
-    width, height = picture.size
-    turned = "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in SIDEWAYS
-    return (width, height) if turned else (height, width)
 
 
 def pixels_of(picture: Any, channels: int, *, size: tuple[int, int] | None = None) -> np.ndarray:
@@ -172,10 +160,12 @@ def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
     image = image_module()
     try:
         with opener() as handle, image.open(handle) as picture:
-            height, width = _upright_size(picture)
+            width, height = picture.size
+            if "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in SIDEWAYS:
+                width, height = height, width
             if _has_more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
-            channels = _channels_of(picture)
+            channels = 1 if picture.mode in ("1", "L", "LA") else 3
             if whole or _lacks_end_marker(handle, picture):
                 picture.load()
             return ImageHeader(channels, height, width)

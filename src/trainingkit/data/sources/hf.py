@@ -135,7 +135,13 @@ class HfData(HubDatasetSection):
             typed_column(part, self.label_column, "data.label_column", _is_integer, "integers") for part in splits
         ]
         if not all(len(part.rows) for part in splits):
-            raise _empty_split_error(splits)
+            raise DataError(
+                "A split of the dataset is empty.",
+                field="data.path",
+                found=f"{len(splits[0].rows)} rows for train and {len(splits[1].rows)} for validation",
+                expected="at least one row for each",
+                next_step="Save a dataset with more rows.",
+            )
         _check_labeled(labels, self.label_column)
         files = [file for group in self._data_files() for file in group]
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
@@ -208,13 +214,3 @@ def _check_labeled(labels: list[Any], name: str) -> None:
             expected="non-negative labels in the training and validation splits",
             next_step="Remove these rows, or save the dataset without the split that has no labels.",
         )
-
-
-def _empty_split_error(splits: Splits) -> DataError:
-    return DataError(
-        "A split of the dataset is empty.",
-        field="data.path",
-        found=f"{len(splits[0].rows)} rows for train and {len(splits[1].rows)} for validation",
-        expected="at least one row for each",
-        next_step="Save a dataset with more rows.",
-    )

@@ -43,8 +43,12 @@ class StdlibData(DataSection):
             DataError: If this Python installation has no source files.
         """
         train, validation, info = self.documents()
-        streams = [ArrayStream(_load([span.file for span in spans])) for spans in (train, validation)]
-        return language_corpus(streams[0], streams[1], self.seq_len, info)
+
+        def load(spans: list[Span]) -> ArrayStream:
+            content = b"".join(span.file.path.read_bytes() + bytes([FILE_SEPARATOR]) for span in spans)
+            return ArrayStream(np.frombuffer(content, dtype=np.uint8))
+
+        return language_corpus(load(train), load(validation), self.seq_len, info)
 
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation files, and their metadata."""
@@ -80,9 +84,3 @@ def stdlib_files(root: Path) -> list[DataFile]:
 
 def _is_excluded(name: str) -> bool:
     return name in EXCLUDED_FOLDERS or name.startswith(EXCLUDED_PREFIXES)
-
-
-def _load(files: list[DataFile]) -> np.ndarray:
-    separator = bytes([FILE_SEPARATOR])
-    content = b"".join(file.path.read_bytes() + separator for file in files)
-    return np.frombuffer(content, dtype=np.uint8)

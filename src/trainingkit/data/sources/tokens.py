@@ -15,7 +15,7 @@ from trainingkit.data.files import DataFile
 from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.text.streams import MappedFiles, language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
-from trainingkit.data.text.token_folder import MANIFEST_NAME, FileSum, Split, TokenManifest, read_manifest
+from trainingkit.data.text.token_folder import MANIFEST_NAME, FileSum, TokenManifest, read_manifest
 from trainingkit.data.text.tokenizer import load_tokenizer
 
 CRC_UP_TO_BYTES = 256 * 10**6
@@ -64,8 +64,14 @@ class TokensData(FileSection):
     def _read(self, path: str) -> tuple[TokenManifest, list[DataFile], list[DataFile]]:
         folder = Path(path).expanduser()
         manifest = read_manifest(folder)
-        _check_files(folder, manifest, self.verify)
-        return manifest, _shards(folder, manifest.train), _shards(folder, manifest.validation)
+        is_small = sum(each.n_bytes for each in manifest.all_files()) <= CRC_UP_TO_BYTES
+        for each in manifest.all_files():
+            _check_file(folder / each.file, each, self.verify == "full" or (self.verify == "auto" and is_small))
+        train, validation = (
+            [DataFile(shard.file, folder / shard.file, shard.n_bytes) for shard in split.shards]
+            for split in (manifest.train, manifest.validation)
+        )
+        return manifest, train, validation
 
     def _check_same_tokenizer(self, path: str) -> None:
         own, other = load_tokenizer(self.tokenizer_folder), load_tokenizer(Path(path).expanduser() / "tokenizer")
@@ -86,17 +92,6 @@ class TokensData(FileSection):
         options = BuildOptions(train_bpe=260, validation_share=0.2)
         build_tokens(str(folder / "lines.txt"), folder / "tokens", options, lambda *_: None)
         return {"path": str(folder / "tokens"), "seq_len": 16}
-
-
-def _shards(folder: Path, split: Split) -> list[DataFile]:
-    return [DataFile(shard.file, folder / shard.file, shard.n_bytes) for shard in split.shards]
-
-
-def _check_files(folder: Path, manifest: TokenManifest, verify: str) -> None:
-    sums = manifest.all_files()
-    with_crc = verify == "full" or (verify == "auto" and sum(each.n_bytes for each in sums) <= CRC_UP_TO_BYTES)
-    for each in sums:
-        _check_file(folder / each.file, each, with_crc)
 
 
 def _check_file(path: Path, expected: FileSum, with_crc: bool) -> None:

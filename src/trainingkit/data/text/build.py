@@ -87,7 +87,14 @@ def build_tokens(source: str, output: Path, options: BuildOptions, progress: Pro
     files, details, warnings = text_files(source, options.text_column, field="INPUT", column_field="--text-column")
     notes = (*warnings, *details)
     train, validation = split_documents(files, options.validation_share)
-    _check_splits(source, train, validation)
+    if not train or not validation:
+        raise DataError(
+            "There is too little text for a training and a validation split.",
+            field="INPUT",
+            found=f"{source}: {span_bytes(train)} bytes for train and {span_bytes(validation)} for validation",
+            expected="text for training and for validation",
+            next_step="Give more text, or change --validation-share.",
+        )
     _create_output_folder(output)
     try:
         return _build(source, files, notes, (train, validation), output, options, progress)
@@ -136,7 +143,9 @@ def _build(
         separator_id=separator_id,
         source_sha256=digest_files(files),
         notes=(*notes, *sampled_digest_notes(files), *sampled, *writer.notes()),
-        tokenizer=tuple(_file_checksum(path, output) for path in saved),
+        tokenizer=tuple(
+            FileSum(file=f"tokenizer/{p.name}", n_bytes=p.stat().st_size, crc32=crc32_of(p)) for p in saved
+        ),
         train=splits["train"],
         validation=splits["validation"],
     )
@@ -212,11 +221,6 @@ def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Pro
     return tokenizer, (f"To limit memory, tokenizer training skipped {left_out} of text that has no spaces.",)
 
 
-def _file_checksum(path: Path, output: Path) -> FileSum:
-    name = path.relative_to(output).as_posix()
-    return FileSum(file=name, n_bytes=path.stat().st_size, crc32=crc32_of(path))
-
-
 def _create_output_folder(output: Path) -> None:
     """Create `output`, or check that it is an empty folder."""
     try:
@@ -237,17 +241,6 @@ def _create_output_folder(output: Path) -> None:
             found=f"{output} with {taken.name}",
             expected="a new or empty folder",
             next_step="Choose another folder, or remove this one.",
-        )
-
-
-def _check_splits(source: str, train: list[Span], validation: list[Span]) -> None:
-    if not train or not validation:
-        raise DataError(
-            "There is too little text for a training and a validation split.",
-            field="INPUT",
-            found=f"{source}: {span_bytes(train)} bytes for train and {span_bytes(validation)} for validation",
-            expected="text for training and for validation",
-            next_step="Give more text, or change --validation-share.",
         )
 
 

@@ -184,7 +184,14 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, m
     notes = list(metadata.notes)
     for name, stream in (("train", train), ("validation", validation)):
         if len(stream) < seq_len:
-            raise _too_short_error(name, len(stream), seq_len)
+            change = "raise" if name == "validation" else "lower"
+            raise DataError(
+                f"The {name} split is shorter than one window.",
+                field="data.seq_len",
+                found=f"{len(stream)} tokens for {name}",
+                expected=f"at least {seq_len} tokens (data.seq_len)",
+                next_step=f"Add text, lower data.seq_len, or {change} data.validation_share.",
+            )
         if rest := len(stream) % seq_len:
             notes.append(f"The last {rest} tokens of {name} do not fill a window and are skipped.")
     splits = Windows(train, seq_len), Windows(validation, seq_len)
@@ -202,14 +209,3 @@ def language_info(name: str, sha256: str, license_name: str, **more: object) -> 
 def byte_corpus_info(name: str, sha256: str, license_name: str, notes: tuple[str, ...]) -> DataInfo:
     """Return the metadata of a corpus whose tokens are bytes."""
     return language_info(name, sha256, license_name, vocab_size=BYTE_VOCAB, bytes_per_token=1.0, notes=notes)
-
-
-def _too_short_error(split: str, n_tokens: int, seq_len: int) -> DataError:
-    other = "raise data.validation_share" if split == "validation" else "lower data.validation_share"
-    return DataError(
-        f"The {split} split is shorter than one window.",
-        field="data.seq_len",
-        found=f"{n_tokens} tokens for {split}",
-        expected=f"at least {seq_len} tokens (data.seq_len)",
-        next_step=f"Add text, lower data.seq_len, or {other}.",
-    )

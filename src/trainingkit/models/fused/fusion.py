@@ -85,12 +85,12 @@ def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> 
 
 def maybe_compiled(function: F, compiled: bool) -> F:
     """Return `function`, or its compiled form, which serves any number of tokens."""
-    return cast(F, functools.partial(_call_compiled, function)) if compiled else function
 
+    def call_compiled(*args: Any) -> Any:
+        # Without detaching, each combination of `requires_grad` would be compiled.
+        return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
 
-def _call_compiled(function: Any, *args: Any) -> Any:
-    # Otherwise each combination of `requires_grad` would be compiled.
-    return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
+    return cast(F, call_compiled) if compiled else function
 
 
 @functools.cache

@@ -113,7 +113,14 @@ def _activate(gate: Tensor, activation: str) -> Tensor:
 
 
 class _FusedLinear(torch.autograd.Function):
-    """A linear layer with an optional adapter. Its input is `x`, or `act(x) * up` if `up` is given."""
+    """A linear layer with an optional adapter. Its input is `x`, or `act(x) * up` if `up` is given.
+
+    For x [tokens, in], a LoRA layer computes y = x W^T + s (x A^T) B^T. Here the adapter's matmuls accumulate into y
+    and into the gradient of x, which saves two passes over each and their temporary tensors.
+
+    A gated MLP (Shazeer, "GLU Variants Improve Transformer", 2020) computes down(act(gate(x)) * up(x)). Here backward
+    recomputes the activation and the product, so two tensors of shape [tokens, intermediate] are saved instead of four.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, up: Tensor | None, *rest: Any) -> Tensor:

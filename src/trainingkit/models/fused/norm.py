@@ -68,7 +68,11 @@ def _normalize_backward(
 
 
 class _FusedNorm(torch.autograd.Function):
-    """RMSNorm with an fp32 weight."""
+    """RMSNorm with an fp32 weight (Zhang and Sennrich, "Root Mean Square Layer Normalization", 2019).
+
+    y = x / sqrt(mean(x^2) + eps) * (offset + weight), over the last dimension and in fp32. Gemma has an offset of 1.
+    Only x and one factor per token are saved, and backward is written out instead of derived from six operations.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool) -> Tensor:

@@ -105,7 +105,12 @@ def _rotate(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign:
 
 
 class _FusedRotary(torch.autograd.Function):
-    """Rotates x [batch, heads, tokens, dim] by angles whose cosines and sines are [batch, 1, tokens, dim]."""
+    """Rotates x [batch, heads, tokens, dim] by angles whose cosines and sines are [batch, 1, tokens, dim].
+
+    For the halves x1 and x2 of a head, the output is (x1 cos - x2 sin, x2 cos + x1 sin) (Su et al., "RoFormer", 2021).
+    Accumulating it in place avoids the negated and concatenated copies of transformers' `apply_rotary_pos_emb`, and the
+    zero-filled ones of its backward.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, cos: Tensor, sin: Tensor, compiled: bool) -> Tensor:

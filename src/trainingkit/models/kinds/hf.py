@@ -377,11 +377,8 @@ def _freeze_other_modalities(model: Any) -> None:
     }
     for parameter in set(model.parameters()) - used:
         parameter.requires_grad_(False)
-    setattr(model, UNUSED_MODULES, [name for name, each in model.named_modules() if _is_unused(each, used)])
-
-
-def _is_unused(module: nn.Module, used: set[nn.Parameter]) -> bool:
-    return bool(parameter_table(module)) and used.isdisjoint(module.parameters())
+    owners = {name: each for name, each in model.named_modules() if parameter_table(each)}
+    setattr(model, UNUSED_MODULES, [name for name, each in owners.items() if used.isdisjoint(each.parameters())])
 
 
 def _record_stored_dtypes(model: Any, *, is_bf16: bool, has_weights: bool) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.journal.segments import Origin, Scan
+from trainingkit.recovery.journal.segments import Scan
 from trainingkit.recovery.journal.steps import RankRecord, Step, find_replay_obstacle, rank_records, step_at
 from trainingkit.recovery.journal.writer import QUEUE_STEPS
 
@@ -82,16 +82,12 @@ def _by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
     """Group the run's segments by attempt. Those with an unreadable header are assigned by file name."""
     attempts: dict[int, list[Scan]] = {}
     for scan in scans:
-        if scan.origin is not None and _matches_base(scan.origin, base):
+        if scan.origin is not None and (scan.origin.run, scan.origin.world_size) == (base.run, base.world_size):
             attempts.setdefault(scan.slot.attempt, []).append(scan)
     for scan in scans:
         if scan.origin is None and scan.slot.attempt in attempts:
             attempts[scan.slot.attempt].append(scan)
     return attempts
-
-
-def _matches_base(origin: Origin, base: Base) -> bool:
-    return origin.run == base.run and origin.world_size == base.world_size
 
 
 @dataclass(frozen=True)
@@ -108,18 +104,14 @@ def _route(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> 
     legs: list[_Leg] = []
     end: int | None = None
     while attempt != base.attempt:
-        first = _resume_header(attempt, attempts.get(attempt, ()))
+        origins = [scan.origin for scan in attempts.get(attempt, ()) if scan.origin is not None]
+        resumes = [origin for origin in origins if origin.base_attempt < attempt]
+        first = min(resumes, key=lambda origin: origin.base_step, default=None)
         if first is None or first.base_step < base.step:
             return []
         legs.insert(0, _Leg(attempt, first.base_step, end))
         attempt, end = first.base_attempt, first.base_step
     return [_Leg(attempt, base.step, end), *legs]
-
-
-def _resume_header(attempt: int, scans: Sequence[Scan]) -> Origin | None:
-    """Return the header of the segment with which `attempt` resumed from an earlier attempt."""
-    origins = [scan.origin for scan in scans if scan.origin is not None and scan.origin.base_attempt < attempt]
-    return min(origins, key=lambda origin: origin.base_step, default=None)
 
 
 def _cover_route(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
@@ -180,16 +172,12 @@ def _last_common_step(base: Base, scans: Sequence[Scan]) -> int:
     newest_start = max((scan.slot.first_step for scan in readable if scan.entries), default=None)
     ends = dict.fromkeys(range(base.world_size), base.step)
     for scan in readable:
-        ends[scan.slot.rank] = max(ends[scan.slot.rank], _end_of(scan))
+        last = scan.entries[-1].step if scan.entries else scan.slot.first_step - 1
+        ends[scan.slot.rank] = max(ends[scan.slot.rank], last)
     newest = max(ends.values())
     lost = {rank for rank in ends if newest_start is not None and _has_lost_records(rank, newest_start, readable)}
     intact_ends = [end for rank, end in ends.items() if end >= newest - LAG_STEPS and rank not in lost]
     return min(intact_ends, default=newest)
-
-
-def _end_of(scan: Scan) -> int:
-    """Return a segment's last step or, if it is empty, the step before its first."""
-    return scan.entries[-1].step if scan.entries else scan.slot.first_step - 1
 
 
 def _has_lost_records(rank: int, newest_start: int, readable: Sequence[Scan]) -> bool:

@@ -131,7 +131,10 @@ def _discard_after(
         for place in layout.list_snapshot_folders(run.snapshots):
             if place.step > point.snapshot_step:
                 moved.append(_move(place.path, aside / "snapshots"))
-        _invalidate_memory(run, contents)
+        memory = folder_of_run(run.snapshots) if contents.in_memory else None
+        retire_memory_id(run.snapshots)
+        if memory is not None:
+            shutil.rmtree(memory)  # this host's part was copied above
         write_history(run, replace(history, rollbacks=(*history.rollbacks, point)))
     moved += [f"{MEMORY}/step-{each:08d}" for each in contents.in_memory]
     return Rollback(step, point.snapshot_step, step - point.snapshot_step, aside if moved else None, tuple(moved))
@@ -193,23 +196,11 @@ def _segments_to_discard(contents: Survey, target_step: Step | None, step: int, 
             and scan.slot.path.name in target_segments
             and scan.slot.rank not in target_step.entries
         )
-        if lost or _is_newer(scan, step, attempt):
+        last = scan.entries[-1].step if scan.entries else scan.slot.first_step
+        is_newer = scan.slot.attempt > attempt or last > step
+        if lost or is_newer or scan.problem is not None:
             chosen.append((scan, remaining[-1].end if remaining and not lost else 0))
     return chosen
-
-
-def _is_newer(scan: Scan, step: int, attempt: int) -> bool:
-    """Return whether a segment is damaged or has records after the rollback point."""
-    last = scan.entries[-1].step if scan.entries else scan.slot.first_step
-    return scan.slot.attempt > attempt or last > step or scan.problem is not None
-
-
-def _invalidate_memory(run: RunFolder, contents: Survey) -> None:
-    """Invalidate the in-memory snapshots. This host's part has already been copied to `aside/`."""
-    memory = folder_of_run(run.snapshots) if contents.in_memory else None
-    retire_memory_id(run.snapshots)
-    if memory is not None:
-        shutil.rmtree(memory)
 
 
 def _aside_folder(scan: Scan, aside: Path) -> Path:

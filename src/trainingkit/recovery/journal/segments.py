@@ -258,7 +258,9 @@ def scan(slot: Slot) -> Scan:
             origin, offset = _read_header(handle, size, slot)
             while offset < size:
                 record = read_record(handle, size - offset)
-                _check_order(record, entries, origin)
+                expected = origin.base_step + 1 + len(entries)
+                if record.step != expected:
+                    raise BadFrame(f"found step {record.step}, expected {expected}", cut=False)
                 entries.append(_entry(record, slot.path, offset))
                 offset += record.length
     except BadFrame as error:
@@ -285,12 +287,6 @@ def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
         text = f"it is rank {origin.rank}'s from step {origin.base_step + 1} on, attempt {origin.attempt}"
         raise BadFrame(f"{text}, which does not match its file name", cut=False)
     return origin, len(SEGMENT_MAGIC) + record.length
-
-
-def _check_order(record: Record, entries: list[Entry], origin: Origin) -> None:
-    expected = entries[-1].step + 1 if entries else origin.base_step + 1
-    if record.step != expected:
-        raise BadFrame(f"found step {record.step}, expected {expected}", cut=False)
 
 
 def _entry(record: Record, path: Path, offset: int) -> Entry:

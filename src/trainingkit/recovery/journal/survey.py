@@ -96,20 +96,11 @@ def _find_replay(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint
     base = _replay_base(status.path, status.step, status.world_size) if status.problem is None else None
     if base is None:
         return RecoveryPoint(status, None, Coverage((), None, None, ()))
-    return max(
-        (RecoveryPoint(status, each, cover(each, scans)) for each in _bases_per_world_size(base, scans)),
-        key=_last_attempt,
-    )
-
-
-def _bases_per_world_size(base: Base, scans: Sequence[Scan]) -> list[Base]:
-    """Return `base` for each world size that has written a journal, starting with the snapshot's own."""
+    # The run may have resumed from this snapshot with other world sizes. Its own comes first, and wins a tie.
     sizes = {scan.origin.world_size for scan in scans if scan.origin is not None and scan.origin.run == base.run}
-    return [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]
-
-
-def _last_attempt(point: RecoveryPoint) -> int:
-    return point.covered.attempt or 0
+    bases = [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]
+    points = [RecoveryPoint(status, each, cover(each, scans)) for each in bases]
+    return max(points, key=lambda point: point.covered.attempt or 0)
 
 
 def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | None:

@@ -178,8 +178,9 @@ class JournalWriter:
             self._unsynced = False
             if handle is not None:
                 _close_quietly(handle)
+            reason = (error.strerror if isinstance(error, OSError) else None) or f"{type(error).__name__}: {error}"
             text = (
-                f"The journal could not be {doing}: {_reason(error)}. Training continues without it until the "
+                f"The journal could not be {doing}: {reason}. Training continues without it until the "
                 "next snapshot; a crash before then loses the steps in between."
             )
             LOG.warning("%s", text)
@@ -205,12 +206,16 @@ class JournalWriter:
 
     def _sync_and_prune(self, begin: _SegmentRequest) -> None:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
-        if self._handle is not None:
-            self._sync()
-            fsync_folder(segments.segment_path(self._journal, begin.origin).parent)
-            _remove_segments(
-                find_unneeded_segments(self._journal, begin.origin, oldest_step=begin.oldest_step, leader=self._leader)
-            )
+        if self._handle is None:
+            return
+        self._sync()
+        fsync_folder(segments.segment_path(self._journal, begin.origin).parent)
+        origin = begin.origin
+        for slot in find_unneeded_segments(self._journal, origin, oldest_step=begin.oldest_step, leader=self._leader):
+            try:
+                slot.path.unlink(missing_ok=True)
+            except OSError as error:
+                LOG.warning("an old segment of the journal could not be removed: %s", error)
 
     def _write(self, record: _Record) -> None:
         if self._handle is None:
@@ -262,19 +267,6 @@ def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, l
     return [
         slot for slot in existing if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
     ]
-
-
-def _remove_segments(unneeded: list[Slot]) -> None:
-    """Delete segments. A segment that cannot be deleted is logged and skipped."""
-    for slot in unneeded:
-        try:
-            slot.path.unlink(missing_ok=True)
-        except OSError as error:
-            LOG.warning("an old segment of the journal could not be removed: %s", error)
-
-
-def _reason(error: Exception) -> str:
-    return (error.strerror if isinstance(error, OSError) else None) or f"{type(error).__name__}: {error}"
 
 
 def _check_free_space(handle: FileIO, size: int) -> None:

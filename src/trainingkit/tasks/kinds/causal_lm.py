@@ -40,7 +40,8 @@ class CausalLM(Task):
         elif _is_preformatted(data) and not data.is_legacy:
             corpus = _row_corpus(data)
         else:
-            outdated = data.is_legacy and (_is_preformatted(data) or _is_chat_in_new_runs(data))
+            # A stored run reads rows as running text even if a new run would recognize samples or chats in them.
+            outdated = data.is_legacy and (_is_preformatted(data) or choose_task(data.as_current()) == "sft")
             corpus = window_corpus(data, data.model.special_affixes[0], (), outdated=outdated)
         return with_sample_preview(corpus, data.model.tokenizer, "next")
 
@@ -56,11 +57,6 @@ def _text_columns(data: TaskInput) -> tuple[str, ...]:
         advice = "For prompts with answers, name both columns, with data.text_column and data.target_column."
         details = {"field": error.field, "found": error.found, "expected": error.expected}
         raise type(error)(error.problem, **details, next_step=f"{error.next_step} {advice}") from None
-
-
-def _is_chat_in_new_runs(data: TaskInput) -> bool:
-    """Return whether a new run would recognize chats in rows that a stored run reads as text."""
-    return choose_task(data.as_current()) == "sft"
 
 
 def _is_preformatted(data: TaskInput) -> bool:

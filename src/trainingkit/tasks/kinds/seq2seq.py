@@ -39,12 +39,12 @@ class SequenceToSequence(Task):
             targets = [text_of(row, target) for row in rows]
             inputs = tokenize_truncated(tokenizer, data.seq_len, text=texts)
             outputs = tokenize_truncated(tokenizer, data.seq_len, text_target=targets)
-            return [
-                _combine_pair(inputs[row], outputs[row])
-                if texts[row] and targets[row]
-                else DroppedRow("no source or no target")
-                for row in range(len(rows))
-            ]
+            results: list[EncodedRow | DroppedRow] = []
+            for text, answer, encoded, labels in zip(texts, targets, inputs, outputs, strict=True):
+                sequences = {"input_ids": encoded.sequences["input_ids"], "labels": labels.sequences["input_ids"]}
+                pair = EncodedRow(sequences, encoded.truncated or labels.truncated)
+                results.append(pair if text and answer else DroppedRow("no source or no target"))
+            return results
 
         corpus = task_corpus(data, encode_for_model(data, encode, "pairs", columns), "source and target", columns)
         return with_sample_preview(corpus, tokenizer, "separate")
@@ -52,11 +52,6 @@ class SequenceToSequence(Task):
     def example(self, folder: Path) -> Path:
         """Write sentences with their endings as targets."""
         return write_example(folder, lambda _, sentence: {"source": sentence, "target": sentence[7:]})
-
-
-def _combine_pair(source: EncodedRow, target: EncodedRow) -> EncodedRow:
-    sequences = {"input_ids": source.sequences["input_ids"], "labels": target.sequences["input_ids"]}
-    return EncodedRow(sequences, source.truncated or target.truncated)
 
 
 def _columns(data: TaskInput) -> tuple[str, ...]:
