@@ -13,7 +13,9 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
-from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions, fusion, norm
+from trainingkit.models import fused as fusion
+from trainingkit.models import fused as norm
+from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup import packing_and_fusion
 from trainingkit.trainer.setup.open_data import open_data
@@ -138,7 +140,7 @@ def test_automatic_evaluation_takes_at_most_a_twentieth_of_the_run(samples, epoc
 
 
 def test_a_kernel_that_differs_from_the_model_is_not_used(train, monkeypatch):
-    monkeypatch.setattr(norm, "_offset", lambda _module: 0.5)
+    monkeypatch.setattr(norm, "_weight_offset", lambda _module: 0.5)
     assert train("run").events["fused_kernels"].endswith("Not fused, as slower or inexact here: RMSNorm.")
 
 

@@ -25,9 +25,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.device import disable_cudnn_attention, is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
-from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions
-from trainingkit.models.fused.fusion import random_tensor
-from trainingkit.models.fused.linear import GATED_MLP, LORA
+from trainingkit.models.fused import COMPILED, FUSED, GATED_MLP, LORA, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
