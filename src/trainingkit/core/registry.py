@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar, cast
 
 from trainingkit.core.choices import match_choice, nearest
@@ -55,14 +55,7 @@ class Registry(Generic[T]):
         """
         known = self.find(name)
         if known is None:
-            close = nearest(name, self._entries)
-            raise ConfigError(
-                f"There is no {self.kind} called {name!r}.",
-                field=field,
-                found=repr(name),
-                expected="one of " + ", ".join(sorted(self._entries)),
-                next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-            )
+            raise unknown_name_error(self.kind, name, sorted(self._entries), field)
         return self._entries[known]
 
     def find(self, name: str) -> str | None:
@@ -77,3 +70,15 @@ class Registry(Generic[T]):
         for module in pkgutil.iter_modules(folders, prefix=f"{self.package}."):
             importlib.import_module(module.name)
         self._scanned = True
+
+
+def unknown_name_error(kind: str, name: str, valid: Sequence[str], field: str | None) -> ConfigError:
+    """Build the error that lists the valid names of one kind and suggests the closest."""
+    close = nearest(name, valid)
+    return ConfigError(
+        f"There is no {kind} called {name!r}.",
+        field=field,
+        found=repr(name),
+        expected="one of " + ", ".join(valid),
+        next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
+    )

@@ -45,12 +45,13 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     if obstacle is None and kind == "cuda":
         obstacle = codec_check(plan, device_name(device)).result(KERNELS.find(name) or name).detail or None
     if obstacle is not None:
+        install = f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."
         raise ConfigError(
             f"The {name} kernel cannot be used here: {obstacle}.",
             field="kernel",
             found=repr(name),
             expected="an installed kernel that supports the codec, or 'auto'",
-            next_step=_install_advice(name) if "installed" in obstacle else "Choose 'auto'.",
+            next_step=install if "installed" in obstacle else "Choose 'auto'.",
         )
     return kernel
 
@@ -159,7 +160,3 @@ def _unavailable_reason(kernel: type[Kernel], plan: RowPlan, device: str | None)
     if reason is None and not kernel.supports(plan):
         reason = f"it does not implement {plan.selection}, {plan.bits}-bit {plan.format}"
     return reason
-
-
-def _install_advice(name: str) -> str:
-    return f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."

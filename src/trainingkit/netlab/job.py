@@ -6,11 +6,9 @@ import contextlib
 import os
 import selectors
 import signal
-import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.core.errors import ClusterError
@@ -23,20 +21,6 @@ LineSink = Callable[[int, str, str], None]
 READ_BYTES = 1 << 16
 DRAIN_S = 2.0
 TAIL_LINES = 40
-
-
-@dataclass(frozen=True)
-class JobSpec:
-    """The arguments of `Lab.launch`, and the `address` and `port` of the rendezvous."""
-
-    argv: tuple[str, ...]
-    world_size: int
-    address: str
-    port: int
-    env: Mapping[str, str]
-    cwd: str | Path | None
-    deadline_s: float | None
-    grace_s: float
 
 
 @dataclass(frozen=True)
@@ -77,7 +61,7 @@ class JobResult:
             raise ClusterError(
                 f"Rank {end.rank} on {host_name(end.rank)} failed first, after {end.seconds:.1f} s.\n{_tail(end)}",
                 field=f"rank {end.rank}",
-                found=_describe_exit(end.code),
+                found=f"exit code {end.code}" if end.code >= 0 else f"killed by {signal.Signals(-end.code).name}",
                 expected="exit code 0 of every rank",
                 next_step="Fix the error above. The other ranks were stopped because of it.",
             )
@@ -112,14 +96,13 @@ class _Rank:
         return RankEnd(self.rank, self.process.returncode, self.ended_s, **texts)
 
 
-def run_job(start: Callable[..., HostProcess], job: JobSpec, on_line: LineSink | None) -> JobResult:
-    """Start each rank with `start`, which is `Lab.run`, and wait until all have exited."""
-    watch = _JobMonitor(job.deadline_s, job.grace_s, on_line)
+def run_job(
+    ranks: Iterable[HostProcess], deadline_s: float | None, grace_s: float, on_line: LineSink | None
+) -> JobResult:
+    """Wait until all ranks have exited. `ranks` starts them one by one, so that a failed start kills the others."""
+    watch = _JobMonitor(deadline_s, grace_s, on_line)
     try:
-        for rank in range(job.world_size):
-            own = rank_variables(rank, job.world_size, job.address, job.port, given=os.environ)
-            env = {**os.environ, **own, **job.env}
-            process = start(rank, job.argv, env=env, cwd=job.cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        for rank, process in enumerate(ranks):
             watch.add(_Rank(rank, process))
         return watch.wait()
     finally:
@@ -238,7 +221,3 @@ class _JobMonitor:
 def _tail(end: RankEnd) -> str:
     text = end.stderr.strip() or end.stdout.strip() or "(no output)"
     return "\n".join(f"  rank {end.rank} | {line}" for line in text.splitlines()[-TAIL_LINES:])
-
-
-def _describe_exit(code: int) -> str:
-    return f"exit code {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"

@@ -18,7 +18,7 @@ from typing import IO, Any, Self
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.netlab import wire
 from trainingkit.netlab.disks import HostDisk
-from trainingkit.netlab.job import JobResult, JobSpec, LineSink, run_job
+from trainingkit.netlab.job import JobResult, LineSink, rank_variables, run_job
 from trainingkit.netlab.process import HostProcess, open_streams
 from trainingkit.netlab.relay import RELAY_BPS, RELAY_LOSSY_BPS, RelayCounters
 from trainingkit.netlab.spec import LabSpec, format_rate, host_address, host_name, parse_rate, plan_links
@@ -101,13 +101,15 @@ class Lab:
     @property
     def notes(self) -> tuple[str, ...]:
         """Warnings about links whose rate exceeds what the user-space relay can carry."""
-        if self.netem:
-            return ()
-        return tuple(
-            _relay_note(link.far, link.rate_bps, link.loss)
-            for link in plan_links(self.spec)
-            if _exceeds_relay_rate(link)
-        )
+        notes = []
+        for link in () if self.netem else plan_links(self.spec):
+            max_bps = RELAY_LOSSY_BPS if link.loss else RELAY_BPS
+            if not link.is_unimpaired and (link.rate_bps is None or link.rate_bps > max_bps):
+                notes.append(
+                    f"Link {link.far} is set to {format_rate(link.rate_bps)}, but this kernel has no netem, and the "
+                    f"relay that adds delay and loss carries about {format_rate(max_bps)}."
+                )
+        return tuple(notes)
 
     def name(self, host: int) -> str:
         """Return a host's name, which the other hosts can resolve."""
@@ -213,8 +215,14 @@ class Lab:
             )
         with self._lock:
             self._port += 1
-        job = JobSpec(tuple(argv), ranks, self.address(0), self._port, env or {}, cwd, deadline_s, grace_s)
-        result = run_job(self.run, job, on_line)
+        port = self._port
+
+        def start(rank: int) -> HostProcess:
+            own = rank_variables(rank, ranks, self.address(0), port, given=os.environ)
+            variables = {**os.environ, **own, **(env or {})}
+            return self.run(rank, argv, env=variables, cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+        result = run_job(map(start, range(ranks)), deadline_s, grace_s, on_line)
         if check:
             result.check()
         return result
@@ -285,19 +293,6 @@ def _start_holder(end: int) -> subprocess.Popen[bytes]:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         start_new_session=True,
-    )
-
-
-def _exceeds_relay_rate(link: Any) -> bool:
-    max_bps = RELAY_LOSSY_BPS if link.loss else RELAY_BPS
-    return not link.is_unimpaired and (link.rate_bps is None or link.rate_bps > max_bps)
-
-
-def _relay_note(name: str, rate_bps: int | None, loss: float) -> str:
-    max_bps = RELAY_LOSSY_BPS if loss else RELAY_BPS
-    return (
-        f"Link {name} is set to {format_rate(rate_bps)}, but this kernel has no netem, and the relay that adds "
-        f"delay and loss carries about {format_rate(max_bps)}."
     )
 
 

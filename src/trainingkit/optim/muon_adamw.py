@@ -90,17 +90,14 @@ class MuonAdamW(Optimizer):
         self.resolve_form(form_without_communication)
         for group in self._groups_of("muon"):
             muon_update.step(group, [p for p in group["params"] if p.grad is not None], self.state, self._layouts)
-        self._step_adamw(self._groups_of("adamw"))
+        if groups := self._groups_of("adamw"):
+            adamw = AdamW(groups)
+            adamw.state = self.state
+            adamw.step()
         return loss
 
     def _groups_of(self, algorithm: str) -> list[Group]:
         return [dict(group) for group in self.param_groups if group["algorithm"] == algorithm]
-
-    def _step_adamw(self, groups: list[Group]) -> None:
-        if groups:
-            adamw = AdamW(groups)
-            adamw.state = self.state
-            adamw.step()
 
 
 def has_native_bf16(device: torch.device) -> bool:

@@ -70,16 +70,6 @@ def error_bar(quantity: Quantity, kind: str, *, without: str | None = None) -> B
     return Bar(*interval(others, kind))
 
 
-def time_bar(job: Job, layout: Layout) -> Bar:
-    """Return the error bar of an uncalibrated step time."""
-    return error_bar("time", kind_of(job, layout))
-
-
-def memory_bar(job: Job, layout: Layout) -> Bar:
-    """Return the error bar of peak memory."""
-    return error_bar("memory", kind_of(job, layout))
-
-
 def memory_verdict(estimate: float, high: float, capacity: float) -> Verdict:
     """Compare a memory estimate and the upper end of its error bar with a device's capacity, all in the same unit."""
     return "fits" if high <= capacity else "tight" if estimate <= capacity else "does not fit"

@@ -8,9 +8,10 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
-from trainingkit.core.choices import match_choice, nearest
+from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
+from trainingkit.core.registry import unknown_name_error
 from trainingkit.core.units import parse_rate, report_reading
 from trainingkit.planner.cluster import Cluster, cluster_of, load_cluster
 from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
@@ -183,14 +184,7 @@ def default_batch(model: Model, seq: int, devices: int) -> int:
 
 def _check(precision: str, cluster: Cluster, seq: int | None, batch: int | None, top: int) -> None:
     if precision not in PRECISIONS:
-        close = nearest(precision, PRECISIONS)
-        raise ConfigError(
-            f"There is no precision called {precision!r}.",
-            field="--precision",
-            found=repr(precision),
-            expected="one of " + ", ".join(PRECISIONS),
-            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-        )
+        raise unknown_name_error("precision", precision, PRECISIONS, "--precision")
     if precision == "fp8" and not cluster.gpu.has("fp8"):
         raise ConfigError(
             f"{cluster.gpu.name} does not support fp8 matmuls.",

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.stages import dense_layer_counts, last_stage, layer_counts
 from trainingkit.planner.cost.update import expert_shards, experts_on_rank, layer_on_rank
-from trainingkit.planner.error_bars import Bar, Verdict, memory_bar, memory_verdict
+from trainingkit.planner.error_bars import Bar, Verdict, error_bar, kind_of, memory_verdict
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import ConvNet, Transformer
 from trainingkit.planner.schedule import SCHEDULES
@@ -125,7 +125,7 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
         + temporary_overhead * temporary
         + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
-        bar=memory_bar(job, layout),
+        bar=error_bar("memory", kind_of(job, layout)),
     )
 
 
@@ -164,10 +164,9 @@ def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
 
 def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     """Return a stage's peak bytes of saved and of temporary activations."""
-    if job.is_conv:
-        return conv_bytes(job, layout), 0.0
     model = job.model
-    assert isinstance(model, Transformer)
+    if isinstance(model, ConvNet):
+        return float(layout.micro_batch * model.activation_values * job.width), 0.0
     one = layer_bytes(job, layout)
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     micros = layout.micro_batches(job.global_batch)
@@ -235,10 +234,3 @@ def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
     inside = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * used + model.shared_ffn)
     sent = 2 * model.hidden * used if model.experts and not dense else 0
     return job.width * (2 * wide + 2 * narrow + inside + sent + eager)
-
-
-def conv_bytes(job: Job, layout: Layout) -> float:
-    """Estimate the activation bytes of a convolutional network."""
-    model = job.model
-    assert isinstance(model, ConvNet)
-    return float(layout.micro_batch * model.activation_values * job.width)

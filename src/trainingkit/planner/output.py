@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any
 
 from trainingkit.planner.cluster.spec import Cluster
@@ -143,55 +143,34 @@ def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | No
     return table
 
 
-@dataclass(frozen=True)
-class PeakThroughput:
-    """A cluster's theoretical peak throughput for one model."""
-
-    flops_per_s: float
-    flops_per_token: float
-
-    @property
-    def tokens_per_s(self) -> float:
-        """Tokens per second at peak FLOP/s."""
-        return self.flops_per_s / self.flops_per_token
-
-    def tokens_in(self, hours: float) -> float:
-        """Return the number of tokens processed in `hours` at peak FLOP/s."""
-        return 3600 * hours * self.tokens_per_s
-
-    def days_for(self, tokens: float) -> float:
-        """Return the days needed for `tokens` at peak FLOP/s."""
-        return tokens / self.tokens_per_s / 86400
-
-
-def peak_throughput(job: Job, cluster: Cluster) -> PeakThroughput:
-    """Return the theoretical peak throughput of a job on a cluster."""
-    params = job.model.params(active=True) if isinstance(job.model, Transformer) else job.model.params()
-    per_token = (
-        (4 + 2 * job.trained_share) * params if isinstance(job.model, Transformer) else 3.0 * job.model.forward_flops(1)
-    )
-    return PeakThroughput(cluster.devices * cluster.gpu.peak_rate(job.precision), per_token)
-
-
 def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     """Describe the upper bound on throughput, assuming 100% of the GPUs' peak FLOP/s."""
     if answer.cluster.workers is not None or len({host.gpu.name for host in answer.cluster.hosts}) > 1:
         return []
-    top = peak_throughput(answer.job, answer.cluster)
+    tokens_per_s = _peak_tokens_per_s(answer.job, answer.cluster)
+    most = 3600 * HEADLINE_HOURS * tokens_per_s
     devices, gpu = answer.cluster.devices, answer.cluster.gpu
     unit = "images" if answer.job.is_conv else "tokens"
     precision = answer.job.precision
     text = [
-        f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1000000000000.0:.0f} TFLOP/s), {devices:,} x "
-        f"{gpu.name} process {_abbreviate(top.tokens_in(HEADLINE_HOURS))} {unit} in {HEADLINE_HOURS:.0f} hours. "
+        f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1e12:.0f} TFLOP/s), {devices:,} x "
+        f"{gpu.name} process {_abbreviate(most)} {unit} in {HEADLINE_HOURS:.0f} hours. "
         "This is a hard upper limit.",
         f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
         "prediction exceeds this.",
     ]
     if target_tokens:
-        days = top.days_for(target_tokens)
+        days = target_tokens / tokens_per_s / 86400
         text.append(f"{_abbreviate(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
     return text
+
+
+def _peak_tokens_per_s(job: Job, cluster: Cluster) -> float:
+    if isinstance(job.model, Transformer):
+        flops_per_token = (4 + 2 * job.trained_share) * job.model.params(active=True)
+    else:
+        flops_per_token = 3.0 * job.model.forward_flops(1)
+    return cluster.devices * cluster.gpu.peak_rate(job.precision) / flops_per_token
 
 
 def _abbreviate(value: float) -> str:

@@ -39,22 +39,16 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
     try:
         write_atomic(path, content)
     except OSError as error:
+        folder = shlex.quote(str(run.root))
+        elsewhere = f"Fix that, or write it elsewhere: trainingkit report {folder} --output FILE.html"
         raise RunFolderError(
             f"The report cannot be written: {error.strerror}.",
             field="output" if output is not None else "run.folder",
             found=str(path),
             expected="a file name in a folder that can be written",
-            next_step=_write_error_advice(run, output),
+            next_step="Choose another file with --output FILE.html." if output is not None else elsewhere,
         ) from error
     return path
-
-
-def _write_error_advice(run: RunFolder, output: Path | None) -> str:
-    """Return advice for a report that cannot be written."""
-    if output is not None:
-        return "Choose another file with --output FILE.html."
-    folder = shlex.quote(str(run.root))
-    return f"Fix that, or write it elsewhere: trainingkit report {folder} --output FILE.html"
 
 
 def print_where(run: RunFolder) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from trainingkit.core.records import EventRecord
 from trainingkit.core.units import format_bytes, format_count, format_seconds
-from trainingkit.report.summary import Comparison, Ending, LossChange, RankMeans, SnapshotCost, TimeShares
+from trainingkit.report.summary import Comparison, Ending, LossChange, SnapshotCost, TimeShares
 
 GLOSSARY: dict[str, str] = {
     "input": "Waiting for the next batch. When this is large, reading or preparing the data is the bottleneck.",
@@ -139,11 +139,6 @@ def time_figure(shares: TimeShares | None) -> str:
     return f"{name} {percent(share)}"
 
 
-def rank_name(rank: RankMeans) -> str:
-    """Name a rank as in 'rank 1 on host-b'."""
-    return f"rank {rank.rank} on {rank.host}" if rank.host else f"rank {rank.rank}"
-
-
 def rank_sentence(comparison: Comparison, world_size: int = 1) -> str:
     """Describe which rank was slowest, and by how much."""
     count = len(comparison.ranks)
@@ -155,18 +150,16 @@ def rank_sentence(comparison: Comparison, world_size: int = 1) -> str:
         return "One process did all the work: there is no other rank to compare with."
     if comparison.slowest is None:
         return f"The {count} ranks were balanced: their own work differed by {percent(comparison.spread)}."
-    slowest, name = comparison.slowest, rank_name(comparison.slowest)
-    other = f"rank {_other_rank(comparison)}'s" if count == 2 else "the median of the others"
-    text = f"{name[0].upper()}{name[1:]} was slowest: its own work took {comparison.ratio:.2f}x {other}"
+    slowest = comparison.slowest
+    name = f"Rank {slowest.rank} on {slowest.host}" if slowest.host else f"Rank {slowest.rank}"
+    peer = next(rank for rank in comparison.ranks if rank is not slowest)
+    other = f"rank {peer.rank}'s" if count == 2 else "the median of the others"
+    text = f"{name} was slowest: its own work took {comparison.ratio:.2f}x {other}"
     waited = comparison.others_stall_s
     if waited <= slowest.stall_s or waited < 0.005 * slowest.step_s:
         return f"{text}."
     verb = "which waited" if count == 2 else "and they waited"
     return f"{text}, {verb} {format_seconds(waited)} per step for it and the network."
-
-
-def _other_rank(comparison: Comparison) -> int:
-    return next(r.rank for r in comparison.ranks if r is not comparison.slowest)
 
 
 def rank_figure(comparison: Comparison, world_size: int = 1) -> str:

@@ -75,9 +75,7 @@ def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     tokens = [statistics.median(step.tokens for step in each) for each in steps]
     if not all(tokens):
         return None  # ranks within one model-parallel replica do not all count tokens
-    phase_seconds = [
-        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in SCALING_PHASES] for each in steps
-    ]
+    phase_seconds = [_median_seconds(each, SCALING_PHASES) for each in steps]
     if not all(sum(seconds) > 0 for seconds in phase_seconds):
         return None
     speeds = [
@@ -122,9 +120,7 @@ def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> Slow
         return None
     places = [stages[rank.rank].pop("place") for rank in ranks]
     cut = StagePartition.from_table(stages[ranks[0].rank])
-    phase_seconds = [
-        [statistics.median(step.phases.get(kind, 0.0) for step in each) for kind in STAGE_PHASES] for each in steps
-    ]
+    phase_seconds = [_median_seconds(each, STAGE_PHASES) for each in steps]
     if not (cut.known and all(sum(seconds) > 0 for seconds in phase_seconds)):
         return None
     speeds = cut.speeds([sum(seconds) for seconds in phase_seconds], places)
@@ -148,3 +144,7 @@ def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> Slow
         same="blocks",
         shares=f"{best} blocks per stage instead of {cut}",
     )
+
+
+def _median_seconds(steps: Sequence[StepRecord], phases: Sequence[str]) -> list[float]:
+    return [statistics.median(step.phases.get(phase, 0.0) for step in steps) for phase in phases]

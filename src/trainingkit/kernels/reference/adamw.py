@@ -55,7 +55,8 @@ def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key
         signs: Values whose signs are stored with the roots.
         key: The random key of the first block.
     """
-    thresholds = _rounding_draws(len(sizes), sizes.shape[1], key, sizes.device)
+    offsets = _to_fraction(random_bits(len(sizes), key, sizes.device, stride=PER_BLOCK))
+    thresholds = (offsets[:, None] + phases(sizes.device)[: sizes.shape[1]]).frac_()  # random draws in [0, 1)
     top = sizes.amax(-1, keepdim=True)
     scale = torch.where(top.isfinite(), bf16_scale(top, LEVELS), 0.0)
     sizes.mul_(inverse_of(scale)).nan_to_num_(0.0)
@@ -70,16 +71,6 @@ def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key
     code[:, SCALE_BYTES:] = levels.copysign_(signs).add_(ZERO)
     bits = scale.view(torch.int32)
     code[:, :1], code[:, 1:SCALE_BYTES] = bits >> 16 & 0xFF, bits >> 24
-
-
-def _rounding_draws(blocks: int, width: int, key: int, device: torch.device) -> Tensor:
-    """Return random draws in [0, 1) of shape [blocks, width].
-
-    Args:
-        key: The random key of the first block.
-    """
-    offsets = _to_fraction(random_bits(blocks, key, device, stride=PER_BLOCK))
-    return (offsets[:, None] + phases(device)[:width]).frac_()
 
 
 def _to_fraction(numbers: Tensor) -> Tensor:

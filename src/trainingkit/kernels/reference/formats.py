@@ -7,8 +7,6 @@ little-endian, and codes are packed least significant bit first. Each class stat
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Protocol
 
 import torch
@@ -89,39 +87,6 @@ class Bf16:
         return (from_bytes(code, 2) << 16).to(torch.int32).view(torch.float32)
 
 
-def encode_blocks(
-    values: Tensor, plan: RowPlan, encode: Callable[[Tensor], tuple[Tensor, Tensor]]
-) -> tuple[Tensor, Tensor]:
-    """Encode [rows, keep] fp32 block by block, and return the bytes and the decoded values.
-
-    Args:
-        encode: Encodes blocks of equal length. It maps [rows, blocks, n] fp32 to [rows, blocks, bytes] uint8 and the
-            decoded [rows, blocks, n] fp32 values.
-    """
-    coded = [encode(part) for part in _split_blocks(values, plan.block)]
-    code, decoded = (torch.cat([part.flatten(1) for part in parts], dim=1) for parts in zip(*coded, strict=True))
-    return code, decoded
-
-
-def decode_blocks(code: Tensor, plan: RowPlan, decode: Callable[[Tensor, int], Tensor]) -> Tensor:
-    """Decode [rows, value_bytes] uint8 block by block into [rows, keep] fp32.
-
-    Args:
-        decode: Decodes blocks of equal length. It maps [rows, blocks, bytes] uint8 and n to [rows, blocks, n] fp32.
-    """
-    whole, tail = divmod(plan.keep, plan.block)
-    cut = whole * plan.block_bytes
-    parts = [decode(code[:, :cut].unflatten(1, (whole, plan.block_bytes)), plan.block)]
-    if tail:
-        parts.append(decode(code[:, cut:].unsqueeze(1), tail))
-    return torch.cat([part.flatten(1) for part in parts], dim=1)
-
-
-def finite_blocks(values: Tensor) -> Tensor:
-    """Zero every block that contains NaN or Inf."""
-    return torch.where(values.isfinite().all(-1, keepdim=True), values, 0.0)
-
-
 def inverse_of(scale: Tensor) -> Tensor:
     """Return 1 / scale, or 0 if the scale is 0."""
     return torch.where(scale > 0, 1 / scale, 0.0)
@@ -148,15 +113,44 @@ def bf16_from_bytes(code: Tensor) -> Tensor:
     return (from_bytes(code.flatten(1), 2) << 16).to(torch.int32).view(torch.float32).unsqueeze(-1)
 
 
-def _split_blocks(values: Tensor, block: int) -> list[Tensor]:
-    whole = values.shape[1] // block
-    parts = [values[:, : whole * block].unflatten(1, (whole, block))] if whole else []
-    tail = values[:, whole * block :]
-    return [*parts, tail.unsqueeze(1)] if tail.shape[1] else parts
+class _Blocked:
+    """Base class of the formats in which each block of values shares a scale."""
+
+    @classmethod
+    def encode_blocks(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
+        """Encode [rows, blocks, n] finite fp32, and return [rows, blocks, bytes] uint8 and the decoded values."""
+        raise NotImplementedError
+
+    @classmethod
+    def decode_blocks(cls, code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """Decode [rows, blocks, bytes] uint8 into [rows, blocks, count] fp32."""
+        raise NotImplementedError
+
+    @classmethod
+    def encode(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
+        """See `Format.encode`. A block that contains NaN or Inf is encoded as zeros."""
+        whole = values.shape[1] // plan.block
+        full, tail = values[:, : whole * plan.block], values[:, whole * plan.block :]
+        parts = [full.unflatten(1, (whole, plan.block))] if whole else []
+        parts += [tail.unsqueeze(1)] if tail.shape[1] else []
+        finite = [torch.where(part.isfinite().all(-1, keepdim=True), part, 0.0) for part in parts]
+        coded = [cls.encode_blocks(part, plan) for part in finite]
+        code, decoded = (torch.cat([part.flatten(1) for part in parts], dim=1) for parts in zip(*coded, strict=True))
+        return code, decoded
+
+    @classmethod
+    def decode(cls, code: Tensor, plan: RowPlan) -> Tensor:
+        """See `Format.decode`."""
+        whole, tail = divmod(plan.keep, plan.block)
+        cut = whole * plan.block_bytes
+        parts = [cls.decode_blocks(code[:, :cut].unflatten(1, (whole, plan.block_bytes)), plan.block, plan)]
+        if tail:
+            parts.append(cls.decode_blocks(code[:, cut:].unsqueeze(1), tail, plan))
+        return torch.cat([part.flatten(1) for part in parts], dim=1)
 
 
 @FORMATS.register("linear")
-class Linear:
+class Linear(_Blocked):
     """Blocks of signed levels times one bf16 scale, with an error that fp32 holds exactly.
 
     For a block with largest magnitude m, and L = 2**(bits - 1) - 1 levels to each side (2 <= bits <= 8):
@@ -184,32 +178,23 @@ class Linear:
     of a zero is not kept.
     """
 
-    @staticmethod
-    def encode(values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
-        """See `Format.encode`."""
-        return encode_blocks(values, plan, partial(_encode_linear, bits=plan.bits))
+    @classmethod
+    def encode_blocks(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
+        """See `_Blocked.encode_blocks`."""
+        levels = 2 ** (plan.bits - 1) - 1
+        scale = bf16_scale(values.abs().amax(-1, keepdim=True), levels)
+        level = (torch.round(values * inverse_of(scale)) + 0.0).clamp(-levels, levels)
+        code = to_bits(level.long() + levels + 1, plan.bits)
+        return torch.cat([bf16_to_bytes(scale), code], dim=-1), level * scale
 
-    @staticmethod
-    def decode(code: Tensor, plan: RowPlan) -> Tensor:
-        """See `Format.decode`."""
-        return decode_blocks(code, plan, partial(_decode_linear, bits=plan.bits))
-
-
-def _encode_linear(values: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    levels = 2 ** (bits - 1) - 1
-    values = finite_blocks(values)
-    scale = bf16_scale(values.abs().amax(-1, keepdim=True), levels)
-    level = (torch.round(values * inverse_of(scale)) + 0.0).clamp(-levels, levels)
-    code = to_bits(level.long() + levels + 1, bits)
-    return torch.cat([bf16_to_bytes(scale), code], dim=-1), level * scale
+    @classmethod
+    def decode_blocks(cls, code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `_Blocked.decode_blocks`."""
+        level = from_bits(code[..., 2:], count, plan.bits) - 2 ** (plan.bits - 1)
+        return level.float() * bf16_from_bytes(code[..., :2])
 
 
-def _decode_linear(code: Tensor, count: int, bits: int) -> Tensor:
-    level = from_bits(code[..., 2:], count, bits) - 2 ** (bits - 1)
-    return level.float() * bf16_from_bytes(code[..., :2])
-
-
-class _Fp8:
+class _Fp8(_Blocked):
     """Blocks of eight-bit floating point numbers times one bf16 scale, with an exact error.
 
     The formats are those of the OCP 8-bit Floating Point Specification (2023), without its infinities and NaNs. For a
@@ -237,14 +222,20 @@ class _Fp8:
     dtype: torch.dtype
 
     @classmethod
-    def encode(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
-        """See `Format.encode`."""
-        return encode_blocks(values, plan, partial(_encode_fp8, dtype=cls.dtype))
+    def encode_blocks(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
+        """See `_Blocked.encode_blocks`."""
+        largest = torch.finfo(cls.dtype).max
+        scale = bf16_scale(values.abs().amax(-1, keepdim=True), largest)
+        rounded = (values * inverse_of(scale)).clamp(-largest, largest).to(cls.dtype)
+        number = rounded.float() + 0.0
+        code = torch.where(number == 0, 0, rounded.view(torch.uint8)).to(torch.uint8)
+        return torch.cat([bf16_to_bytes(scale), code], dim=-1), number * scale
 
     @classmethod
-    def decode(cls, code: Tensor, plan: RowPlan) -> Tensor:
-        """See `Format.decode`."""
-        return decode_blocks(code, plan, partial(_decode_fp8, dtype=cls.dtype))
+    def decode_blocks(cls, code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `_Blocked.decode_blocks`."""
+        number = code[..., 2:].contiguous().view(cls.dtype).float()
+        return number * bf16_from_bytes(code[..., :2])
 
 
 @FORMATS.register("fp8_e4m3")
@@ -261,23 +252,8 @@ class E5m2(_Fp8):
     dtype = torch.float8_e5m2
 
 
-def _encode_fp8(values: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    largest = torch.finfo(dtype).max
-    values = finite_blocks(values)
-    scale = bf16_scale(values.abs().amax(-1, keepdim=True), largest)
-    rounded = (values * inverse_of(scale)).clamp(-largest, largest).to(dtype)
-    number = rounded.float() + 0.0
-    code = torch.where(number == 0, 0, rounded.view(torch.uint8)).to(torch.uint8)
-    return torch.cat([bf16_to_bytes(scale), code], dim=-1), number * scale
-
-
-def _decode_fp8(code: Tensor, count: int, dtype: torch.dtype) -> Tensor:
-    number = code[..., 2:].contiguous().view(dtype).float()
-    return number * bf16_from_bytes(code[..., :2])
-
-
 @FORMATS.register("ternary")
-class Ternary:
+class Ternary(_Blocked):
     """Blocks of levels -1, 0, 1 times one scale, by the threshold of Ternary Weight Networks.
 
     Following Li, Zhang and Liu (2016, arXiv:1605.04711), magnitudes above 3/4 of the mean magnitude are replaced by
@@ -307,30 +283,25 @@ class Ternary:
     fp32 has. It is then rounded, with a relative error of at most 2**-24.
     """
 
-    @staticmethod
-    def encode(values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
-        """See `Format.encode`."""
-        return encode_blocks(values, plan, _encode_ternary)
+    @classmethod
+    def encode_blocks(cls, values: Tensor, plan: RowPlan) -> tuple[Tensor, Tensor]:
+        """See `_Blocked.encode_blocks`."""
+        scale_byte, is_sent = _scale_and_mask(values.abs())
+        level = torch.where(is_sent & (scale_byte > 0), values.sign(), 0.0)
+        code = torch.cat([scale_byte.to(torch.uint8), to_bits(level.long() + 2, 2)], dim=-1)
+        return code, level * _scale_from_byte(scale_byte)
 
-    @staticmethod
-    def decode(code: Tensor, plan: RowPlan) -> Tensor:
-        """See `Format.decode`."""
-        return decode_blocks(code, plan, _decode_ternary)
-
-
-def _encode_ternary(values: Tensor) -> tuple[Tensor, Tensor]:
-    values = finite_blocks(values)
-    scale_byte, is_sent = _scale_and_mask(values.abs())
-    level = torch.where(is_sent & (scale_byte > 0), values.sign(), 0.0)
-    return torch.cat([scale_byte.to(torch.uint8), to_bits(level.long() + 2, 2)], dim=-1), level * _scale_from_byte(
-        scale_byte
-    )
+    @classmethod
+    def decode_blocks(cls, code: Tensor, count: int, plan: RowPlan) -> Tensor:
+        """See `_Blocked.decode_blocks`."""
+        return (from_bits(code[..., 1:], count, 2) - 2).float() * _scale_from_byte(code[..., :1])
 
 
 def _scale_and_mask(magnitudes: Tensor) -> tuple[Tensor, Tensor]:
     """Return the scale bytes of [rows, blocks, n] magnitudes, and the mask of those above their block's threshold."""
     exponent = (magnitudes.amax(-1, keepdim=True).view(torch.int32).long() >> 23) - 127
-    to_steps = _power_of_two(127 + FIXED_POINT_BITS - exponent.clamp(min=LEAST_EXPONENT))
+    biased = 127 + FIXED_POINT_BITS - exponent.clamp(min=LEAST_EXPONENT)
+    to_steps = (biased << 23).to(torch.int32).view(torch.float32)
     steps = (magnitudes * to_steps).long()
     large = steps > 3 * steps.sum(-1, keepdim=True) // (4 * magnitudes.shape[-1])
     total, count = (steps * large).sum(-1, keepdim=True), large.sum(-1, keepdim=True)
@@ -345,11 +316,3 @@ def _scale_from_byte(scale_byte: Tensor) -> Tensor:
     """Convert scale bytes to fp32."""
     scale_bits = (scale_byte.long() + SCALE_OFFSET) << SCALE_SHIFT
     return torch.where(scale_byte > 0, scale_bits, 0).to(torch.int32).view(torch.float32)
-
-
-def _power_of_two(biased: Tensor) -> Tensor:
-    return (biased << 23).to(torch.int32).view(torch.float32)
-
-
-def _decode_ternary(code: Tensor, count: int) -> Tensor:
-    return (from_bits(code[..., 1:], count, 2) - 2).float() * _scale_from_byte(code[..., :1])

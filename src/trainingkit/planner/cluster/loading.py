@@ -17,8 +17,9 @@ from typing import Any
 from pydantic import Field
 
 from trainingkit.core import toml
-from trainingkit.core.choices import match_choice, nearest
+from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.registry import unknown_name_error
 from trainingkit.core.section import S, Section, check
 from trainingkit.core.units import (
     parse_count,
@@ -238,14 +239,7 @@ def _precision(name: str, field: str) -> str:
     """Normalize a precision name. Unknown names are rejected because they would otherwise be ignored."""
     precision = match_choice(name, PRECISIONS)
     if precision is None:
-        close = nearest(name.lower(), PRECISIONS)
-        raise ConfigError(
-            f"There is no precision called {name!r}.",
-            field=field,
-            found=repr(name),
-            expected="one of " + ", ".join(PRECISIONS),
-            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-        )
+        raise unknown_name_error("precision", name, PRECISIONS, field)
     return precision
 
 
@@ -363,9 +357,10 @@ def from_shorthand(text: str) -> Cluster | None:
     """
     plain = _SPELLED.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
     matches = [match for form in _SHORTHANDS if (match := form.fullmatch(plain))]
-    if not matches or (not _has_known_gpu(matches) and "nodes" not in matches[0].groupdict()):
+    known = [match for match in matches if find_gpu(match["gpu"])]
+    if not matches or (not known and "nodes" not in matches[0].groupdict()):
         return None
-    match = next((one for one in matches if find_gpu(one["gpu"])), matches[0])
+    match = (known or matches)[0]
     sizes = match.groupdict()
     total = int(sizes.get("total") or 0)
     if total > DEFAULT_PER_HOST and total % DEFAULT_PER_HOST:
@@ -376,7 +371,3 @@ def from_shorthand(text: str) -> Cluster | None:
     if "nodes" not in sizes:
         report_reading(text, f"{cluster.gpu.name}:{nodes}x{each}")
     return cluster
-
-
-def _has_known_gpu(matches: list[re.Match[str]]) -> bool:
-    return any(find_gpu(match["gpu"]) for match in matches)

@@ -77,7 +77,7 @@ class LayerTime:
 
 @dataclass(frozen=True)
 class Shape:
-    """The layout settings that affect a layer's time."""
+    """The layout settings that affect a layer's time, which is cached by them."""
 
     tp: int
     cp: int
@@ -87,14 +87,10 @@ class Shape:
     sequence_parallel: bool
 
 
-def shape_of(layout: Layout) -> Shape:
-    """Extract the layout settings that affect a layer's time."""
-    return Shape(layout.tp, layout.cp, layout.ep, layout.micro_batch, layout.recompute, layout.sequence_parallel)
-
-
 def layer_time(job: Job, cluster: Cluster, layout: Layout, *, dense: bool = False) -> LayerTime:
     """Estimate the time of one layer. `dense` selects a layer without experts."""
-    return _layer_time(job, cluster, shape_of(layout), dense)
+    shape = Shape(layout.tp, layout.cp, layout.ep, layout.micro_batch, layout.recompute, layout.sequence_parallel)
+    return _layer_time(job, cluster, shape, dense)
 
 
 @lru_cache(maxsize=50_000)

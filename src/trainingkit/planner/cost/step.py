@@ -45,11 +45,6 @@ class StepTime:
         return self.busy_s + self.bubble_s + self.exchange_s + self.update_s + self.straggle_s
 
 
-def straggle_share(devices: int) -> float:
-    """Return the expected relative delay caused by the slowest of this many devices."""
-    return DEVICE_SPREAD * math.sqrt(2 * math.log(devices)) if devices > 1 else 0.0
-
-
 def predict(job: Job, cluster: Cluster, layout: Layout) -> StepTime:
     """Estimate the step time of a layout."""
     micros = layout.micro_batches(job.global_batch)
@@ -73,7 +68,10 @@ def assemble(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts, pipe_
     pipe_s = max(pipe_s + blocked_s, link_s)
     moved = exchange(job, cluster, layout, costs.last_backward_s, busy)
     exposed_s = max(moved.exposed_s, link_s + moved.whole_s - pipe_s)
-    straggle = straggle_share(devices) * pipe_s + (cluster.calibration.sync_s / layout.every if devices > 1 else 0.0)
+    straggle = 0.0
+    if devices > 1:  # the expected maximum of n normal deviates is about sqrt(2 ln n)
+        slowest_share = DEVICE_SPREAD * math.sqrt(2 * math.log(devices))
+        straggle = slowest_share * pipe_s + cluster.calibration.sync_s / layout.every
     sending_s = max(blocked_s, link_s - busy)
     return StepTime(busy, pipe_s - busy - sending_s, exposed_s + sending_s, moved.update_s, straggle)
 
@@ -82,32 +80,22 @@ def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) 
     """Add FSDP's collectives to each pass. On GPUs they mostly overlap with compute."""
     if layout.shard < 3:
         return costs
-    if cluster.workers is not None:
-        parameters = stage_params(job, layout)
-        comm_f, comm_b = cost_workers.sharded_seconds(job, cluster.workers, layout, parameters)
+    if cluster.workers is None:
+        comm_f, comm_b = sharded_seconds(job, cluster, layout)
+    else:
+        comm_f, comm_b = cost_workers.sharded_seconds(job, cluster.workers, layout, stage_params(job, layout))
         if replica_group(cluster, layout, layout.shard_over).islands > 1:
             wire_f, wire_b = sharded_seconds(job, cluster, layout)
             comm_f, comm_b = comm_f + wire_f, comm_b + wire_b
-        return _add_serial(costs, comm_f / layout.virtual, comm_b / layout.virtual)
-    comm_f, comm_b = sharded_seconds(job, cluster, layout)
     first = 1.0 / max(1, job.model.layers) if isinstance(job.model, Transformer) else 0.1
     alone = FLAT_ALONE if job.software.flat_gathers else first
-    forward = tuple(
-        tuple(_overlapped_seconds(x, comm_f / layout.virtual, alone) for x in line) for line in costs.forward_s
-    )
-    backward = tuple(
-        tuple(_overlapped_seconds(x, comm_b / layout.virtual, alone) for x in line) for line in costs.backward_s
-    )
+
+    def combined(work_s: float, exchange_s: float) -> float:
+        if cluster.workers is not None:  # nothing overlaps on a CPU
+            return work_s + exchange_s
+        shorter_s = min(work_s, exchange_s)
+        return max(work_s + SHARED_SLOWDOWN * shorter_s, exchange_s) + alone * shorter_s
+
+    forward = tuple(tuple(combined(x, comm_f / layout.virtual) for x in line) for line in costs.forward_s)
+    backward = tuple(tuple(combined(x, comm_b / layout.virtual) for x in line) for line in costs.backward_s)
     return PipeCosts(forward, backward, costs.weight_s, costs.send_s)
-
-
-def _add_serial(costs: PipeCosts, forward_s: float, backward_s: float) -> PipeCosts:
-    """Add communication time without any overlap, as on CPUs."""
-    forward = tuple(tuple(x + forward_s for x in line) for line in costs.forward_s)
-    backward = tuple(tuple(x + backward_s for x in line) for line in costs.backward_s)
-    return PipeCosts(forward, backward, costs.weight_s, costs.send_s)
-
-
-def _overlapped_seconds(work_s: float, exchange_s: float, alone: float) -> float:
-    slowed = work_s + SHARED_SLOWDOWN * min(work_s, exchange_s)
-    return max(slowed, exchange_s) + alone * min(work_s, exchange_s)

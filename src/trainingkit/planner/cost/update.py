@@ -10,7 +10,7 @@ from trainingkit.codec.spec import parse
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.chip import chip_of, stream_seconds
 from trainingkit.planner.cost.network import Group, gather_seconds, group_of, reduce_seconds, tied_seconds
-from trainingkit.planner.cost.workers import exchange_seconds, update_seconds
+from trainingkit.planner.cost.workers import exchange_seconds
 from trainingkit.planner.layout import Job, Layout, trainable_of
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
@@ -88,7 +88,7 @@ def optimizer_seconds(job: Job, cluster: Cluster, layout: Layout, params: float 
     """Estimate the optimizer update. `params` is the result of `trained_params`, if the caller has it."""
     owned = (params or trained_params(job, layout)) / layout.shard_over
     if cluster.workers is not None:
-        return update_seconds(cluster.workers, owned) * cluster.calibration.update
+        return cluster.workers.update_s * owned / 1e6 * cluster.calibration.update
     n_bytes = UPDATE_PASSES * owned * (2 * job.state_bytes + job.grad_bytes + job.width)
     return stream_seconds(chip_of(job, cluster.gpu, attention=True), n_bytes, 8) * cluster.calibration.update
 

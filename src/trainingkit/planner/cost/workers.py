@@ -46,11 +46,6 @@ def head_seconds(job: Job, workers: Workers, layout: Layout) -> tuple[float, flo
     return forward, (1 + job.trained_share) * forward
 
 
-def update_seconds(workers: Workers, parameters: float) -> float:
-    """Estimate the optimizer update of this many parameters on one rank."""
-    return workers.update_s * parameters / 1e6
-
-
 def send_seconds(job: Job, workers: Workers, layout: Layout) -> float:
     """Estimate the time to send a micro-batch to the next stage."""
     model = job.model

@@ -32,15 +32,13 @@ from trainingkit.planner.models.shapes import DEPTHS, EXPANSION, STAGE_WIDTHS, C
 @MODEL_TYPES.register("granite")
 def llama(name: str, c: Config) -> Transformer:
     """Read the config of Llama 1 to 3 or of a model saved in that format."""
-    bias = bool(c.get("attention_bias"))
-    return gated_decoder(name, c, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+    return _llama_like(name, c, mlp_bias=bool(c.get("mlp_bias")))
 
 
 @MODEL_TYPES.register("smollm3")
 def smollm3(name: str, c: Config) -> Transformer:
     """Read a SmolLM 3 config, which is Llama with tied embeddings."""
-    bias = bool(c.get("attention_bias"))
-    return gated_decoder(name, c, kv_heads=4, tied=True, qkv_bias=bias, out_bias=bias, mlp_bias=bool(c.get("mlp_bias")))
+    return _llama_like(name, c, kv_heads=4, tied=True, mlp_bias=bool(c.get("mlp_bias")))
 
 
 @MODEL_TYPES.register("mistral")
@@ -65,41 +63,42 @@ def qwen2(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen3")
 def qwen3(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 config, which has QK norms."""
-    bias = bool(c.get("attention_bias"))
     norms = head_norms(c, 128)
-    return gated_decoder(name, c, kv_heads=32, head_dim=128, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    return _llama_like(name, c, kv_heads=32, head_dim=128, layer_other=norms)
 
 
 @MODEL_TYPES.register("gemma")
 def gemma(name: str, c: Config) -> Transformer:
     """Read a Gemma config, which has wide heads and tied embeddings."""
-    bias = bool(c.get("attention_bias"))
-    return gated_decoder(name, c, kv_heads=16, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias)
+    return _llama_like(name, c, kv_heads=16, head_dim=256, tied=True)
 
 
 @MODEL_TYPES.register("gemma2")
 def gemma2(name: str, c: Config) -> Transformer:
     """Read a Gemma 2 config, which has norms before and after both attention and MLP."""
-    bias = bool(c.get("attention_bias"))
-    return gated_decoder(name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4)
+    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4)
 
 
 @MODEL_TYPES.register("gemma3_text")
 def gemma3(name: str, c: Config) -> Transformer:
     """Read the text model of a Gemma 3 config, which adds QK norms to Gemma 2."""
-    bias, norms = bool(c.get("attention_bias")), head_norms(c, 256)
-    return gated_decoder(
-        name, c, kv_heads=4, head_dim=256, tied=True, qkv_bias=bias, out_bias=bias, norms=4, layer_other=norms
-    )
+    norms = head_norms(c, 256)
+    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4, layer_other=norms)
 
 
 @MODEL_TYPES.register("olmo2")
 @MODEL_TYPES.register("olmo3")
 def olmo2(name: str, c: Config) -> Transformer:
     """Read an OLMo 2 or 3 config, whose QK norms span all heads."""
-    bias, plain = bool(c.get("attention_bias")), gated_decoder(name, c)
+    plain = gated_decoder(name, c)
     norms = (plain.heads + plain.kv_heads) * plain.head_size
-    return gated_decoder(name, c, qkv_bias=bias, out_bias=bias, layer_other=norms)
+    return _llama_like(name, c, layer_other=norms)
+
+
+def _llama_like(name: str, c: Config, **defaults: Any) -> Transformer:
+    """Build a gated decoder in which `attention_bias` applies to all four attention projections."""
+    bias = bool(c.get("attention_bias"))
+    return gated_decoder(name, c, qkv_bias=bias, out_bias=bias, **defaults)
 
 
 # Mixture-of-experts decoders
@@ -186,8 +185,7 @@ def qwen2_moe(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen3_moe")
 def qwen3_moe(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 MoE config."""
-    bias = bool(c.get("attention_bias"))
-    shape = gated_decoder(name, c, kv_heads=4, qkv_bias=bias, out_bias=bias, layer_other=head_norms(c))
+    shape = _llama_like(name, c, kv_heads=4, layer_other=head_norms(c))
     return with_experts(
         shape,
         experts=experts_of(c, 128),
@@ -207,8 +205,8 @@ def _dense_layer_indices(c: Config) -> list[int]:
 @MODEL_TYPES.register("llama4_text")
 def llama4(name: str, c: Config) -> Transformer:
     """Read the text model of a Llama 4 config, which has routed and shared experts in every n-th layer."""
-    bias, layers = bool(c.get("attention_bias")), range(c["num_hidden_layers"])
-    shape = gated_decoder(name, c, kv_heads=8, head_dim=128, qkv_bias=bias, out_bias=bias)
+    layers = range(c["num_hidden_layers"])
+    shape = _llama_like(name, c, kv_heads=8, head_dim=128)
     step, named = c.get("interleave_moe_layer_step", 1), c.get("moe_layers")
     sparse = layers[step - 1 :: step] if named is None else named
     return with_experts(
@@ -284,19 +282,15 @@ def gpt2(name: str, c: Config) -> Transformer:
     """Read a GPT-2 config."""
     hidden, heads = first_of(c, "n_embd", "hidden_size"), first_of(c, "n_head", "num_attention_heads")
     positions = first_of(c, "n_positions", "max_position_embeddings")
-    return Transformer(
-        name=name,
-        family="decoder",
+    return _classic(
+        name,
+        c,
         layers=first_of(c, "n_layer", "num_hidden_layers"),
         hidden=hidden,
         ffn=c.get("n_inner") or 4 * hidden,
         heads=heads,
-        kv_heads=heads,
-        vocab=c["vocab_size"],
         seq=positions,
         positions=positions,
-        tied=bool(c.get("tie_word_embeddings", True)),
-        bias=True,
         dropout=True,
     )
 
@@ -305,18 +299,15 @@ def gpt2(name: str, c: Config) -> Transformer:
 def gpt_neox(name: str, c: Config) -> Transformer:
     """Read a GPT-NeoX or Pythia config."""
     hidden = c["hidden_size"]
-    return Transformer(
-        name=name,
-        family="decoder",
+    return _classic(
+        name,
+        c,
         layers=c["num_hidden_layers"],
         hidden=hidden,
         ffn=c["intermediate_size"],
         heads=c["num_attention_heads"],
-        kv_heads=c["num_attention_heads"],
-        vocab=c["vocab_size"],
         seq=min(c.get("max_position_embeddings") or 2048, MAX_DEFAULT_SEQ),
-        tied=bool(c.get("tie_word_embeddings", False)),
-        bias=True,
+        tied=False,
         layer_other=0 if c.get("attention_bias", True) else -4 * hidden,
     )
 
@@ -330,19 +321,15 @@ def opt(name: str, c: Config) -> Transformer:
     scaled = c.get("layer_norm_elementwise_affine", True)
     last = c.get("do_layer_norm_before", True) and not c.get("_remove_final_layer_norm")
     projections = (narrow - hidden) * vocab * (1 if tied else 2) + 2 * hidden * narrow if narrow != hidden else 0
-    return Transformer(
-        name=name,
-        family="decoder",
+    return _classic(
+        name,
+        c,
         layers=layers,
         hidden=hidden,
         ffn=ffn,
         heads=c["num_attention_heads"],
-        kv_heads=c["num_attention_heads"],
-        vocab=vocab,
         seq=c["max_position_embeddings"],
         positions=c["max_position_embeddings"] + 2,
-        tied=tied,
-        bias=True,
         dropout=True,
         final_norm=bool(last),
         layer_other=(0 if bias else -5 * hidden - ffn) + (0 if scaled else -4 * hidden),
@@ -354,18 +341,14 @@ def opt(name: str, c: Config) -> Transformer:
 def bloom(name: str, c: Config) -> Transformer:
     """Read a BLOOM config. BLOOM uses ALiBi and a norm after the embedding."""
     hidden, heads = first_of(c, "hidden_size", "n_embed"), first_of(c, "n_head", "num_attention_heads")
-    return Transformer(
-        name=name,
-        family="decoder",
+    return _classic(
+        name,
+        c,
         layers=first_of(c, "n_layer", "num_hidden_layers"),
         hidden=hidden,
         ffn=4 * hidden,
         heads=heads,
-        kv_heads=heads,
-        vocab=c["vocab_size"],
         seq=min(c.get("seq_length") or 2048, MAX_DEFAULT_SEQ),
-        tied=bool(c.get("tie_word_embeddings", True)),
-        bias=True,
         other_params=2 * hidden,
     )
 
@@ -377,20 +360,24 @@ def starcoder2(name: str, c: Config) -> Transformer:
     groups = c.get("num_key_value_heads", 2) or heads
     check_groups(heads, groups)
     biases = 2 * hidden + ffn + hidden + 2 * groups * (hidden // heads)
-    return Transformer(
-        name=name,
-        family="decoder",
+    return _classic(
+        name,
+        c,
         layers=c["num_hidden_layers"],
         hidden=hidden,
         ffn=ffn,
         heads=heads,
         kv_heads=groups,
-        vocab=c["vocab_size"],
         seq=min(c.get("max_position_embeddings") or 4096, MAX_DEFAULT_SEQ),
-        tied=bool(c.get("tie_word_embeddings", True)),
-        bias=True,
         layer_other=0 if c.get("use_bias", True) else -biases,
     )
+
+
+def _classic(name: str, c: Config, *, tied: bool = True, **sizes: Any) -> Transformer:
+    """Build a shape with biases, by default a decoder with multi-head attention. `tied` is the default for `c`."""
+    sizes = {"family": "decoder", "kv_heads": sizes["heads"], **sizes}
+    tied = bool(c.get("tie_word_embeddings", tied))
+    return Transformer(name=name, vocab=c["vocab_size"], tied=tied, bias=True, **sizes)
 
 
 # BERT-style encoders
@@ -420,19 +407,16 @@ def distilbert(name: str, c: Config) -> Transformer:
 def _encoder(name: str, c: Config, *, layers: int, hidden: int, ffn: int, heads: int, types: int) -> Transformer:
     """Build an encoder shape. Its embedding norm is counted in place of the final norm, which encoders lack."""
     positions = c.get("max_position_embeddings", 512)
-    plain = Transformer(
-        name=name,
+    plain = _classic(
+        name,
+        c,
         family="encoder",
         layers=layers,
         hidden=hidden,
         ffn=ffn,
         heads=heads,
-        kv_heads=heads,
-        vocab=c["vocab_size"],
         seq=positions,
         positions=positions,
-        tied=bool(c.get("tie_word_embeddings", True)),
-        bias=True,
         dropout=True,
         other_params=types * hidden,
     )

@@ -8,46 +8,45 @@ from functools import lru_cache
 from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work, folded_dependency
 
 
-class GPipe:
-    """GPipe (Huang et al. 2019) runs all forward passes, and then all backward passes.
-
-    The bubble is (p-1)/(m+p-1). Every stage holds the activations of all micro-batches.
-    """
+class _SingleChunk:
+    """The defaults of a schedule in which each stage has one chunk of layers."""
 
     splits = False
     folded = False
     needs_chunks = False
-    trained = None
-
-    def order(self, shape: Shape, stage: int) -> list[Work]:
-        """Return all forward passes, then all backward passes."""
-        del stage
-        return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
-
-    def held(self, shape: Shape, stage: int) -> float:
-        """Return the peak number of micro-batches in flight, which is all of them."""
-        del stage
-        return float(shape.micros)
+    trained: TrainerSchedule | None = None
 
     def legal(self, shape: Shape) -> bool:
         """Return whether each stage has one chunk."""
         return shape.chunks == 1
 
 
+class GPipe(_SingleChunk):
+    """GPipe (Huang et al. 2019) runs all forward passes, and then all backward passes.
+
+    The bubble is (p-1)/(m+p-1). Every stage holds the activations of all micro-batches.
+    """
+
+    def order(self, shape: Shape, stage: int) -> list[Work]:
+        """Return all forward passes, then all backward passes."""
+        return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
+
+    def held(self, shape: Shape, stage: int) -> float:
+        """Return the peak number of micro-batches in flight, which is all of them."""
+        return float(shape.micros)
+
+
 def _require_full_pipeline(stages: int, micros: int) -> str | None:
     return f"at least {stages}, the number of stages" if micros < stages else None
 
 
-class OneForwardOneBackward:
+class OneForwardOneBackward(_SingleChunk):
     """1F1B (PipeDream-Flush; Narayanan et al. 2021) alternates forward and backward passes.
 
     A stage warms up with one forward pass per later stage. The bubble is (p-1)/(m+p-1). Stage i holds the activations
     of p-i micro-batches.
     """
 
-    splits = False
-    folded = False
-    needs_chunks = False
     trained = TrainerSchedule("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
@@ -62,10 +61,6 @@ class OneForwardOneBackward:
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of micro-batches in flight: one for this and each later stage."""
         return float(min(shape.micros, shape.stages - stage))
-
-    def legal(self, shape: Shape) -> bool:
-        """Return whether each stage has one chunk."""
-        return shape.chunks == 1
 
 
 def _require_whole_rounds(stages: int, micros: int) -> str | None:
@@ -113,7 +108,7 @@ class Interleaved:
         return Work(kind, group * p + offset, chunk if kind == "F" else v - 1 - chunk)
 
 
-class ZeroBubbleH1:
+class ZeroBubbleH1(_SingleChunk):
     """ZB-H1 (Qi et al. 2023, "Zero Bubble Pipeline Parallelism") fills the idle time of 1F1B with weight gradients.
 
     The order and peak memory are those of 1F1B, but input and weight gradients are separate passes. Stage i delays each
@@ -121,9 +116,6 @@ class ZeroBubbleH1:
     """
 
     splits = True
-    folded = False
-    needs_chunks = False
-    trained = None
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return the 1F1B order, with weight gradients delayed by `stage` micro-batches."""
@@ -142,12 +134,7 @@ class ZeroBubbleH1:
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak of 1F1B's first stage, which delayed weight gradients make every stage reach."""
-        del stage
         return float(min(shape.micros, shape.stages))
-
-    def legal(self, shape: Shape) -> bool:
-        """Return whether each stage has one chunk."""
-        return shape.chunks == 1
 
 
 class ZeroBubbleV:
@@ -172,7 +159,6 @@ class ZeroBubbleV:
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of micro-batches in flight, at most one per stage."""
-        del stage
         return float(min(shape.micros, shape.stages))
 
     def legal(self, shape: Shape) -> bool:

@@ -119,11 +119,13 @@ def summarize(
     pairs = [(p.row, p.measured_s) for p in predictions]
     scored_sweeps = sweeps([(p.row, p.measured_s, p.predicted_s) for p in predictions])
     peaks = [m for m in memory if m.measured_gib]
+    factors = by_source(((p.row.source, p.measured_s / p.predicted_s) for p in predictions), median)
+    scaled = [(p.row.source, p.predicted_s * factors[p.row.source] / p.measured_s) for p in predictions]
     columns = {
         "stock": by_source((p.row.source, abs(p.error)) for p in predictions),
         "bias": by_source((p.row.source, p.error) for p in predictions),
-        "factor": source_factors(predictions),
-        "factored": _errors_after_scaling(predictions),
+        "factor": factors,
+        "factored": by_source((source, abs(ratio - 1)) for source, ratio in scaled),
         "loso": _leave_one_out_errors(predictions),
         "mem": by_source((m.row.source, abs(m.predicted_gib / (m.measured_gib or 1.0) - 1)) for m in peaks),
         "trivial": by_source(constant_mfu_errors(pairs)),
@@ -156,30 +158,19 @@ def summarize(
         "oom_rows": sum(m.oom for m in memory),
         "sweeps": scored_sweeps,
     }
-    return Score(
-        checks, _table(predictions, columns), excluded, predictions, memory, facts, by_kind(predictions, memory)
-    )
+    sources = [
+        {"source": source, "rows": count, **{name: column.get(source) for name, column in columns.items()}}
+        for source, count in Counter(p.row.source for p in predictions).items()
+    ]
+    return Score(checks, sources, excluded, predictions, memory, facts, by_kind(predictions, memory))
 
 
-def by_source(items: Iterable[tuple[str, float]]) -> BySource:
-    """Return the mean value for each source."""
+def by_source(items: Iterable[tuple[str, float]], average: Callable[[list[float]], float] = mean) -> BySource:
+    """Return the average value for each source."""
     groups: dict[str, list[float]] = defaultdict(list)
     for source, value in items:
         groups[source].append(value)
-    return {source: mean(values) for source, values in groups.items()}
-
-
-def source_factors(predictions: Sequence[PredictedRow]) -> BySource:
-    """Return the median ratio of measured to predicted time for each source."""
-    groups: dict[str, list[float]] = defaultdict(list)
-    for p in predictions:
-        groups[p.row.source].append(p.measured_s / p.predicted_s)
-    return {source: median(ratios) for source, ratios in groups.items()}
-
-
-def _errors_after_scaling(predictions: Sequence[PredictedRow]) -> BySource:
-    scale = source_factors(predictions)
-    return by_source((p.row.source, abs(p.predicted_s * scale[p.row.source] / p.measured_s - 1)) for p in predictions)
+    return {source: average(values) for source, values in groups.items()}
 
 
 def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
@@ -197,17 +188,6 @@ def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
         "fit_refused": ran.count("does not fit") / max(1, len(ran)),
         "fit_tight": ran.count("tight") / max(1, len(ran)),
     }
-
-
-def _table(predictions: Sequence[PredictedRow], columns: dict[str, BySource]) -> list[dict[str, Any]]:
-    """Build one table row per source, with None for missing statistics."""
-    counts: dict[str, int] = defaultdict(int)
-    for p in predictions:
-        counts[p.row.source] += 1
-    return [
-        {"source": source, "rows": count, **{name: column.get(source) for name, column in columns.items()}}
-        for source, count in counts.items()
-    ]
 
 
 def _mean(values: BySource) -> float:
@@ -248,16 +228,11 @@ def fit_corrections(samples: Sequence[Sample], ridge: float = RIDGE) -> dict[str
     return dict(zip(names, solved.tolist(), strict=True))
 
 
-def log_correction(coefficients: dict[str, float], traits: dict[str, float]) -> float:
-    """Return the log correction factor for a run with these features."""
-    return sum(coefficients.get(name, 0.0) * value for name, value in traits.items())
-
-
 def leave_one_out(samples: Sequence[Sample]) -> list[float]:
     """Return each sample's log correction factor, fitted without the sample's source."""
     sources = {sample.source for sample in samples}
     fitted = {s: fit_corrections(rest) if (rest := [x for x in samples if x.source != s]) else {} for s in sources}
-    return [log_correction(fitted[sample.source], sample.traits) for sample in samples]
+    return [sum(fitted[x.source].get(name, 0.0) * value for name, value in x.traits.items()) for x in samples]
 
 
 def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
@@ -328,7 +303,4 @@ def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tupl
 
 def mean_regret(scored: Sequence[dict[str, Any]], which: str) -> float:
     """Average the regret within each source, then over sources."""
-    by_source: dict[str, list[float]] = defaultdict(list)
-    for sweep in scored:
-        by_source[sweep["source"]].append(sweep[which])
-    return mean(mean(values) for values in by_source.values()) if by_source else 0.0
+    return _mean(by_source((sweep["source"], sweep[which]) for sweep in scored)) if scored else 0.0

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster, Gpu
 from trainingkit.planner.cost.step import StepTime
-from trainingkit.planner.error_bars import Verdict, kind_of, time_bar
+from trainingkit.planner.error_bars import Verdict, error_bar, kind_of
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.memory import Memory
 from trainingkit.planner.models import Transformer
@@ -39,7 +39,7 @@ class Plan:
     @property
     def bar_s(self) -> tuple[float, float]:
         """The error bar of `step_s`."""
-        bar = time_bar(self.job, self.layout)
+        bar = error_bar("time", self.kind)
         return self.step_s * bar.low, self.step_s * bar.high
 
     @property

@@ -164,9 +164,12 @@ def bound_s(job: Job, cluster: Cluster, layout: Layout) -> float:
 
 
 def _pipe_bound_s(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: int) -> float:
+    """Return `pipe_bound_s`, allowing for CPU stages that share cores and run faster while others are idle."""
+    bound = pipe_bound_s(layout.schedule, costs, micros)
     if cluster.workers is None:
-        return pipe_bound_s(layout.schedule, costs, micros)
-    return shared_bound_s(cluster.workers.alone, layout, costs, micros)
+        return bound
+    work = micros * sum(costs.busy_s(stage) for stage in range(costs.stages)) / costs.stages
+    return max(work, bound / cluster.workers.alone)
 
 
 def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
@@ -182,16 +185,6 @@ def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
         if not splits:
             tails = [t + b + costs.send_s for t, b in zip(tails, backward, strict=True)]
     return best
-
-
-def shared_bound_s(alone: float, layout: Layout, costs: PipeCosts, micros: int) -> float:
-    """Return a lower bound on the time of a pipeline whose stages share CPU cores.
-
-    Args:
-        alone: The speedup of a stage while all other stages are idle.
-    """
-    work = micros * sum(costs.busy_s(stage) for stage in range(costs.stages)) / costs.stages
-    return max(work, pipe_bound_s(layout.schedule, costs, micros) / alone)
 
 
 def sharded_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
@@ -330,11 +323,8 @@ def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
     """
     for times in HOST_MULTIPLES:
         larger = cluster.model_copy(update={"nodes": times * cluster.nodes, "hosts": ()})
-        lean = (one for one in layouts(job, larger, space, Counter()) if _is_lean(one, job))
+        valid = layouts(job, larger, space, Counter())
+        lean = (one for one in valid if one.micro_batch == 1 and (job.is_conv or one.recompute == "full"))
         if any(peak_memory(job, larger, one).high <= larger.gpu.memory_bytes for one in lean):
             return larger.nodes
     return None
-
-
-def _is_lean(layout: Layout, job: Job) -> bool:
-    return layout.micro_batch == 1 and (job.is_conv or layout.recompute == "full")

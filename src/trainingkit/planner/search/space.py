@@ -166,19 +166,16 @@ def _layouts_for_degrees(
         for shard, group in groups
         for codec, every in (product(space.codecs, space.everys) if dp > 1 and (group or not shard) else [("none", 1)])
     ]
+    recomputes: tuple[Recompute, ...] = ("none",) if job.is_conv else space.recomputes
     for micro in divisors(job.global_batch // dp):
         if micro > MAX_MICRO_BATCH and not job.is_conv:
             break
         pipes = list(_schedules(job, space, pp, job.global_batch // dp // micro, cut))
         for (schedule, virtual), recompute, (shard, group, codec, every), sp in product(
-            pipes, _recomputes(job, space), exchanges, sequence
+            pipes, recomputes, exchanges, sequence
         ):
             tau = space.tau if every > 1 else 0
             yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
-
-
-def _recomputes(job: Job, space: Space) -> tuple[Recompute, ...]:
-    return ("none",) if job.is_conv else space.recomputes
 
 
 def _schedules(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
