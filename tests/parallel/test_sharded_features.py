@@ -14,10 +14,10 @@ from parallel import combinations as runs
 from parallel import tiny_models
 from parallel.mesh_runs import model_of, overrides
 from support.system import require_compiler
+from trainingkit import tuning
 from trainingkit.recovery import load_new, newest_good
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.kinds import compiled_blocks
-from trainingkit.tuning import choice
 
 SHARD, BF16_WEIGHTS = {"parallel.shard": 2}, {"precision.weights": "bf16"}
 SMALL_STATES = {"optimizer.states": "8bit", "run.steps": 3, "snapshot.every": 2}
@@ -52,7 +52,7 @@ def compiled() -> nn.Module:
 def tuned() -> nn.Module:
     """Return `compiled`, and make this worker's tuner select compiled blocks. Only calls in training are logged."""
     choose.MIN_MICRO_BATCHES, compiled_blocks.MIN_TRIAL_RUN_S = 0, 0.0
-    choice.quickest = lambda seconds, usual: compiled_blocks.COMPILED
+    tuning.quickest = lambda seconds, usual: compiled_blocks.COMPILED
     model = compiled()
 
     def clear_log(module: nn.Module, _args: Any) -> None:

@@ -16,12 +16,11 @@ import pytest
 import torch
 
 from support.clocks import ManualTime
+from trainingkit import tuning as choice_cache
 from trainingkit.cluster import machine
 from trainingkit.codec import Codec
 from trainingkit.kernels import KERNELS
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
-from trainingkit.tuning import cache as choice_cache
-from trainingkit.tuning.choice import max_relative_error, select_fastest, speedup
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, max_relative_error, select_fastest, speedup
 
 INT4 = "all|int4(block=64)"
 
@@ -33,7 +32,7 @@ CLOCK = ManualTime()
 def simulated_cost() -> Iterator[None]:
     """Add the seconds that `Counted` charges to the tuner's clock. They dwarf any timing noise."""
     clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + CLOCK.monotonic())
-    with mock.patch("trainingkit.tuning.choice.time", clock):
+    with mock.patch("trainingkit.tuning.time", clock):
         yield
 
 

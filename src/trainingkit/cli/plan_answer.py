@@ -20,9 +20,9 @@ from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.explain import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
 from trainingkit.planner.interface import find_cluster
+from trainingkit.planner.layout import Stack
 from trainingkit.planner.models.lookup import preset
 from trainingkit.planner.output import limits, train_options
-from trainingkit.planner.stack import Stack
 from trainingkit.report.plan_tables import alternatives_table, failures_table, neighbors_table, plans_table
 
 

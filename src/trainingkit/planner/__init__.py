@@ -8,6 +8,6 @@
 """
 
 from trainingkit.planner.interface import Answer, plan
-from trainingkit.planner.stack import Stack
+from trainingkit.planner.layout import Stack
 
 __all__ = ["Answer", "Stack", "plan"]

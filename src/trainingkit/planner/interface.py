@@ -18,11 +18,10 @@ from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
 from trainingkit.planner.cluster.spec import fastest_hosts, with_link
 from trainingkit.planner.explain import Alternative, Neighbor, alternatives, neighbors, reasons
 from trainingkit.planner.failures import FailureEstimate, estimate_failures
-from trainingkit.planner.layout import Job, lora_trainable
+from trainingkit.planner.layout import Job, Stack, lora_trainable
 from trainingkit.planner.models import Model, Transformer, find_model
 from trainingkit.planner.search import Plan, SearchResult, Space, search
 from trainingkit.planner.search.space import parse_fixed
-from trainingkit.planner.stack import Stack
 
 MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")

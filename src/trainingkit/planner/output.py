@@ -19,10 +19,9 @@ from trainingkit.planner.cost.stages import layer_counts
 from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.interface import Answer
 from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings
-from trainingkit.planner.layout import Job
+from trainingkit.planner.layout import Job, stack_table
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.search.plan import Plan
-from trainingkit.planner.stack import stack_table
 
 FORMAT = 1
 

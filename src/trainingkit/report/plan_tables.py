@@ -6,8 +6,8 @@ from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster.spec import describe_hosts
 from trainingkit.planner.failures import MODEL_NOTE
+from trainingkit.planner.layout import stack_table
 from trainingkit.planner.search import Plan
-from trainingkit.planner.stack import stack_table
 from trainingkit.report.tables import Table
 
 

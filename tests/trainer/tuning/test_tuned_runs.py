@@ -17,6 +17,7 @@ from torch import nn
 from ranks.cli import run_cli
 from support.small_runs import losses, open_alone, open_rank
 from support.system import require_compiler
+from trainingkit import tuning as measuring
 from trainingkit.cluster import machine as cluster_threads
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions
@@ -29,7 +30,6 @@ from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 from trainingkit.trainer.tuning.kinds import threads as thread_choice
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
-from trainingkit.tuning import choice as measuring
 
 TINY = Path(__file__).parents[1] / "tiny.toml"
 MEASURING = "Autotuning for this machine"

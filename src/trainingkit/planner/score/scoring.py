@@ -27,12 +27,12 @@ import numpy as np
 from trainingkit.core.errors import DataError
 from trainingkit.planner.cost import predict
 from trainingkit.planner.error_bars import kind_of
+from trainingkit.planner.layout import Stack
 from trainingkit.planner.memory import GIB, peak_memory
 from trainingkit.planner.score.configurations import WeightedConfiguration, list_configurations
 from trainingkit.planner.score.results import ExcludedRow, MemoryRow, PredictedRow, Score, by_kind, coverage
 from trainingkit.planner.score.rows import Row, read_rows
 from trainingkit.planner.score.software import with_stack
-from trainingkit.planner.stack import Stack
 
 RIDGE = 10.0
 """The ridge penalty. A feature seen in this many sources has its coefficient shrunk by half."""

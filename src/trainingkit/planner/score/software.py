@@ -15,9 +15,8 @@ from typing import Any
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster import Gpu
-from trainingkit.planner.layout import Fp8Scaling, Software
+from trainingkit.planner.layout import FP8_SCALINGS, Fp8Scaling, Software, Stack
 from trainingkit.planner.score.rows import Row
-from trainingkit.planner.stack import FP8_SCALINGS, Stack
 
 SWITCHES = {
     "flash": "flash",

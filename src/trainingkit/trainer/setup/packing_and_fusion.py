@@ -32,9 +32,7 @@ from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.compiling import format_features, missing_compiler
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
-from trainingkit.tuning.cache import describe_environment
-from trainingkit.tuning.choice import max_relative_error
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, describe_environment, max_relative_error, users_cache
 
 TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
 """The relative error of a fused layer's output and gradients that rounding can explain."""

@@ -31,12 +31,11 @@ from trainingkit.planner import plan as ask
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import Job, Layout, Trainable, TrainerSettings
+from trainingkit.planner.layout import Job, Layout, Stack, Trainable, TrainerSettings
 from trainingkit.planner.models import find_model
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.search import Space
 from trainingkit.planner.search.space import trainer_space
-from trainingkit.planner.stack import Stack
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, read_changes
 from trainingkit.sync.auto.policy import WARMUP_CODEC
 from trainingkit.sync.every import parse_every, takes_local_steps

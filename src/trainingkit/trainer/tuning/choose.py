@@ -30,9 +30,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.transport import first_rank_first
 from trainingkit.trainer.session.session import Session, print_notice
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
-from trainingkit.tuning.cache import describe_environment
-from trainingkit.tuning.choice import measure
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, describe_environment, measure
 
 RUN_CHOICES: Registry[type[RunChoice]] = Registry("choice of a run", "trainingkit.trainer.tuning.kinds")
 MIN_MICRO_BATCHES = 200

@@ -37,7 +37,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import compute_capability, find_cuda, gpu_name, set_current_device, synchronize, total_bytes
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.trainer import Trainer
-from trainingkit.tuning.cache import gpu_driver_version
+from trainingkit.tuning import gpu_driver_version
 
 CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
 VOCABULARY = 256

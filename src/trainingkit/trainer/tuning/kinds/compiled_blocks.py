@@ -15,8 +15,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.trainer.tuning.choose import RUN_CHOICES
 from trainingkit.trainer.tuning.compiling import CompiledForward, compile_blocks, compile_obstacle
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
-from trainingkit.tuning import Choice, Winner
-from trainingkit.tuning.choice import max_relative_error
+from trainingkit.tuning import Choice, Winner, max_relative_error
 
 PLAIN, COMPILED = "not compiled", "compiled blocks"
 MIN_RUN_S = 180.0

@@ -1,26 +1,46 @@
-"""Choose between implementations of one computation: reject those that differ from a reference, and time the rest.
+"""Autotuning: time alternative implementations, verify them against a reference, and cache the fastest.
 
-Candidates are timed in interleaved trials, so that background load affects them equally.
+    tuner = Tuner(users_cache())
+    name = tuner.choose(Choice("sum", {"torch": ..., "numba": ...}, usual="torch", sources=("my.module",)))
+
+The caller supplies the candidates, so this module does not depend on what they compute. They are timed in interleaved
+trials, so that background load affects them equally.
 
 A tensor's error is relative to its norm, or to 1% of the total norm if that is larger. Without this floor, a gradient
 that consists only of rounding noise would fail the comparison.
+
+Results are cached in one small JSON file that all ranks of a host share. A result's key describes the environment that
+its timing depends on: device, driver, versions and source code. The file is replaced atomically, and recreated if it is
+unreadable. A process holds a lock while it measures, so that only one rank measures and the others read its result.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
+import importlib.util
+import json
 import math
+import platform
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from pathlib import Path
 from statistics import median
 from typing import Any
 
 import torch
 
+from trainingkit.cluster.machine import cpu_name, describe_versions, usable_cores
 from trainingkit.compat.tensors import tree_flatten
+from trainingkit.core.errors import RunFolderError
+from trainingkit.core.files import cache_folder, write_atomic
+from trainingkit.core.folderlock import hold
 from trainingkit.core.logging import LOG
-from trainingkit.device import synchronize
+from trainingkit.device import gpu_name, synchronize
+
+__all__ = ["Choice", "ChoiceCache", "Tuner", "Winner", "users_cache"]
 
 MIN_ROUNDS, MAX_ROUNDS = 5, 20
 BUDGET_S = 0.5
@@ -253,3 +273,173 @@ def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous().reshape(-1).view(torch.uint8)
+
+
+MAX_ENTRIES = 500
+"""Maximum number of cached results, a few hundred kilobytes. The oldest are evicted."""
+WAIT_S = 60.0
+"""How long to wait for another process's measurement before measuring in this one too."""
+
+DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
+"""The files in which Linux reports the GPU driver's version."""
+PACKAGES = ("torch", "numpy", "numba", "triton")
+
+
+class ChoiceCache:
+    """Stores tuning results in a JSON file, which need not exist yet."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def find(self, about: Mapping[str, str]) -> Winner | None:
+        """Return the cached result for the key `about`, or None."""
+        row = self._read().get(_key(about))
+        try:
+            return Winner.from_table(row["winner"]) if row is not None else None
+        except (LookupError, TypeError, ValueError, AttributeError):
+            return None
+
+    def keep(self, about: Mapping[str, str], winner: Winner) -> None:
+        """Store a result. A write error is only logged."""
+        rows = self._read()
+        rows.pop(_key(about), None)
+        rows[_key(about)] = {"about": dict(about), "winner": winner.to_table()}
+        newest = dict(list(rows.items())[-MAX_ENTRIES:])
+        try:
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomic(self.path, json.dumps(newest, indent=1) + "\n")
+        except OSError as error:
+            LOG.warning("Tuning results could not be cached and will be measured again: %s", error)
+
+    @contextlib.contextmanager
+    def measurement_lock(self) -> Iterator[None]:
+        """Hold a lock that keeps other processes from measuring, if the folder supports locks."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(RunFolderError, OSError):
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                stack.enter_context(hold(self.path.with_suffix(".lock"), wait_s=WAIT_S))
+            yield
+
+    def _read(self) -> dict[str, Any]:
+        try:
+            rows = json.loads(self.path.read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError) as error:
+            LOG.warning("%s cannot be read and will be recreated: %s", self.path, error)
+            return {}
+        return rows if isinstance(rows, dict) else {}
+
+
+def users_cache() -> ChoiceCache | None:
+    """Return the current user's cache, or None if the user has no home folder."""
+    try:
+        return ChoiceCache(cache_folder("tuning") / "choices.json")
+    except RuntimeError as error:
+        LOG.warning("Tuning results cannot be cached: %s", error)
+        return None
+
+
+def _key(about: Mapping[str, str]) -> str:
+    return hashlib.sha256(json.dumps(dict(about), sort_keys=True).encode()).hexdigest()[:24]
+
+
+def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[str, str]:
+    """Return a readable cache key for the device and the packages or modules in `sources`."""
+    about = {"device": f"{cpu_name()}, {usable_cores()} cores", "driver": platform.release()}
+    if device.type != "cpu":
+        about = {"device": gpu_name(device), "driver": gpu_driver_version()}
+    return {**about, **describe_versions(PACKAGES), "source": source_digest(sources)}
+
+
+def gpu_driver_version() -> str:
+    """Return the GPU driver's version, or "unknown"."""
+    versions = [path.read_text(encoding="ascii", errors="replace").strip() for path in DRIVERS if path.is_file()]
+    return ", ".join(versions) or "unknown"
+
+
+def source_digest(names: Iterable[str]) -> str:
+    """Return a digest of all Python files in the given packages and modules."""
+    digest = hashlib.sha256()
+    for name in names:
+        spec = importlib.util.find_spec(name)
+        assert spec is not None and spec.origin is not None, f"{name} has no source"
+        origin = Path(spec.origin)
+        for path in sorted(origin.parent.rglob("*.py")) if spec.submodule_search_locations else [origin]:
+            digest.update(path.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+class Tuner:
+    """Makes the tuning choices of one process.
+
+    Args:
+        cache: Where results are stored, or None for no caching.
+        anew: Measure again even if a result is cached.
+        on_winner: Called with the result of each choice.
+        before_measuring: Called with a choice's name before it is measured.
+
+    Attributes:
+        winners: The results so far, by the name of the choice.
+        measured_s: The time that this process has spent measuring.
+    """
+
+    def __init__(
+        self,
+        cache: ChoiceCache | None,
+        *,
+        anew: bool = False,
+        on_winner: Callable[[Winner], object] = lambda winner: None,
+        before_measuring: Callable[[str], object] = lambda name: None,
+    ) -> None:
+        self.winners: dict[str, Winner] = {}
+        self.measured_s = 0.0
+        self._cache = cache
+        self._anew = anew
+        self._on_winner = on_winner
+        self._before_measuring = before_measuring
+        self._environments: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
+
+    def choose(self, choice: Choice) -> str | None:
+        """Return the name of the candidate to use, or None if none produces the correct result."""
+        result = self.find(choice)
+        if result is None:
+            with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
+                # Another rank may have measured while this one waited for the lock.
+                result = self.find(choice) or self._measure_and_cache(choice)
+        if result is None:
+            return None
+        self.take(result)
+        return result.taken
+
+    def find(self, choice: Choice) -> Winner | None:
+        """Return the cached winner if it is still a candidate, otherwise None."""
+        if self._cache is None or (self._anew and choice.name not in self.winners):
+            return None
+        result = self._cache.find(self._cache_key(choice))
+        return result if result is not None and result.taken in choice.candidates else None
+
+    def keep(self, choice: Choice, winner: Winner) -> None:
+        """Cache the winner of a choice that was measured elsewhere."""
+        if self._cache is not None:
+            self._cache.keep(self._cache_key(choice), winner)
+
+    def take(self, winner: Winner) -> None:
+        """Record a winner, and call `on_winner` if the choice is new."""
+        if winner.choice not in self.winners:
+            self._on_winner(winner)
+        self.winners[winner.choice] = winner
+
+    def _measure_and_cache(self, choice: Choice) -> Winner | None:
+        self._before_measuring(choice.name)
+        winner = measure(choice)
+        if winner is not None:
+            self.measured_s += winner.measured_s
+            self.keep(choice, winner)
+        return winner
+
+    def _cache_key(self, choice: Choice) -> dict[str, str]:
+        key = choice.device, choice.sources
+        if key not in self._environments:
+            self._environments[key] = describe_environment(torch.device(choice.device), choice.sources)
+        return {"choice": choice.name, "case": choice.case, **self._environments[key]}
