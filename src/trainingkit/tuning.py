@@ -42,6 +42,7 @@ from trainingkit.device import gpu_name, synchronize
 
 __all__ = ["Choice", "ChoiceCache", "Tuner", "Winner", "users_cache"]
 
+
 MIN_ROUNDS, MAX_ROUNDS = 5, 20
 BUDGET_S = 0.5
 """No further round starts after this time, once `MIN_ROUNDS` are done."""
@@ -57,6 +58,15 @@ Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
 
 NORM_FLOOR_FRACTION = 0.01
+
+MAX_ENTRIES = 500
+"""Maximum number of cached results, a few hundred kilobytes. The oldest are evicted."""
+WAIT_S = 60.0
+"""How long to wait for another process's measurement before measuring in this one too."""
+
+DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
+"""The files in which Linux reports the GPU driver's version."""
+PACKAGES = ("torch", "numpy", "numba", "triton")
 
 
 @dataclass(frozen=True)
@@ -128,6 +138,81 @@ class Winner:
             measured_s=float(table["measured_s"]),
             refused=refused,
         )
+
+
+class Tuner:
+    """Makes the tuning choices of one process.
+
+    Args:
+        cache: Where results are stored, or None for no caching.
+        anew: Measure again even if a result is cached.
+        on_winner: Called with the result of each choice.
+        before_measuring: Called with a choice's name before it is measured.
+
+    Attributes:
+        winners: The results so far, by the name of the choice.
+        measured_s: The time that this process has spent measuring.
+    """
+
+    def __init__(
+        self,
+        cache: ChoiceCache | None,
+        *,
+        anew: bool = False,
+        on_winner: Callable[[Winner], object] = lambda winner: None,
+        before_measuring: Callable[[str], object] = lambda name: None,
+    ) -> None:
+        self.winners: dict[str, Winner] = {}
+        self.measured_s = 0.0
+        self._cache = cache
+        self._anew = anew
+        self._on_winner = on_winner
+        self._before_measuring = before_measuring
+        self._environments: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
+
+    def choose(self, choice: Choice) -> str | None:
+        """Return the name of the candidate to use, or None if none produces the correct result."""
+        result = self.find(choice)
+        if result is None:
+            with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
+                # Another rank may have measured while this one waited for the lock.
+                result = self.find(choice) or self._measure_and_cache(choice)
+        if result is None:
+            return None
+        self.take(result)
+        return result.taken
+
+    def find(self, choice: Choice) -> Winner | None:
+        """Return the cached winner if it is still a candidate, otherwise None."""
+        if self._cache is None or (self._anew and choice.name not in self.winners):
+            return None
+        result = self._cache.find(self._cache_key(choice))
+        return result if result is not None and result.taken in choice.candidates else None
+
+    def keep(self, choice: Choice, winner: Winner) -> None:
+        """Cache the winner of a choice that was measured elsewhere."""
+        if self._cache is not None:
+            self._cache.keep(self._cache_key(choice), winner)
+
+    def take(self, winner: Winner) -> None:
+        """Record a winner, and call `on_winner` if the choice is new."""
+        if winner.choice not in self.winners:
+            self._on_winner(winner)
+        self.winners[winner.choice] = winner
+
+    def _measure_and_cache(self, choice: Choice) -> Winner | None:
+        self._before_measuring(choice.name)
+        winner = measure(choice)
+        if winner is not None:
+            self.measured_s += winner.measured_s
+            self.keep(choice, winner)
+        return winner
+
+    def _cache_key(self, choice: Choice) -> dict[str, str]:
+        key = choice.device, choice.sources
+        if key not in self._environments:
+            self._environments[key] = describe_environment(torch.device(choice.device), choice.sources)
+        return {"choice": choice.name, "case": choice.case, **self._environments[key]}
 
 
 def measure(choice: Choice) -> Winner | None:
@@ -275,16 +360,6 @@ def _bits(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
-MAX_ENTRIES = 500
-"""Maximum number of cached results, a few hundred kilobytes. The oldest are evicted."""
-WAIT_S = 60.0
-"""How long to wait for another process's measurement before measuring in this one too."""
-
-DRIVERS = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
-"""The files in which Linux reports the GPU driver's version."""
-PACKAGES = ("torch", "numpy", "numba", "triton")
-
-
 class ChoiceCache:
     """Stores tuning results in a JSON file, which need not exist yet."""
 
@@ -368,78 +443,3 @@ def source_digest(names: Iterable[str]) -> str:
         for path in sorted(origin.parent.rglob("*.py")) if spec.submodule_search_locations else [origin]:
             digest.update(path.read_bytes())
     return digest.hexdigest()[:16]
-
-
-class Tuner:
-    """Makes the tuning choices of one process.
-
-    Args:
-        cache: Where results are stored, or None for no caching.
-        anew: Measure again even if a result is cached.
-        on_winner: Called with the result of each choice.
-        before_measuring: Called with a choice's name before it is measured.
-
-    Attributes:
-        winners: The results so far, by the name of the choice.
-        measured_s: The time that this process has spent measuring.
-    """
-
-    def __init__(
-        self,
-        cache: ChoiceCache | None,
-        *,
-        anew: bool = False,
-        on_winner: Callable[[Winner], object] = lambda winner: None,
-        before_measuring: Callable[[str], object] = lambda name: None,
-    ) -> None:
-        self.winners: dict[str, Winner] = {}
-        self.measured_s = 0.0
-        self._cache = cache
-        self._anew = anew
-        self._on_winner = on_winner
-        self._before_measuring = before_measuring
-        self._environments: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
-
-    def choose(self, choice: Choice) -> str | None:
-        """Return the name of the candidate to use, or None if none produces the correct result."""
-        result = self.find(choice)
-        if result is None:
-            with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
-                # Another rank may have measured while this one waited for the lock.
-                result = self.find(choice) or self._measure_and_cache(choice)
-        if result is None:
-            return None
-        self.take(result)
-        return result.taken
-
-    def find(self, choice: Choice) -> Winner | None:
-        """Return the cached winner if it is still a candidate, otherwise None."""
-        if self._cache is None or (self._anew and choice.name not in self.winners):
-            return None
-        result = self._cache.find(self._cache_key(choice))
-        return result if result is not None and result.taken in choice.candidates else None
-
-    def keep(self, choice: Choice, winner: Winner) -> None:
-        """Cache the winner of a choice that was measured elsewhere."""
-        if self._cache is not None:
-            self._cache.keep(self._cache_key(choice), winner)
-
-    def take(self, winner: Winner) -> None:
-        """Record a winner, and call `on_winner` if the choice is new."""
-        if winner.choice not in self.winners:
-            self._on_winner(winner)
-        self.winners[winner.choice] = winner
-
-    def _measure_and_cache(self, choice: Choice) -> Winner | None:
-        self._before_measuring(choice.name)
-        winner = measure(choice)
-        if winner is not None:
-            self.measured_s += winner.measured_s
-            self.keep(choice, winner)
-        return winner
-
-    def _cache_key(self, choice: Choice) -> dict[str, str]:
-        key = choice.device, choice.sources
-        if key not in self._environments:
-            self._environments[key] = describe_environment(torch.device(choice.device), choice.sources)
-        return {"choice": choice.name, "case": choice.case, **self._environments[key]}

@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from support.clocks import ManualTime
-from trainingkit import tuning as choice_cache
+from trainingkit import tuning
 from trainingkit.cluster import machine
 from trainingkit.codec import Codec
 from trainingkit.kernels import KERNELS
@@ -79,7 +79,7 @@ def test_a_second_start_measures_nothing(cache: ChoiceCache) -> None:
 
 
 def new_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice_cache.platform, "release", lambda: "another")
+    monkeypatch.setattr(tuning.platform, "release", lambda: "another")
 
 
 def new_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,7 +105,7 @@ def tunedthing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     (about / "METADATA").write_text("Name: tunedthing\nVersion: 1.0\n")
     (tmp_path / "modules" / "tunedthing.py").write_text("STRIDE = 1\n")
     monkeypatch.syspath_prepend(str(tmp_path / "modules"))
-    monkeypatch.setattr(choice_cache, "PACKAGES", ("torch", "tunedthing"))
+    monkeypatch.setattr(tuning, "PACKAGES", ("torch", "tunedthing"))
     machine._version.cache_clear()
     yield
     machine._version.cache_clear()
@@ -123,10 +123,10 @@ def test_a_changed_driver_version_or_source_is_measured(
 
 
 def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice_cache, "DRIVERS", (tmp_path / "version",))
-    assert choice_cache.gpu_driver_version() == "unknown"
+    monkeypatch.setattr(tuning, "DRIVERS", (tmp_path / "version",))
+    assert tuning.gpu_driver_version() == "unknown"
     (tmp_path / "version").write_text("580.65.06\n")
-    assert choice_cache.gpu_driver_version() == "580.65.06"
+    assert tuning.gpu_driver_version() == "580.65.06"
 
 
 @simulated_cost()
@@ -217,7 +217,7 @@ def test_a_damaged_cache_is_made_anew(cache: ChoiceCache, caplog: pytest.LogCapt
 
 
 def test_the_cache_is_bounded(cache: ChoiceCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice_cache, "MAX_ENTRIES", 3)
+    monkeypatch.setattr(tuning, "MAX_ENTRIES", 3)
     for number in range(5):
         cache.keep({"choice": str(number)}, Winner(str(number), "fast"))
     assert [cache.find({"choice": str(number)}) is not None for number in range(5)] == [False] * 2 + [True] * 3
