@@ -95,7 +95,7 @@ def test_headers_are_judged_together() -> None:
         rows = torch.zeros(len(headers), HEADER_BYTES + 3, dtype=torch.uint8)
         for row, (finite, weight) in zip(rows, headers, strict=True):
             write_header(row, finite=finite, weight=weight)
-        return tuple(read_headers(rows))  # type: ignore[return-value]
+        return read_headers(rows)
 
     assert headers_of((True, 1.0), (True, 3.0)) == (True, [0.5, 1.5])
     assert headers_of((True, 1.0), (False, 3.0)) == (False, [0.5, 1.5])

@@ -18,7 +18,6 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 import torch
 
@@ -40,18 +39,6 @@ def read_header(message: torch.Tensor) -> tuple[bool, float]:
     """Return a message's finite flag and weight."""
     flags, weight = struct.unpack(_HEADER_LAYOUT, bytes(message[:HEADER_BYTES].tolist()))
     return not flags & 1, weight
-
-
-class Headers(NamedTuple):
-    """A summary of the headers of all ranks' messages.
-
-    Args:
-        finite: Whether all ranks with a nonzero weight had finite values.
-        factors: Each rank's weight divided by the mean weight.
-    """
-
-    finite: bool
-    factors: list[float]
 
 
 def total_bytes(parts: Sequence[Part]) -> int:
@@ -81,14 +68,16 @@ def encode(parts: Sequence[Part], messages: torch.Tensor, *, weight: float) -> N
                 code.copy_(whole.view(code.shape))
 
 
-def read_headers(received: torch.Tensor) -> Headers:
+def read_headers(received: torch.Tensor) -> tuple[bool, list[float]]:
     """Read the headers of all ranks' messages, [ranks, bytes] uint8 in rank order.
 
-    A rank with weight zero is excluded from the mean, so its NaN and Inf values are ignored.
+    Returns:
+        Whether all values were finite, and each rank's weight divided by the mean weight. A rank with weight zero is
+        excluded from the mean, so its NaN and Inf values are ignored.
     """
     headers = [read_header(message) for message in received.unbind()]
     factors = mean_factors([weight for _, weight in headers])
-    return Headers(all(finite or not factor for (finite, _), factor in zip(headers, factors, strict=True)), factors)
+    return all(finite or not factor for (finite, _), factor in zip(headers, factors, strict=True)), factors
 
 
 def mean_factors(weights: Sequence[float]) -> list[float]:

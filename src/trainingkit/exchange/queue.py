@@ -50,7 +50,7 @@ class OrderedQueue:
         self._error: BaseException | None = None
         self._closed = False
         self._threads = [
-            threading.Thread(target=self._work_in_stream, args=(stage,), name=f"{name}-{stage}", daemon=True)
+            threading.Thread(target=self._work, args=(stage,), name=f"{name}-{stage}", daemon=True)
             for stage in range(stages)
         ]
         for thread in self._threads:
@@ -79,31 +79,22 @@ class OrderedQueue:
         for thread in self._threads:
             thread.join()
 
-    def _work_in_stream(self, stage: int) -> None:
-        with self._stream.use():
-            self._work(stage)
-
     def _work(self, stage: int) -> None:
-        last = stage == len(self._inboxes) - 1
-        while True:
-            item = self._inboxes[stage].get()
-            if item is not None:
-                self._run_unless_failed(item.stages[stage : stage + 1])
-            if not last:
-                self._inboxes[stage + 1].put(item)
-            elif item is not None:
-                self._finish(item)
-            if item is None:
-                return
-            del item  # an idle thread must not keep a bucket alive
-
-    def _run_unless_failed(self, stages: Sequence[Stage]) -> None:
-        for stage in stages:
-            if self._error is None:
+        following = self._inboxes[stage + 1] if stage + 1 < len(self._inboxes) else None
+        with self._stream.use():
+            while (item := self._inboxes[stage].get()) is not None:
                 try:
-                    stage()
+                    if self._error is None and stage < len(item.stages):
+                        item.stages[stage]()
                 except BaseException as error:
                     self._error = error
+                if following is not None:
+                    following.put(item)
+                else:
+                    self._finish(item)
+                del item  # an idle thread must not keep a bucket alive
+            if following is not None:
+                following.put(None)
 
     def _finish(self, item: _Item) -> None:
         try:

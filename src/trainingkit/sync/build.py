@@ -49,6 +49,7 @@ from trainingkit.sync.gradients.step_ddp import VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
     TINY_ELEMENTS,
+    abbreviate,
     compressed_names,
     parameter_names,
     sparse_names,
@@ -73,35 +74,8 @@ NOTHING_COMPRESSED = (
     "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
     f"trainable matrix of {TINY_ELEMENTS} elements or more."
 )
-
-
 LARGE_EMBEDDINGS = 1_000_000
 """Embeddings with fewer trainable elements than this are not worth a notice."""
-
-
-@dataclass(frozen=True)
-class _Settings:
-    """The validated arguments of `build_sync`."""
-
-    codec: str
-    warmup_steps: int | None
-    timeout_s: float
-    normalise: bool
-    islands: IslandChoice
-    auto: AutoSettings
-    adaptive: bool
-    embeddings: bool | None
-    residuals: str
-
-
-@dataclass(frozen=True)
-class _Compression:
-    """A policy with the codecs of its levels, and their estimated time per step if it starts uncompressed."""
-
-    policy: Policy
-    matrices: Mapping[str, Codec]
-    exempt: Codec
-    expected_code_s: float = 0.0
 
 
 def build_sync(
@@ -145,9 +119,18 @@ def build_sync(
             the codec is invalid.
     """
     if not isinstance(model, DistributedDataParallel):
-        raise _not_in_ddp(model)
+        raise ConfigError(
+            "Only a model in DistributedDataParallel can be compressed.",
+            field="model",
+            found=type(model).__name__,
+            expected="torch.nn.parallel.DistributedDataParallel",
+            next_step=_wrapping_advice(model),
+        )
     if codec != NO_CODEC:
-        codec = _checked_codec(codec, warmup_steps, normalise=normalise, auto=auto, adaptive=adaptive)
+        check_auto_settings(codec, warmup_steps, normalise=normalise, auto=auto)
+    if codec not in (NO_CODEC, AUTO_CODEC):
+        parse(codec)
+        codec = check_adaptive(codec, normalise=normalise) if adaptive else codec
     auto = auto or AutoSettings()
     if _stays_plain(model, codec, auto):
         _align(model, timeout_s)
@@ -158,8 +141,10 @@ def build_sync(
     _align(model, timeout_s)
     if _starts_plain(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
         residuals = "host"
-    settings = _Settings(codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals)
-    compressed = _register_hook(model, settings, _prepare(model, settings, tuner, local_steps=optimizer is not None))
+    builder = _CompressionBuilder(
+        model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner
+    )
+    compressed = builder.build(local_steps=optimizer is not None)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
         return compressed
     if auto.for_script:
@@ -188,15 +173,101 @@ def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
     return None if compressed else NOTHING_COMPRESSED
 
 
-def _checked_codec(
-    codec: str, warmup_steps: int | None, *, normalise: bool, auto: AutoSettings | None, adaptive: bool
-) -> str:
-    """Return the codec string to use, or raise ConfigError if it is invalid or conflicts with a setting."""
-    check_auto_settings(codec, warmup_steps, normalise=normalise, auto=auto)
-    if codec == AUTO_CODEC:
-        return codec
-    parse(codec)
-    return check_adaptive(codec, normalise=normalise) if adaptive else codec
+@dataclass
+class _CompressionBuilder:
+    """Builds a `CompressedSync` from the validated arguments of `build_sync`."""
+
+    ddp: DistributedDataParallel
+    codec: str
+    warmup_steps: int | None
+    timeout_s: float
+    normalise: bool
+    islands: IslandChoice
+    auto: AutoSettings
+    adaptive: bool
+    embeddings: bool | None
+    residuals: str
+    tuner: Tuner | None
+
+    def build(self, *, local_steps: bool) -> CompressedSync:
+        """Build the policy, compile the codecs of its first steps, and register the communication hook."""
+        ddp, tuner = self.ddp, self.tuner
+        group, device = ddp_process_group(ddp), codec_device(ddp, self.residuals)
+        codecs: dict[str, Codec] = {}
+
+        def prepare(level: Level) -> None:
+            if level.codec in codecs:
+                compile_on_one_rank([codecs[level.codec]], group, tuner=tuner, device=device)
+
+        policy = build_policy(
+            self.codec,
+            warmup_steps=self.warmup_steps,
+            normalise=self.normalise,
+            auto=self.auto,
+            group=lambda: new_group(dist.get_process_group_ranks(group), self.timeout_s),
+            prepare=prepare,
+            probe=self._probe,
+            embeddings=self.embeddings,
+            local_steps=local_steps,
+            on_gpu=is_gpu(model_device(ddp)),
+        )
+        codecs |= {name: Codec(name) for name in self._codec_names(policy.levels)}
+        exempt = Codec(EXEMPT_CODEC)
+        early = [codecs[name] for name in self._codec_names(policy.early)]  # the policy prepares the others later
+        moments = any(level.normalise for level in policy.levels)
+        compile_on_one_rank([*early, exempt], group, moments=moments, tuner=tuner, device=device)
+        expected_code_s = 0.0
+        if _starts_plain(ddp, self.codec, self.auto):
+            prepare(Level(START))
+            expected_code_s = codec_seconds(codecs[START], trainable_elements(ddp), device)
+        return self._register_hook(policy, codecs, exempt, expected_code_s)
+
+    def _probe(self, control: dist.ProcessGroup) -> Network:
+        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(self.ddp))
+        with detect_lost_peers():
+            return probe_network(ddp_process_group(self.ddp), control, gradient_bytes, model_device(self.ddp))
+
+    def _codec_names(self, levels: Sequence[Level]) -> list[str]:
+        """Return the distinct codecs that buckets may use at these levels."""
+        names = [level.codec for level in levels if level.codec != PLAIN]
+        return list(dict.fromkeys([*names, *CANDIDATES] if self.adaptive else names))
+
+    def _register_hook(
+        self, policy: Policy, codecs: Mapping[str, Codec], exempt: Codec, expected_code_s: float
+    ) -> CompressedSync:
+        """Set up the exchange as DDP's communication hook. Raise ConfigError if DDP already has one."""
+        ddp, meter = self.ddp, WireMeter(active=policy.watches)
+        low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
+        setup = set_up_exchange(
+            ddp_process_group(ddp), self.islands, timeout_s=self.timeout_s, meter=meter, low_rank=low_rank
+        )
+        reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
+        try:
+            compressed = CompressedSync(
+                ddp,
+                Codecs(codecs, exempt, setup.exchange),
+                setup.communicators,
+                embeddings=bool(self.embeddings if policy.embeddings is None else policy.embeddings),
+                policy=policy,
+                meter=meter,
+                network=setup.describe(),
+                formats=BucketFormats(active=self.adaptive),
+                plain_steps=REBUILD_STEPS if reorders_buckets and not (low_rank or policy.slow_link) else 0,
+                residuals=self.residuals,
+                expected_code_s=expected_code_s,
+            )
+        except RuntimeError as error:
+            raise ConfigError(
+                f"DDP rejected the communication hook: {error}",
+                field="model",
+                found="a DistributedDataParallel with a hook",
+                expected="one that has none",
+                next_step="Wrap the model in a new DDP object: each accepts only one hook.",
+            ) from error
+        # Comparing buffers waits for the GPU, which pays only on a link that is slow enough for compression.
+        on_gpu = is_gpu(model_device(ddp))
+        skip_constant_buffers(ddp, unless=lambda: on_gpu and compressed.level.codec == PLAIN)
+        return compressed
 
 
 def _starts_plain(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
@@ -211,89 +282,6 @@ def _stays_plain(model: DistributedDataParallel, codec: str, auto: AutoSettings)
     on_gpu = is_gpu(model_device(model))
     on_other_accelerator = not on_gpu and next(model.parameters()).device.type not in ("cpu", "cuda")
     return (_starts_plain(model, codec, auto) or on_other_accelerator) and not _can_compress(model)
-
-
-def _prepare(
-    model: DistributedDataParallel, settings: _Settings, tuner: Tuner | None, *, local_steps: bool
-) -> _Compression:
-    """Build the policy and its codecs, and compile those of the first steps."""
-    group, device = ddp_process_group(model), codec_device(model, settings.residuals)
-    codecs: dict[str, Codec] = {}
-
-    def prepare(level: Level) -> None:
-        if level.codec in codecs:
-            compile_on_one_rank([codecs[level.codec]], group, tuner=tuner, device=device)
-
-    def probe(control: dist.ProcessGroup) -> Network:
-        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(model))
-        with detect_lost_peers():
-            return probe_network(group, control, gradient_bytes, model_device(model))
-
-    policy = build_policy(
-        settings.codec,
-        warmup_steps=settings.warmup_steps,
-        normalise=settings.normalise,
-        auto=settings.auto,
-        group=lambda: new_group(dist.get_process_group_ranks(group), settings.timeout_s),
-        prepare=prepare,
-        probe=probe,
-        embeddings=settings.embeddings,
-        local_steps=local_steps,
-        on_gpu=is_gpu(model_device(model)),
-    )
-    codecs |= {name: Codec(name) for name in (*_codecs_of(policy.levels), *_adaptive_codecs(settings.adaptive))}
-    exempt = Codec(EXEMPT_CODEC)
-    _compile_initial_codecs(codecs, exempt, policy, group, adaptive=settings.adaptive, tuner=tuner, device=device)
-    if not _starts_plain(model, settings.codec, settings.auto):
-        return _Compression(policy, codecs, exempt)
-    prepare(Level(START))
-    return _Compression(policy, codecs, exempt, codec_seconds(codecs[START], trainable_elements(model), device))
-
-
-def _register_hook(model: DistributedDataParallel, settings: _Settings, compression: _Compression) -> CompressedSync:
-    """Set up the exchange as DDP's communication hook. Raises ConfigError if DDP already has one."""
-    policy = compression.policy
-    meter = WireMeter(active=policy.watches)
-    low_rank = settings.codec != AUTO_CODEC and is_low_rank(settings.codec)
-    setup = set_up_exchange(
-        ddp_process_group(model), settings.islands, timeout_s=settings.timeout_s, meter=meter, low_rank=low_rank
-    )
-    try:
-        compressed = CompressedSync(
-            model,
-            Codecs(compression.matrices, compression.exempt, setup.exchange),
-            setup.communicators,
-            embeddings=bool(settings.embeddings if policy.embeddings is None else policy.embeddings),
-            policy=policy,
-            meter=meter,
-            network=setup.describe(),
-            formats=BucketFormats(active=settings.adaptive),
-            plain_steps=REBUILD_STEPS if rebuilds_buckets(model) and not (low_rank or policy.slow_link) else 0,
-            residuals=settings.residuals,
-            expected_code_s=compression.expected_code_s,
-        )
-    except RuntimeError as error:
-        raise ConfigError(
-            f"DDP rejected the communication hook: {error}",
-            field="model",
-            found="a DistributedDataParallel with a hook",
-            expected="one that has none",
-            next_step="Wrap the model in a new DDP object: each accepts only one hook.",
-        ) from error
-    # Comparing buffers waits for the GPU, which pays only on a link that is slow enough for compression.
-    on_gpu = is_gpu(model_device(model))
-    skip_constant_buffers(model, unless=lambda: on_gpu and compressed.level.codec == PLAIN)
-    return compressed
-
-
-def _not_in_ddp(model: nn.Module) -> ConfigError:
-    return ConfigError(
-        "Only a model in DistributedDataParallel can be compressed.",
-        field="model",
-        found=type(model).__name__,
-        expected="torch.nn.parallel.DistributedDataParallel",
-        next_step=_wrapping_advice(model),
-    )
 
 
 def _wrapping_advice(model: nn.Module) -> str:
@@ -315,17 +303,12 @@ def _wrapping_advice(model: nn.Module) -> str:
 
 def _align(ddp: DistributedDataParallel, timeout_s: float) -> None:
     """Give all ranks the weights of rank 0, so that a script can construct DDP with `init_sync=False`."""
-    if not isinstance(ddp, VectorsLastDDP):  # `wrap` has aligned that one
-        _wait_for_all(ddp_process_group(ddp), timeout_s)
-        align_model(ddp.module, ddp_process_group(ddp), buffers=ddp.broadcast_buffers)
-
-
-def _wait_for_all(group: dist.ProcessGroup, timeout_s: float) -> None:
-    """Wait for all ranks, and raise ClusterError if one is missing. Only Gloo supports this check."""
-    if dist.get_backend(group) != "gloo":
+    if isinstance(ddp, VectorsLastDDP):  # `wrap_in_ddp` has aligned that one
         return
+    group = ddp_process_group(ddp)
     try:
-        dist.monitored_barrier(group, datetime.timedelta(seconds=timeout_s), wait_all_ranks=True)
+        if dist.get_backend(group) == "gloo":  # only Gloo can tell that a rank is missing
+            dist.monitored_barrier(group, datetime.timedelta(seconds=timeout_s), wait_all_ranks=True)
     except RuntimeError as error:
         raise ClusterError(
             "Not all ranks have called compress.",
@@ -334,33 +317,7 @@ def _wait_for_all(group: dist.ProcessGroup, timeout_s: float) -> None:
             expected=f"every rank within {timeout_s:g} s",
             next_step="Call trainingkit.compress on every rank, not on rank 0 alone.",
         ) from error
-
-
-def _adaptive_codecs(adaptive: bool) -> Sequence[str]:
-    return CANDIDATES if adaptive else ()
-
-
-def _compile_initial_codecs(
-    codecs: Mapping[str, Codec],
-    exempt: Codec,
-    policy: Policy,
-    group: dist.ProcessGroup,
-    *,
-    adaptive: bool,
-    tuner: Tuner | None,
-    device: torch.device,
-) -> None:
-    """Compile the codecs of the first steps. Other levels are compiled when the policy chooses them."""
-    early = _codecs_of(policy.early)
-    wanted = dict.fromkeys((*early, *_adaptive_codecs(adaptive)))
-    moments = any(level.normalise for level in policy.levels)
-    compile_on_one_rank(
-        [*(codecs[name] for name in wanted), exempt], group, moments=moments, tuner=tuner, device=device
-    )
-
-
-def _codecs_of(levels: Sequence[Level]) -> list[str]:
-    return [level.codec for level in levels if level.codec != PLAIN]
+    align_model(ddp.module, group, buffers=ddp.broadcast_buffers)
 
 
 def _can_compress(ddp: DistributedDataParallel) -> bool:
@@ -391,35 +348,15 @@ def _has_working_kernels(device: torch.device) -> bool:
     return True
 
 
-def rebuilds_buckets(ddp: DistributedDataParallel) -> bool:
-    """Return whether DDP will reorder its buckets after the first backward pass."""
-    return bool(ddp.static_graph) or not ddp.find_unused_parameters
-
-
 def _refuse_gradients(model: nn.Module) -> None:
     """Raise ConfigError if a parameter has gradients that codecs do not support."""
-    _refuse(
-        sparse_names(model),
-        "Sparse gradients cannot be compressed.",
-        expected="dense gradients",
-        remedy="Build the embedding with sparse=False",
-    )
-    _refuse(
-        unsupported_names(model),
-        "Gradients of this dtype cannot be compressed.",
-        expected="float32, bfloat16 or float16 parameters",
-        remedy="Convert the model, for example with model.float()",
-    )
-
-
-def _refuse(names: list[str], problem: str, *, expected: str, remedy: str) -> None:
-    if not names:
+    if names := sparse_names(model):
+        problem, expected = "Sparse gradients cannot be compressed.", "dense gradients"
+        remedy = "Build the embedding with sparse=False"
+    elif names := unsupported_names(model):
+        problem, expected = "Gradients of this dtype cannot be compressed.", "float32, bfloat16 or float16 parameters"
+        remedy = "Convert the model, for example with model.float()"
+    else:
         return
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    raise ConfigError(
-        problem,
-        field="model",
-        found=", ".join(names[:3]) + more,
-        expected=expected,
-        next_step=f"{remedy}, or use codec 'none'.",
-    )
+    next_step = f"{remedy}, or use codec 'none'."
+    raise ConfigError(problem, field="model", found=abbreviate(names), expected=expected, next_step=next_step)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import NoReturn, Self
 
 from pydantic import Field, model_validator
 
@@ -80,38 +80,24 @@ class Every(Section):
 
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
-        for wrong, problem, name, expected, remedy in (
-            (
-                self.delay and self.tau,
-                "delay and tau cannot both be set.",
-                "tau",
-                "either delay=1 or tau=...",
-                "Remove one of them.",
-            ),
-            (
-                self.tau > self.steps,
-                "A round must be applied before the next one starts.",
-                "tau",
-                f"at most {self.steps}, the steps between two rounds",
-                "Lower tau, or raise the steps.",
-            ),
-            (
-                self.fragments > self.steps,
-                "There are more fragments than steps between two rounds.",
-                "fragments",
-                f"at most {self.steps}, so that each has a step of its own",
-                "Lower fragments, or raise the steps.",
-            ),
-            (
-                self.nesterov and not self.outer_momentum,
-                "nesterov requires outer_momentum.",
-                "nesterov",
-                "outer_momentum above 0, for example 0.9",
-                "Set outer_momentum, or remove nesterov.",
-            ),
-        ):
-            if wrong:
-                raise ValueError(problem) from _option_error(problem, name, getattr(self, name), expected, remedy)
+        def refuse(name: str, problem: str, expected: str, remedy: str) -> NoReturn:
+            value = getattr(self, name)
+            cause = ConfigError(problem, field=f"every.{name}", found=value, expected=expected, next_step=remedy)
+            raise ValueError(problem) from cause
+
+        if self.delay and self.tau:
+            refuse("tau", "delay and tau cannot both be set.", "either delay=1 or tau=...", "Remove one of them.")
+        if self.tau > self.steps:
+            problem = "A round must be applied before the next one starts."
+            expected = f"at most {self.steps}, the steps between two rounds"
+            refuse("tau", problem, expected, "Lower tau, or raise the steps.")
+        if self.fragments > self.steps:
+            problem = "There are more fragments than steps between two rounds."
+            expected = f"at most {self.steps}, so that each has a step of its own"
+            refuse("fragments", problem, expected, "Lower fragments, or raise the steps.")
+        if self.nesterov and not self.outer_momentum:
+            problem, expected = "nesterov requires outer_momentum.", "outer_momentum above 0, for example 0.9"
+            refuse("nesterov", problem, expected, "Set outer_momentum, or remove nesterov.")
         return self
 
 
@@ -123,7 +109,10 @@ class EverySpec:
     codec: Spec | None
 
     def __str__(self) -> str:
-        return f"{_format_every(self.every)}|{self.codec if self.codec is not None else DENSE}"
+        """Format the codec string, with only the settings of `every` that differ from their defaults."""
+        given = self.every.model_dump(exclude_defaults=True, exclude={"steps"})
+        settings = [str(self.every.steps), *(f"{key}={str(value).lower()}" for key, value in given.items())]
+        return f"{NAME}({', '.join(settings)})|{self.codec if self.codec is not None else DENSE}"
 
 
 def takes_local_steps(text: str, *, field: str = "codec") -> bool:
@@ -170,7 +159,8 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     name, arguments = split_part(head, field=field)
     assert name == NAME, "callers ask `takes_local_steps` first"
     values = bind_arguments(Every, arguments, field=f"{field}.{NAME}")
-    every = check(Every, {key: _parse_boolean(value) for key, value in values.items()}, field=f"{field}.{NAME}")
+    values |= {key: BOOLEANS.get(value.lower(), value) for key, value in values.items() if isinstance(value, str)}
+    every = check(Every, values, field=f"{field}.{NAME}")
     if every.exchange != AUTO:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
     rest = rest.strip() or DEFAULT_CODEC
@@ -184,21 +174,6 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
             next_step="Remove every(...), or use a codec such as 'every(8)|all|int2'.",
         )
     return EverySpec(every, codec)
-
-
-def _parse_boolean(value: Any) -> Any:
-    return BOOLEANS.get(value.lower(), value) if isinstance(value, str) else value
-
-
-def _format_every(every: Every) -> str:
-    """Format `every(H, ...)` with only the settings that differ from their defaults."""
-    given = every.model_dump(exclude_defaults=True, exclude={"steps"})
-    texts = [str(every.steps), *(f"{key}={str(value).lower()}" for key, value in given.items())]
-    return f"{NAME}({', '.join(texts)})"
-
-
-def _option_error(problem: str, name: str, found: Any, expected: str, remedy: str) -> ConfigError:
-    return ConfigError(problem, field=f"every.{name}", found=found, expected=expected, next_step=remedy)
 
 
 @PRESETS.register("local-sgd")

@@ -152,6 +152,23 @@ class JournalHooks:
         return "a run that sends no compressed gradients"
 
 
+class _Journaled(Protocol):
+    """What the journal stores beside the messages of either kind."""
+
+    @property
+    def wire_format(self) -> list[Any]:
+        """The JSON-serializable settings that determine how recorded messages are decoded and applied."""
+        ...
+
+    def progress(self) -> dict[str, Any]:
+        """Return the JSON-serializable, non-tensor state after a step."""
+        ...
+
+    def catch_up(self, progress: Mapping[str, Any]) -> None:
+        """Restore the state from `progress` without communication. Local steps also reset to the global model."""
+        ...
+
+
 @dataclass(frozen=True)
 class BucketMessages:
     """The messages of all ranks for one bucket.
@@ -175,7 +192,7 @@ BucketTap = Callable[[BucketMessages], None]
 """Called on the exchange's last thread, bucket after bucket in the same order on all ranks."""
 
 
-class GradientMessages(Protocol):
+class GradientMessages(_Journaled, Protocol):
     """A synchronizer whose gradients can be reconstructed from recorded messages.
 
     `tap` receives each bucket's messages as soon as they are decoded. From those, `mean_again` reproduces the
@@ -189,19 +206,6 @@ class GradientMessages(Protocol):
 
     @tap.setter
     def tap(self, tap: BucketTap | None) -> None: ...
-
-    @property
-    def wire_format(self) -> list[Any]:
-        """The JSON-serializable settings that determine the layout of recorded messages."""
-        ...
-
-    def progress(self) -> dict[str, Any]:
-        """Return the JSON-serializable, non-tensor state after a step."""
-        ...
-
-    def catch_up(self, progress: Mapping[str, Any]) -> None:
-        """Restore the state returned by `progress`, without communication."""
-        ...
 
     def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
@@ -227,7 +231,7 @@ class FragmentMessages:
 RoundTap = Callable[[FragmentMessages], None]
 
 
-class RoundMessages(Protocol):
+class RoundMessages(_Journaled, Protocol):
     """A synchronizer whose global model can be reconstructed from recorded rounds.
 
     `tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
@@ -245,19 +249,6 @@ class RoundMessages(Protocol):
     @property
     def fragments(self) -> Sequence[Any]:
         """The groups of layers (`sync.local_steps.fragment.Fragment`), each with its own schedule of rounds."""
-        ...
-
-    @property
-    def wire_format(self) -> list[Any]:
-        """The JSON-serializable settings that determine how recorded messages are decoded and applied."""
-        ...
-
-    def progress(self) -> dict[str, Any]:
-        """Return the JSON-serializable counters after a step."""
-        ...
-
-    def catch_up(self, progress: Mapping[str, Any]) -> None:
-        """Restore the counters from `progress` and reset to the global model, without communication."""
         ...
 
     def global_crc32(self) -> int:

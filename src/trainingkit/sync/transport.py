@@ -165,7 +165,17 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
     if choice == NO_ISLANDS:
         return DetectedIslands(Islands.flat(ranks), f'{ISLANDS_FIELD} = "{NO_ISLANDS}"')
     if choice != AUTO_ISLANDS:
-        return DetectedIslands(_parse_explicit_islands(choice, ranks), f"{ISLANDS_FIELD} says so")
+        assert not isinstance(choice, str)
+        islands = Islands.from_groups(choice, field=ISLANDS_FIELD)
+        if islands.ranks != ranks:
+            raise ConfigError(
+                "sync.islands does not match the ranks of this job.",
+                field=ISLANDS_FIELD,
+                found=f"{islands.ranks} ranks in {[list(members) for members in islands.groups]}",
+                expected=f"the ranks 0 to {ranks - 1}",
+                next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
+            )
+        return DetectedIslands(islands, f"{ISLANDS_FIELD} says so")
     if ranks < FEWEST_RANKS:
         return probe_islands(group)
     measuring = new_group(dist.get_process_group_ranks(group), timeout_s)
@@ -194,20 +204,6 @@ def _own_group(
     whole = dist.get_process_group_ranks(group)
     own = next(ranks for ranks in grouping if dist.get_rank(group) in ranks)
     return new_group([whole[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
-
-
-def _parse_explicit_islands(choice: Sequence[Sequence[int]] | str, ranks: int) -> Islands:
-    assert not isinstance(choice, str)
-    islands = Islands.from_groups(choice, field=ISLANDS_FIELD)
-    if islands.ranks != ranks:
-        raise ConfigError(
-            "sync.islands does not match the ranks of this job.",
-            field=ISLANDS_FIELD,
-            found=f"{islands.ranks} ranks in {[list(group) for group in islands.groups]}",
-            expected=f"the ranks 0 to {ranks - 1}",
-            next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
-        )
-    return islands
 
 
 def compile_on_one_rank(

@@ -12,8 +12,8 @@ from torch import nn
 import trainingkit as tk
 from ranks import Context, Pool, RankFailed
 from support.compressed_models import INT4, batch, compressed, loss_of, net, wrapped
-from trainingkit.core.errors import ClusterError, StepError
-from trainingkit.sync.build import _not_in_ddp, build_sync
+from trainingkit.core.errors import ClusterError, ConfigError, StepError
+from trainingkit.sync.build import build_sync
 from trainingkit.sync.script.drift import exceeds_rounding
 
 
@@ -94,7 +94,9 @@ def test_one_rank_that_compresses_alone_is_told(pool: Pool) -> None:
 )
 def test_the_advice_fits_the_way_of_training(module: str, name: str, advice: str) -> None:
     kind = type(name, (nn.Module,), {"__module__": ModuleType(module).__name__})
-    assert advice in str(_not_in_ddp(kind()))
+    with pytest.raises(ConfigError) as caught:
+        build_sync(kind(), "auto")
+    assert advice in str(caught.value)
 
 
 def drifting(context: Context, codec: str, factor: float, at: int = 2) -> tuple[int, str] | None:

@@ -77,7 +77,10 @@ class HierarchicalRound(Round):
         self._carried = [_cross_island_part(part, self._communicators) for part in parts]
         self._inherited = [InheritedResiduals(part.residuals, _span(part, island)) for part in parts]
         self._island_weight = 0.0
-        self._across = self._cross_island_round(self._each * island.world_size)
+        between, each = self._communicators[1:-1], self._each * island.world_size
+        kind = _pick_cross_island_exchange(between[0].world_size)
+        this = weakref.proxy(self)  # a reference cycle would keep the residuals alive
+        self._across = kind(self._carried, between, lambda: this._island_weight, self._clock, each=each)
         self._sent: torch.Tensor | None = None
         self._received: torch.Tensor | None = None
         self._pending: PendingWork | None = None
@@ -94,12 +97,6 @@ class HierarchicalRound(Round):
     def launch(self) -> Callable[[], Event] | None:
         """On a GPU, the function that starts the all-to-all within the island."""
         return self._send_on_gpu if is_gpu(self._device) else None
-
-    def _cross_island_round(self, each: int) -> Round:
-        communicators = self._communicators[1:-1]
-        make = _pick_cross_island_exchange(communicators[0].world_size)
-        this = weakref.proxy(self)  # a reference cycle would keep the residuals alive
-        return make(self._carried, communicators, lambda: this._island_weight, self._clock, each=each)
 
     def _new_rows(self, count: int) -> torch.Tensor:
         width = self._columns[-1].stop if self.parts else HEADER_ELEMENTS

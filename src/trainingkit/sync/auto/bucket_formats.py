@@ -23,6 +23,7 @@ SIMD width, so all ranks, replays and resumed runs make the same choice.
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any
@@ -33,6 +34,7 @@ from torch import Tensor
 from trainingkit.codec import parse
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
+from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.parts import Part, Piece
 from trainingkit.sync.auto.levels import LEARN_STEPS, FormatChoice, Level
 
@@ -211,10 +213,7 @@ class BucketFormats:
 
     def describe(self) -> dict[str, Any]:
         """Return the number of buckets per codec, or an empty dict if inactive."""
-        counts: dict[str, int] = {}
-        for codec in self._chosen.values():
-            counts[codec] = counts.get(codec, 0) + 1
-        return {"adaptive": counts} if self.active else {}
+        return {"adaptive": dict(Counter(self._chosen.values()))} if self.active else {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state, which is empty if inactive."""
@@ -318,10 +317,7 @@ def total_bytes(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
 
 def total_expected_error(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
     """Return the total expected squared error."""
-    error = 0.0
-    for each, codec in zip(buckets, codecs, strict=True):
-        error += each.error(codec)
-    return error
+    return plain_sum(each.error(codec) for each, codec in zip(buckets, codecs, strict=True))
 
 
 def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> float:
@@ -389,9 +385,9 @@ def block_statistics(blocks: Tensor) -> ValueStats:
     peaks = magnitudes.view(-1, NARROW_BLOCK).amax(-1)
     rows = _row_sums(magnitudes)
     return ValueStats(
-        energy=_sum(_row_sums(magnitudes * magnitudes)),
-        peaks=NARROW_BLOCK * _sum(peaks * peaks),
-        spread=_sum(rows * rows) / WIDE_BLOCK,
+        energy=plain_sum(_row_sums(magnitudes * magnitudes).tolist()),
+        peaks=NARROW_BLOCK * plain_sum((peaks * peaks).tolist()),
+        spread=plain_sum((rows * rows).tolist()) / WIDE_BLOCK,
         count=blocks.numel(),
     )
 
@@ -415,11 +411,3 @@ def _row_sums(values: Tensor) -> Tensor:
         half = values.shape[1] // 2
         values = values[:, :half] + values[:, half:]
     return values[:, 0]
-
-
-def _sum(values: Tensor) -> float:
-    """Sum a float64 vector from left to right."""
-    total = 0.0
-    for value in values.tolist():
-        total += value
-    return total

@@ -134,7 +134,10 @@ class BucketPart:
             self._proposed = torch.zeros_like(self.moment.square)
             return
         assert self.moment is not None
-        self._rescale(self.moment.unit, rank)
+        self.residuals.own.mul_(self.moment.unit)
+        if self.residuals.reply is not None:
+            first = rank * self.layout.shard
+            self.residuals.reply.mul_(self.moment.unit[first : first + self.layout.shard])
         self.moment = self._proposed = None
 
     def coded(self, codec: Codec) -> Part:
@@ -209,13 +212,6 @@ class BucketPart:
         low, high = max(elements.start, first), min(elements.stop, first + self.layout.shard)
         if residuals.reply is not None and residuals.reply_next is not None and low < high:
             residuals.reply_next[low - first : high - first] = residuals.reply[low - first : high - first]
-
-    def _rescale(self, factor: torch.Tensor, rank: int) -> None:
-        """Multiply both residuals by [padded] fp32 factors."""
-        self.residuals.own.mul_(factor)
-        if self.residuals.reply is not None:
-            first = rank * self.layout.shard
-            self.residuals.reply.mul_(factor[first : first + self.layout.shard])
 
     def _pieces(self, bucket: torch.Tensor, direct: Sequence[Segment]) -> tuple[Piece, ...]:
         pieces: list[Piece] = []

@@ -114,9 +114,8 @@ class Bucket:
         self._codecs = codecs
         self._used: tuple[Level, str] | None = None
         self._round: Round | None = None
-        self.place = next(
-            (_id_of(part) for part, compressed in zip(parts, kinds, strict=True) if compressed), NO_MATRICES
-        )
+        first = next((part for part, compressed in zip(parts, kinds, strict=True) if compressed), None)
+        self.place = NO_MATRICES if first is None else BucketId(first.segments[0].name, first.layout.elements)
 
     @functools.cached_property
     def costs(self) -> dict[str, int]:
@@ -357,10 +356,6 @@ class Buckets:
             )
 
 
-def _id_of(part: BucketPart) -> BucketId:
-    return BucketId(part.segments[0].name, part.layout.elements)
-
-
 def decode_mean_gradients(
     buckets: Buckets, messages: Iterable[BucketMessages], sizes: Mapping[str, int], *, rank: int
 ) -> dict[str, torch.Tensor]:
@@ -400,7 +395,7 @@ class PolicyFeed:
         self._policy = policy
         self._buckets = buckets
         self._ranks = ranks
-        self._of: list[BucketShape] = []
+        self._predicted_shapes: list[BucketShape] = []
         self._loads: list[ExchangeLoad] = []
 
     def step_done(self, step: int, measurement: Measurement, *, loads: bool) -> None:
@@ -413,18 +408,13 @@ class PolicyFeed:
         Raises:
             PeerLost: If another rank has failed.
         """
+        predicts = loads and self._policy.watches
+        if predicts and self._predicted_shapes != self.shapes:
+            self._predicted_shapes = list(self.shapes)
+            self._loads = self._buckets.loads(self.shapes, self._policy.levels, self._ranks)
         with detect_lost_peers():
-            self._policy.step_done(
-                step, measurement, self._loads_by_level() if loads and self._policy.watches else None
-            )
+            self._policy.step_done(step, measurement, self._loads if predicts else None)
 
     def forget_loads(self) -> None:
         """Recompute the traffic at the next step, because other parameters are compressed now."""
-        self._of = []
-
-    def _loads_by_level(self) -> list[ExchangeLoad]:
-        """Return the traffic at each level, recomputing it if the bucket shapes have changed."""
-        if self._of != self.shapes:
-            self._of = list(self.shapes)
-            self._loads = self._buckets.loads(self.shapes, self._policy.levels, self._ranks)
-        return self._loads
+        self._predicted_shapes = []

@@ -9,13 +9,14 @@ so that they are not lost. With gradient accumulation, they go into the first mi
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.core.logging import LOG
@@ -90,7 +91,8 @@ class SingleProcess(Sync):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model, ranks=1)
-        self._pending: PendingResiduals | None = None
+        self._pending: dict[str, torch.Tensor] | None = None
+        self._handles: dict[str, RemovableHandle] = {}
 
     def describe(self) -> dict[str, Any]:
         """Return the name and the bytes per step for the report."""
@@ -102,14 +104,28 @@ class SingleProcess(Sync):
 
     def state_views(self) -> dict[str, Any]:
         """Return the residuals of a multi-rank run that have not been applied yet."""
-        return {"own": self._pending.residuals(), "answer": {}} if self._pending is not None else {}
+        return {"own": dict(self._pending), "answer": {}} if self._pending is not None else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load residuals from `redistribute_residuals`, to be added to the next gradients."""
-        if self._pending is not None:
-            self._pending.forget()
-        residuals = to_gradient_units(extract_residuals(state_dict))["own"]
-        self._pending = PendingResiduals(self.module, residuals, self._scale) if residuals else None
+        """Load residuals from `redistribute_residuals`, and add each once to its parameter's next gradient.
+
+        Raises:
+            CheckpointError: If a name or size does not match the model.
+        """
+        for handle in self._handles.values():
+            handle.remove()
+        self._handles, self._pending = {}, None
+        own = to_gradient_units(extract_residuals(state_dict))["own"]
+        if not own:
+            return
+        model = self.module.module if isinstance(self.module, DistributedDataParallel) else self.module
+        parameters = {name: parameter for parameter, name in parameter_names(model).items()}
+        check_residual_sizes(ResidualState(own=own, answer={}), {name: p.numel() for name, p in parameters.items()})
+        self._pending = own
+        for name in own:
+            if parameters[name].requires_grad:
+                self._handles[name] = parameters[name].register_post_accumulate_grad_hook(partial(self._add, name))
+        LOG.info("resuming on a single rank: the residuals of %d parameters are added to their next gradient", len(own))
 
     def salvage(self) -> dict[str, Any]:
         """Also remove the hooks that would apply the residuals. See `Sync.salvage`."""
@@ -117,55 +133,10 @@ class SingleProcess(Sync):
         self.load_state_dict({})
         return state
 
-    def _scale(self) -> float:
-        return float(self.scaler.get_scale()) if self.scaler is not None else 1.0
-
-
-class PendingResiduals:
-    """Adds each residual once to its parameter's next gradient.
-
-    Args:
-        model: The model, with or without DDP.
-        own: Flat fp32 residuals by name, in each parameter's storage order.
-        scale: Returns the current loss scale.
-
-    Raises:
-        CheckpointError: If a name or size does not match the model.
-    """
-
-    def __init__(
-        self, model: nn.Module, own: Mapping[str, torch.Tensor], scale: Callable[[], float] = lambda: 1.0
-    ) -> None:
-        inner = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
-        parameters = {name: parameter for parameter, name in parameter_names(inner).items()}
-        check_residual_sizes(
-            ResidualState(own=dict(own), answer={}), {name: each.numel() for name, each in parameters.items()}
-        )
-        self._own = dict(own)
-        self._scale = scale
-        self._handles = {
-            name: parameters[name].register_post_accumulate_grad_hook(self._adder(name))
-            for name in own
-            if parameters[name].requires_grad
-        }
-        LOG.info("resuming on a single rank: the residuals of %d parameters are added to their next gradient", len(own))
-
-    def residuals(self) -> dict[str, torch.Tensor]:
-        """Return the residuals that have not been added yet."""
-        return dict(self._own)
-
-    def forget(self) -> None:
-        """Drop the remaining residuals and remove the hooks."""
-        for handle in self._handles.values():
-            handle.remove()
-        self._handles, self._own = {}, {}
-
-    def _adder(self, name: str) -> Callable[[torch.Tensor], None]:
-        def add(parameter: torch.Tensor) -> None:
-            assert parameter.grad is not None
-            share = torch.empty_like(parameter.grad, dtype=torch.float32)
-            share.as_strided((share.numel(),), (1,)).copy_(self._own.pop(name))
-            parameter.grad.add_(share, alpha=self._scale())
-            self._handles.pop(name).remove()
-
-        return add
+    def _add(self, name: str, parameter: torch.Tensor) -> None:
+        """Add a flat residual, which is in storage order, to the gradient at the current loss scale."""
+        assert parameter.grad is not None and self._pending is not None
+        residual = torch.empty_like(parameter.grad, dtype=torch.float32)
+        residual.as_strided((residual.numel(),), (1,)).copy_(self._pending.pop(name))
+        parameter.grad.add_(residual, alpha=float(self.scaler.get_scale()) if self.scaler is not None else 1.0)
+        self._handles.pop(name).remove()

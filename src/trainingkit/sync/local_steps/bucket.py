@@ -9,7 +9,6 @@ one. A bucket either stores them meanwhile, or keeps only its messages and compu
 
 from __future__ import annotations
 
-import itertools
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -41,6 +40,7 @@ class ModelBucket:
             A single rank and the hierarchical exchange have no such messages, and ignore this.
 
     Attributes:
+        spans: The position of each parameter in a flat tensor.
         global_weights: The global model's weights.
         delta: The difference global - local when a round starts, and its mean over ranks afterwards. It is None
             between rounds, and whenever it can be recomputed.
@@ -61,7 +61,11 @@ class ModelBucket:
         self.named = named
         self._every = every
         self._wire = wire
-        elements = sum(parameter.numel() for parameter in named.values())
+        self.spans: dict[str, slice] = {}
+        elements = 0
+        for name, parameter in named.items():
+            self.spans[name] = slice(elements, elements + parameter.numel())
+            elements += parameter.numel()
         device = wire.device if wire is not None else HOST
         self.global_weights = torch.empty(elements, dtype=torch.float32, device=device)
         self.delta: torch.Tensor | None = None
@@ -92,16 +96,8 @@ class ModelBucket:
 
     def views(self, flat: torch.Tensor) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
         """Yield each parameter with its slice of a flat tensor, viewed in the parameter's shape."""
-        start = 0
-        for parameter in self.named.values():
-            yield parameter, flat[start : start + parameter.numel()].view(parameter.shape)
-            start += parameter.numel()
-
-    @property
-    def spans(self) -> dict[str, slice]:
-        """The position of each parameter in a flat tensor."""
-        ends = list(itertools.accumulate(parameter.numel() for parameter in self.named.values()))
-        return {name: slice(end - p.numel(), end) for (name, p), end in zip(self.named.items(), ends, strict=True)}
+        for name, parameter in self.named.items():
+            yield parameter, flat[self.spans[name]].view(parameter.shape)
 
     def read(self, flat: torch.Tensor) -> None:
         """Copy the local weights into a flat tensor."""

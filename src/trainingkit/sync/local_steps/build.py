@@ -83,11 +83,11 @@ def build_local_steps(
     spec = parse_every(text)
     if embeddings:
         spec = replace(spec, every=spec.every.model_copy(update={"embeddings": True}))
-    _refuse_settings_of_gradients(warmup_steps=warmup_steps, normalise=normalise or None, adaptive=adaptive or None)
-    if optimizer is None:
-        raise _without_optimizer(spec)
     inner = model.module if isinstance(model, DistributedDataParallel) else model
-    _check_dtypes(unsupported_names(inner))
+    _check_arguments(
+        inner, optimizer, spec, warmup_steps=warmup_steps, normalise=normalise or None, adaptive=adaptive or None
+    )
+    assert optimizer is not None
     named = trainable_by_name(inner)
     if named or all_agree is decide_alone:  # a part of a model may have nothing to train
         assign_layers(list(named), spec.every.fragments)
@@ -219,9 +219,11 @@ def _communicators(
     return exchange, [Communicator(new_group(ranks, timeout_s)) for _ in kind.groups(flat)], {}
 
 
-def _refuse_settings_of_gradients(**given: object) -> None:
-    """Raise ConfigError if any of these gradient-exchange settings is not None."""
-    for name, value in given.items():
+def _check_arguments(
+    model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, **gradient_settings: object
+) -> None:
+    """Raise ConfigError for a gradient-exchange setting that is not None, no optimizer, or an unsupported dtype."""
+    for name, value in gradient_settings.items():
         if value is not None:
             raise ConfigError(
                 "This setting applies to gradient exchange, which every(...) does not use.",
@@ -230,20 +232,15 @@ def _refuse_settings_of_gradients(**given: object) -> None:
                 expected="not set together with every(...)",
                 next_step=f"Remove {name}, or use a codec without every(...).",
             )
-
-
-def _without_optimizer(spec: EverySpec) -> ConfigError:
-    return ConfigError(
-        "Local steps need the optimizer, and none was given.",
-        field="optimizer",
-        found=f"None, with {str(spec)!r}",
-        expected="the optimizer over the model's parameters",
-        next_step="Call trainingkit.compress(model, codec, optimizer=optimizer).",
-    )
-
-
-def _check_dtypes(names: list[str]) -> None:
-    if names:
+    if optimizer is None:
+        raise ConfigError(
+            "Local steps need the optimizer, and none was given.",
+            field="optimizer",
+            found=f"None, with {str(spec)!r}",
+            expected="the optimizer over the model's parameters",
+            next_step="Call trainingkit.compress(model, codec, optimizer=optimizer).",
+        )
+    if names := unsupported_names(model):
         raise ConfigError(
             "Local steps do not support parameters of this dtype.",
             field="model",

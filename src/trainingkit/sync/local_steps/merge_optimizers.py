@@ -173,10 +173,11 @@ def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
 def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[OptimizerSummary]:
     """Return the optimizer summaries of all ranks, in rank order. All ranks must call this."""
     parameters = parameters_of(optimizer)
+    states = [optimizer.state.get(parameter, {}) for parameter in parameters]
     mine = OptimizerSummary(
         [_options(each) for each in optimizer.param_groups],
         [tuple(parameter.shape) for parameter in parameters],
-        [_convert_state_entries(optimizer.state.get(parameter, {})) for parameter in parameters],
+        [{str(name): _entry(value) for name, value in state.items() if value is not None} for state in states],
     )
     return [_summary_from_json(*summary) for summary in all_gather_json(mine, group)]
 
@@ -215,12 +216,8 @@ def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> d
         for name, entry in entries.items():
             source = sources.setdefault(name, EntrySource(rank, entry))
             if not entry.known or not entry.same_kind(source.entry):
-                raise _incompatible_state(name, index, source, rank, entry)
+                raise _incompatible_state(name, index, source, EntrySource(rank, entry))
     return dict(sorted(sources.items()))
-
-
-def _convert_state_entries(state: Mapping[str, Any]) -> dict[str, StateEntry]:
-    return {str(name): _entry(value) for name, value in state.items() if value is not None}
 
 
 def _entry(value: Any) -> StateEntry:
@@ -235,15 +232,13 @@ def _entry(value: Any) -> StateEntry:
 
 def _options(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a group's options that are numbers, strings or tuples of them. Scalar tensors become floats."""
-    settings = {name: value for name, value in group.items() if name != "params"}
-    numbers = {n: float(v) if isinstance(v, Tensor) and not v.dim() else v for n, v in settings.items()}
-    return {name: value for name, value in numbers.items() if _is_plain(value)}
-
-
-def _is_plain(value: Any) -> bool:
-    return isinstance(value, SCALAR_TYPES) or (
-        isinstance(value, tuple) and all(isinstance(each, SCALAR_TYPES) for each in value)
-    )
+    options = {}
+    for name, value in group.items():
+        option = float(value) if isinstance(value, Tensor) and not value.dim() else value
+        items = option if isinstance(option, tuple) else (option,)
+        if name != "params" and all(isinstance(item, SCALAR_TYPES) for item in items):
+            options[name] = option
+    return options
 
 
 def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> StepError:
@@ -259,24 +254,17 @@ def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> S
     )
 
 
-def _incompatible_state(name: str, index: int, source: EntrySource, rank: int, entry: StateEntry) -> StepError:
+def _incompatible_state(name: str, index: int, *sources: EntrySource) -> StepError:
+    kinds = {
+        rank: entry.type if entry.dtype is None else f"{list(entry.shape)} {entry.dtype}" for rank, entry in sources
+    }
     return StepError(
         "The optimizers' states cannot be merged.",
         field=f"optimizer.state[{index}].{name}",
-        found=_on_ranks(source, EntrySource(rank, entry)),
+        found=", ".join(f"{kind} on rank {rank}" for rank, kind in kinds.items()),
         expected="tensors of one shape and type, or numbers, on all ranks that keep any",
         next_step="Disable local steps for this optimizer with sync.max_every = 1.",
     )
-
-
-def _on_ranks(*sources: EntrySource) -> str:
-    return ", ".join(dict.fromkeys(f"{_show(each.entry)} on rank {each.rank}" for each in sources))
-
-
-def _show(entry: StateEntry) -> str:
-    if entry.dtype is None:
-        return entry.type
-    return f"{list(entry.shape)} {entry.dtype}"
 
 
 def add_residuals(

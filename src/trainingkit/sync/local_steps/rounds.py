@@ -12,8 +12,9 @@ others' rounds. It also tells them when a script has replaced weights, which `al
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -30,6 +31,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.parameters import abbreviate
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
@@ -58,26 +60,6 @@ class GroupStatus(NamedTuple):
     replaced: bool
 
 
-class PendingStatus:
-    """A status all-reduce that runs in the background.
-
-    Args:
-        values: [3] int64, which holds the maximum over ranks once `work` has completed.
-    """
-
-    def __init__(self, values: torch.Tensor, work: dist.Work | None) -> None:
-        self._values = values
-        self._work = work
-
-    def read(self) -> GroupStatus:
-        """Wait for the status and return it. Raises RuntimeError if another rank has failed."""
-        if self._work is not None:
-            self._work.wait()
-            self._work = None
-        training, steps, replaced = self._values.tolist()
-        return GroupStatus(bool(training), steps, bool(replaced))
-
-
 class StatusExchange:
     """Exchanges one status per round, in the same order on all ranks.
 
@@ -92,11 +74,21 @@ class StatusExchange:
         self.group = group
         self.sent_bytes = 0
 
-    def announce(self, *, replaced: bool, training: bool = True, steps: int = 0) -> PendingStatus:
-        """Start exchanging this rank's status. All ranks must call this."""
+    def announce(self, *, replaced: bool, training: bool = True, steps: int = 0) -> Callable[[], GroupStatus]:
+        """Start exchanging this rank's status, and return a function that waits for it. All ranks must call this."""
         self.sent_bytes += STATUS_BYTES
         values = torch.tensor([training, steps, replaced], dtype=torch.int64)
-        return PendingStatus(values, dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True))
+        work = dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True)
+
+        @functools.cache
+        def wait() -> GroupStatus:
+            assert work is not None
+            with detect_lost_peers():
+                work.wait()
+            any_training, most_steps, any_replaced = values.tolist()
+            return GroupStatus(bool(any_training), most_steps, bool(any_replaced))
+
+        return wait
 
 
 class Rounds:
@@ -119,11 +111,11 @@ class Rounds:
         self.started = 0
         self.tap: RoundTap | None = None
         self.status_exchange: StatusExchange | None = None
-        self.next_status: PendingStatus | None = None
+        self.next_status: Callable[[], GroupStatus] | None = None
         self._module = module
         self._optimizer = optimizer
         self._costs = costs
-        self._statuses: dict[Fragment, PendingStatus] = {}
+        self._statuses: dict[Fragment, Callable[[], GroupStatus]] = {}
 
     @property
     def buckets(self) -> list[ModelBucket]:
@@ -183,8 +175,7 @@ class Rounds:
             self._wait_and_apply(fragment)
             self._launch_last(fragment)
         self.reset_counters()
-        for bucket in self.buckets:
-            bucket.write(bucket.global_weights)
+        self.copy_global_to_local()
         return moved
 
     def salvage(self) -> list[dict[str, Any]]:
@@ -203,13 +194,6 @@ class Rounds:
         self.rest()
         self._restart()
 
-    def restart_at_global_model(self) -> None:
-        """Discard local steps and rounds in flight, and set the local model to the global one."""
-        self.rest()
-        self._restart()
-        for bucket in self.buckets:
-            bucket.write(bucket.global_weights)
-
     def reset_counters(self) -> None:
         """Reset the counters of all fragments. No round may be in flight."""
         assert not any(fragment.in_flight for fragment in self.fragments)
@@ -219,6 +203,11 @@ class Rounds:
         """Copy the local weights into the global model."""
         for bucket in self.buckets:
             bucket.read(bucket.global_weights)
+
+    def copy_global_to_local(self) -> None:
+        """Set the local model to the global one."""
+        for bucket in self.buckets:
+            bucket.write(bucket.global_weights)
 
     def _restart(self) -> None:
         for fragment in self.fragments:
@@ -258,11 +247,8 @@ class Rounds:
             self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
         fragment.apply()
         status = self._statuses.pop(fragment, None)
-        if status is not None:
-            with detect_lost_peers():
-                replaced = status.read().replaced
-            if replaced:
-                self._align(fragment)
+        if status is not None and status().replaced:
+            self._align(fragment)
 
     def _align(self, fragment: Fragment) -> None:
         assert self.status_exchange is not None
@@ -429,7 +415,7 @@ def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Ite
         raise StepError(
             "Parameters were unfrozen after local steps began, so they would not be synchronized.",
             field="optimizer.param_groups",
-            found=", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else ""),
+            found=abbreviate(names),
             expected="parameters that could be trained when the model was compressed",
             next_step="Unfreeze them before the model is compressed, or restart from a checkpoint.",
         )

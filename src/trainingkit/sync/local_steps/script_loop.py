@@ -19,7 +19,6 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.logging import LOG
 from trainingkit.sync.contract import SyncStats
-from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.bucket import ModelBucket
@@ -117,8 +116,7 @@ class ScriptLoop:
         while True:
             replaced = any(fragment.replaced for fragment in self._rounds.fragments)
             pending = self._status_exchange.announce(training=False, steps=self._sync.steps, replaced=replaced)
-            with detect_lost_peers():
-                status = pending.read()
+            status = pending()
             if not status.training:
                 break
             self._rounds.next_status, started = pending, self._rounds.started

@@ -17,8 +17,9 @@ reached it become residuals, or are applied in one last outer step.
 
 from __future__ import annotations
 
+import operator
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -69,7 +70,8 @@ def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: in
 def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
     """Load a state. If its fragments, period or outer optimizer differ, pending rounds are applied immediately."""
     same = fragments[0].replica_agrees(_same_rounds(state, fragments, spec.every))
-    if not same or _outer_settings(parse_every(state["spec"]).every) != _outer_settings(spec.every):
+    outer_settings = operator.attrgetter("outer_lr", "outer_momentum", "nesterov")
+    if not same or outer_settings(parse_every(state["spec"]).every) != outer_settings(spec.every):
         if any(each["flying"] for each in state["fragments"]):
             LOG.info("the snapshot used different settings (%s), so its pending rounds are applied now", state["spec"])
         state = apply_pending_rounds(state)
@@ -152,15 +154,14 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
     parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
     mean = {name: values.float() for name, values in outstanding_updates(states).items()}
     ahead = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
+    fragments = []
+    for by_rank in zip(*(state["fragments"] for state in states), strict=True):
+        by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)
+        fragments.append({**by_rank[0], "tokens": 0.0, "decayed": [statistics.fmean(each) for each in by_bucket]})
     return {
         **{name: value for name, value in states[0].items() if name != GRADIENTS},
         **others,
-        "fragments": [
-            {**first, "tokens": 0.0, "decayed": _mean_decayed(each)}
-            for first, each in zip(
-                states[0]["fragments"], zip(*(s["fragments"] for s in states), strict=True), strict=True
-            )
-        ],
+        "fragments": fragments,
         "update": {"own": {} if alone else mean, "answer": {}},
         "local": {name: values.to(local[name].dtype) for name, values in ahead.items()},
     }
@@ -229,10 +230,6 @@ def _same_rounds(state: Mapping[str, Any], fragments: Sequence[Fragment], every:
     return (theirs.steps, theirs.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
 
 
-def _outer_settings(every: Every) -> tuple[float, float, bool]:
-    return every.outer_lr, every.outer_momentum, every.nesterov
-
-
 def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
     agreed = state["agreed"]
     for flat, tensors in (
@@ -241,7 +238,7 @@ def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
         (bucket.delta, agreed["mean"]),
         (bucket.launched, state["launched"]),
     ):
-        for name, view in _named_views(bucket, flat):
+        for name, view in _by_name([(bucket, flat)]).items():
             view.copy_(tensors[name]) if name in tensors else view.zero_()
     with torch.no_grad():
         for name, parameter in bucket.named.items():
@@ -262,21 +259,9 @@ def _fill_residuals(fragments: Sequence[Fragment], state: Mapping[str, Any], ran
     return lost
 
 
-def _by_name(pairs: Iterator[tuple[ModelBucket, torch.Tensor | None]]) -> Tensors:
-    return {name: view for bucket, flat in pairs for name, view in _named_views(bucket, flat)}
-
-
-def _named_views(bucket: ModelBucket, flat: torch.Tensor | None) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield each parameter's name and slice of a flat tensor, or nothing if the tensor is None."""
-    if flat is None:
-        return
-    for name, (_, view) in zip(bucket.named, bucket.views(flat), strict=True):
-        yield name, view.flatten()
-
-
-def _mean_decayed(fragment: Sequence[SavedState]) -> list[float]:
-    """Return a fragment's decay totals per bucket, averaged over ranks."""
-    return [statistics.fmean(each) for each in zip(*(counts.get("decayed", ()) for counts in fragment), strict=True)]
+def _by_name(pairs: Iterable[tuple[ModelBucket, torch.Tensor | None]]) -> Tensors:
+    """Return each parameter's slice of its bucket's flat tensor, skipping tensors that are None."""
+    return {name: flat[span] for bucket, flat in pairs if flat is not None for name, span in bucket.spans.items()}
 
 
 def _since_last_round(state: SavedState, name: str) -> torch.Tensor:

@@ -62,8 +62,9 @@ class SwitchingSync(Sync):
         self.rounds: LocalStepsSync | None = None
         self._timer: RoundTimer | None = None
         self._ddp = gradients.ddp
-        self._transitions = Transitions(gradients, optimizer)
-        gradients.policy.ask(self._transitions.refusal)
+        self._optimizer = optimizer
+        self._named = trainable_by_name(self._ddp.module)
+        gradients.policy.ask(self._refusal)
         self._follow_policy()
 
     @property
@@ -89,12 +90,14 @@ class SwitchingSync(Sync):
 
     @property
     def scaler(self) -> Any:
-        """The loop's GradScaler. Only gradient exchange needs it, since weight updates are not scaled."""
+        """The loop's GradScaler. Local steps use it only to detect a script's skipped steps."""
         return self.gradients.scaler
 
     @scaler.setter
     def scaler(self, scaler: Any) -> None:
         self.gradients.scaler = scaler
+        if self.rounds is not None:
+            self.rounds.scaler = scaler
 
     def micro_batch(self, *, last: bool) -> contextlib.AbstractContextManager[object]:
         """Accumulate gradients locally, except in the last micro-batch of a step that exchanges them."""
@@ -226,7 +229,7 @@ class SwitchingSync(Sync):
             local_steps, state_dict = False, {}
         self.gradients.load_state_dict(state_dict.get(GRADIENTS, {}) if local_steps else state_dict)
         if local_steps:
-            self.rounds = self._transitions.start_local_steps(parse_every(state_dict["spec"]))
+            self.rounds = self._start_local_steps(parse_every(state_dict["spec"]))
             self._watch(self.rounds)
             self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS})
         self._follow_policy()
@@ -251,7 +254,10 @@ class SwitchingSync(Sync):
             self._timer.add(code_s, spent_s, self.gradients.take_transfers())
             ends_round = rounds.steps % rounds.spec.every.steps == 0 or self.policy.is_starting
             measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
-        self.gradients.record_local_step(measurement, _shapes(rounds))
+        buckets = [bucket for fragment in rounds.fragments for bucket in fragment.buckets]
+        sizes = [{name: each.numel() for name, each in bucket.named.items()} for bucket in buckets]
+        # Gradient buckets come with the last layers first.
+        self.gradients.record_local_step(measurement, [BucketShape(tuple(each), each) for each in reversed(sizes)])
         return replace(stats, events=(*stats.events, *self.policy.take_notices()))
 
     def _follow_policy(self) -> None:
@@ -262,16 +268,54 @@ class SwitchingSync(Sync):
             spec, old = _spec(level), self.rounds
             if old is not None and str(spec) == str(old.spec):
                 return
-            self.rounds = self._transitions.change(old, spec) if old is not None else self._start_local_steps(spec)
+            if old is None and not self.policy.watches:  # a replay does not ask for a refusal
+                self._check_mergeable()
+            self.rounds = self._start_local_steps(spec) if old is None else self._change_local_steps(old, spec)
             self._watch(self.rounds)
         elif self.rounds is not None:
             self._end_local_steps(self.rounds)
 
+    def _check_mergeable(self) -> None:
+        """Raise StepError on all ranks unless their optimizer states so far could be merged after local steps."""
+        with detect_lost_peers():
+            merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
+
+    def _refusal(self) -> str:
+        """Return the reason why local steps are not possible, or "". All ranks must call this."""
+        try:
+            self._check_mergeable()
+        except StepError as error:
+            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
+            return f"{NO_LOCAL_STEPS}the optimizer states could not be merged afterwards. {why}"
+        return ""
+
     def _start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
-        """Start local steps. Under a replay policy, first check that the optimizers can be merged again."""
-        if not self.gradients.policy.watches:
-            self._transitions.check()
-        return self._transitions.start_local_steps(spec)
+        """Start local steps from the next step, for the parameters that were trainable at construction."""
+        wire, bucket_bytes = self.gradients.wire(str(spec.codec)), int(self._ddp.bucket_bytes_cap)
+        rounds = assemble_sync(
+            self._ddp, self._named, self._optimizer, spec, wire, ranks=self.ranks, bucket_bytes=bucket_bytes
+        )
+        rounds.weight = self.gradients.weight
+        rounds.adopt()
+        return rounds
+
+    def _change_local_steps(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
+        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
+
+        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
+        """
+        every = old.spec.every
+        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
+        if settles:
+            with detect_lost_peers():
+                old.settle()
+        new = self._start_local_steps(spec)
+        with detect_lost_peers():
+            new.load_state_dict(old.state_views())
+        if settles:
+            new.adopt()
+        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
+        return new
 
     def _watch(self, rounds: LocalStepsSync) -> None:
         """Start timing local steps, if the policy needs measurements."""
@@ -281,7 +325,10 @@ class SwitchingSync(Sync):
             self.gradients.take_transfers()
 
     def _end_local_steps(self, rounds: LocalStepsSync) -> None:
-        self._transitions.end_local_steps(rounds)
+        """Exchange gradients from the next step. If the optimizers cannot be merged, raise and keep the local steps."""
+        rounds.join(ddp_process_group(self._ddp), next(self._ddp.parameters()).device)
+        enable_gradient_sync(self._ddp)
+        self.gradients.rejoin()
         self._stop_timing()
         self.rounds = None
 
@@ -293,86 +340,6 @@ class SwitchingSync(Sync):
 
 def _spec(level: Level) -> EverySpec:
     return parse_every(str(level))
-
-
-def _shapes(rounds: LocalStepsSync) -> list[BucketShape]:
-    """Describe the weight buckets as gradient buckets, with the last layers first."""
-    buckets = [bucket for fragment in rounds.fragments for bucket in fragment.buckets]
-    sizes = [{name: parameter.numel() for name, parameter in bucket.named.items()} for bucket in reversed(buckets)]
-    return [BucketShape(tuple(each), each) for each in sizes]
-
-
-class Transitions:
-    """Switches one model between modes. Rounds cover the parameters that were trainable at construction."""
-
-    def __init__(self, gradients: CompressedSync, optimizer: Optimizer) -> None:
-        self._gradients = gradients
-        self._ddp = gradients.ddp
-        self._optimizer = optimizer
-        self._named = trainable_by_name(self._ddp.module)
-
-    def check(self) -> None:
-        """Check that the optimizer states so far could be merged. All ranks must call this before local steps.
-
-        Raises:
-            StepError: On every rank, if the states cannot be merged.
-            PeerLost: If another rank has failed.
-        """
-        with detect_lost_peers():
-            merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
-
-    def refusal(self) -> str:
-        """Return the reason why local steps are not possible, or "". All ranks must call this."""
-        try:
-            self.check()
-        except StepError as error:
-            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
-            return f"{NO_LOCAL_STEPS}the optimizer states could not be merged afterwards. {why}"
-        return ""
-
-    def start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
-        """Start local steps from the next step."""
-        rounds = assemble_sync(
-            self._ddp,
-            self._named,
-            self._optimizer,
-            spec,
-            self._gradients.wire(str(spec.codec)),
-            ranks=ddp_process_group(self._ddp).size(),
-            bucket_bytes=int(self._ddp.bucket_bytes_cap),
-        )
-        rounds.weight = self._gradients.weight
-        rounds.adopt()
-        return rounds
-
-    def change(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
-        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
-
-        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
-        """
-        every = old.spec.every
-        settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
-        if settles:
-            with detect_lost_peers():
-                old.settle()
-        new = self.start_local_steps(spec)
-        with detect_lost_peers():
-            new.load_state_dict(old.state_views())
-        if settles:
-            new.adopt()
-        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
-        return new
-
-    def end_local_steps(self, rounds: LocalStepsSync) -> None:
-        """End local steps, and exchange gradients from the next step.
-
-        Raises:
-            StepError: On every rank, if the optimizer states cannot be merged. Local steps then stay active.
-            PeerLost: If another rank has failed.
-        """
-        rounds.join(ddp_process_group(self._ddp), next(self._ddp.parameters()).device)
-        enable_gradient_sync(self._ddp)
-        self._gradients.rejoin()
 
 
 class ScriptSwitchingSync(SwitchingSync, StepListener):
@@ -387,24 +354,11 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
     """
 
     def __init__(self, gradients: CompressedSync, optimizer: Optimizer, group: dist.ProcessGroup) -> None:
-        self._optimizer = optimizer
         self._status_group = group
         self._stepped = False
         super().__init__(gradients, optimizer)
-        gradients.policy.ask(self._refusal)
         # The tracker keeps this object alive as long as the model, even if the script drops the result of `compress`.
         gradients.step_tracker.add(self, self._ddp, prepend=True)
-
-    @property
-    def scaler(self) -> Any:
-        """The loop's GradScaler."""
-        return self.gradients.scaler
-
-    @scaler.setter
-    def scaler(self, scaler: Any) -> None:
-        self.gradients.scaler = scaler
-        if self.rounds is not None:
-            self.rounds.scaler = scaler
 
     def begin(self) -> None:
         """Commit any exchange that is still open."""
@@ -476,7 +430,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
             return NO_LOCAL_STEPS + "the loop uses DDP's join"
         if describe_missing_parameters(self._ddp.module, self._optimizer):
             return NO_LOCAL_STEPS + "the optimizer that was passed to compress lacks some trainable parameters"
-        return self._transitions.refusal()
+        return super()._refusal()
 
     def _between_steps(self) -> None:
         stepped, self._stepped = self._stepped, False

@@ -348,7 +348,8 @@ class LocalStepsSync(Sync):
 
     def catch_up(self, progress: Mapping[str, Any]) -> None:
         """Restore the counters from `progress`, and reset the local model to the replayed global one."""
-        self._rounds.restart_at_global_model()
+        self._rounds.drop()
+        self._rounds.copy_global_to_local()
         self.steps, self._rounds.started = progress["steps"], progress["rounds"]
 
     @cpu_default_device()

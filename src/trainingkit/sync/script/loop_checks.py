@@ -27,7 +27,7 @@ from trainingkit.compat.ddp import (
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.hooks import nothing
-from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.parameters import abbreviate, parameter_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.steps import StepListener, StepTracker
 
@@ -130,9 +130,7 @@ class UnfreezeWatcher(StepListener):
         if not unfrozen:
             return
         names = parameter_names(self._ddp.module)
-        listed = ", ".join(names[each] for each in unfrozen[:3])
-        more = f" and {len(unfrozen) - 3} more" if len(unfrozen) > 3 else ""
-        LOG.info("now exchanging the gradients of unfrozen parameters: %s%s", listed, more)
+        LOG.info("now exchanging the gradients of unfrozen parameters: %s", abbreviate([names[p] for p in unfrozen]))
         rebuild_reducer(self._ddp, ())
         self._left_out = self._find_other_parameters(list_exchanged_parameters(self._ddp))
         self._on_rebuild()
