@@ -9,12 +9,13 @@ import itertools
 import sys
 import textwrap
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_command
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import available_memory, threads_per_worker
+from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, toml
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
@@ -26,10 +27,6 @@ from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
-
-if TYPE_CHECKING:
-    from trainingkit.config.recipe import Recipe
-    from trainingkit.core.datainfo import DataInfo
 
 FULL_BYTES = 100_000
 """A disk with less free space is reported as full."""
@@ -111,6 +108,61 @@ def traffic_lines(run: RunFolder) -> Iterator[str]:
         )
 
 
+def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> int:
+    """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
+    from trainingkit.config.recipe import resolved_text
+    from trainingkit.trainer.session.session import RUNS
+
+    run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
+    world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
+    info = check_start(recipe, run, hosts=hosts, resuming=resuming)
+    parameters = recipe.model_section().parameter_count(info)
+    degrees = recipe.degrees(world_size)
+    samples = recipe.batch.size * recipe.step.accumulate * degrees.data_ranks
+    steps = recipe.total_steps(info, degrees.data_ranks)
+    lines = [
+        resolved_text(recipe).rstrip(),
+        "",
+        f"# data:     {info.name}; {info.train_samples} training and {info.validation_samples} validation samples",
+        *(f"# {line}" for line in info.overview),
+        "# model:    " + (f"{format_count(parameters)} parameters" if parameters else "not counted before it is built"),
+        f"# batch:    {samples} samples per step over {world_size} workers"
+        + (f", {'up to ' * info.variable_length}{samples * info.seq_len} tokens" if info.seq_len else ""),
+        f"# length:   {steps} steps = {steps * samples / max(1, info.train_samples):.3g} epochs",
+        *_memory_lines(recipe, info, parameters, world_size),
+        f"# threads:  {threads_per_worker(recipe.workers, wanted=recipe.run.threads)} per worker",
+        *(f"# note:     {warning}" for warning in info.warnings),
+        "# Nothing was started. Without --dry-run this recipe trains.",
+    ]
+    sys.stdout.write("\n".join(lines) + "\n")
+    return 0
+
+
+def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: int) -> list[str]:
+    """Describe the memory per worker, by pipeline stage for a model-parallel run."""
+    hosts = world_size // recipe.workers
+    if not recipe.parallel.spreads:
+        least = minimum_memory(recipe, info, hosts=hosts)[0] if parameters else format_bytes(PROCESS_BYTES)
+        return [f"# memory:   at least {least} per worker, activations not counted"]
+    import torch
+
+    from trainingkit.parallel.stage_planning import preview_stages
+
+    degrees = recipe.degrees(world_size)
+    with torch.device("meta"):
+        model = recipe.build_model(info, weights=False)
+    speeds = recipe.balance if len(recipe.balance) == degrees.pipeline and not isinstance(recipe.balance, str) else None
+    shares = preview_stages(model, degrees, recipe.parallel.schedule, tokens=info.seq_len or 0, speeds=speeds)
+    bounds = minimum_memory(recipe, info, hosts=hosts)
+    stage = degrees.shard * degrees.tensor
+    lines = [f"# mesh:     {degrees}"]
+    for place, share in enumerate(shares):
+        first = [copy * len(shares) * stage + place * stage for copy in range(degrees.replicate)]
+        ranks = ", ".join(f"{rank}" if stage == 1 else f"{rank} to {rank + stage - 1}" for rank in first)
+        lines.append(f"#   ranks {ranks}: {share.holds}; at least {bounds[place]} each")
+    return lines
+
+
 def _check_sample_fits(run: RunFolder) -> None:
     """Refuse a model that would get this process killed, which no exception handler could prevent."""
     from trainingkit.report.rundata import read_run
@@ -141,58 +193,3 @@ def _next_steps(run: RunFolder, verdict: Verdict) -> list[str]:
     if not verdict.advised:
         return [f"  next step: {next_step(run, 'fix the cause and train again')}"]
     return [f"  continue:  {resume_command(run)}"] if verdict.step > 0 and newest_step(run) is not None else []
-
-
-def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_size: int) -> list[str]:
-    """Describe the memory per worker, by pipeline stage for a model-parallel run."""
-    hosts = world_size // recipe.workers
-    if not recipe.parallel.spreads:
-        least = minimum_memory(recipe, info, hosts=hosts)[0] if parameters else format_bytes(PROCESS_BYTES)
-        return [f"# memory:   at least {least} per worker, activations not counted"]
-    import torch
-
-    from trainingkit.parallel.stage_planning import preview_stages
-
-    degrees = recipe.degrees(world_size)
-    with torch.device("meta"):
-        model = recipe.build_model(info, weights=False)
-    speeds = recipe.balance if len(recipe.balance) == degrees.pipeline and not isinstance(recipe.balance, str) else None
-    shares = preview_stages(model, degrees, recipe.parallel.schedule, tokens=info.seq_len or 0, speeds=speeds)
-    bounds = minimum_memory(recipe, info, hosts=hosts)
-    stage = degrees.shard * degrees.tensor
-    lines = [f"# mesh:     {degrees}"]
-    for place, share in enumerate(shares):
-        first = [copy * len(shares) * stage + place * stage for copy in range(degrees.replicate)]
-        ranks = ", ".join(f"{rank}" if stage == 1 else f"{rank} to {rank + stage - 1}" for rank in first)
-        lines.append(f"#   ranks {ranks}: {share.holds}; at least {bounds[place]} each")
-    return lines
-
-
-def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> int:
-    """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
-    from trainingkit.config.recipe import resolved_text
-    from trainingkit.trainer.session.session import RUNS
-
-    run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
-    world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
-    info = check_start(recipe, run, hosts=hosts, resuming=resuming)
-    parameters = recipe.model_section().parameter_count(info)
-    degrees = recipe.degrees(world_size)
-    samples = recipe.batch.size * recipe.step.accumulate * degrees.data_ranks
-    steps = recipe.total_steps(info, degrees.data_ranks)
-    lines = [
-        resolved_text(recipe).rstrip(),
-        "",
-        f"# data:     {info.name}; {info.train_samples} training and {info.validation_samples} validation samples",
-        *(f"# {line}" for line in info.overview),
-        "# model:    " + (f"{format_count(parameters)} parameters" if parameters else "not counted before it is built"),
-        f"# batch:    {samples} samples per step over {world_size} workers"
-        + (f", {'up to ' * info.variable_length}{samples * info.seq_len} tokens" if info.seq_len else ""),
-        f"# length:   {steps} steps = {steps * samples / max(1, info.train_samples):.3g} epochs",
-        *_memory_lines(recipe, info, parameters, world_size),
-        f"# threads:  {threads_per_worker(recipe.workers, wanted=recipe.run.threads)} per worker",
-        *(f"# note:     {warning}" for warning in info.warnings),
-        "# Nothing was started. Without --dry-run this recipe trains.",
-    ]
-    sys.stdout.write("\n".join(lines) + "\n")
-    return 0
