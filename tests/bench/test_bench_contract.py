@@ -19,8 +19,7 @@ from trainingkit import cli
 from trainingkit.bench import suite
 from trainingkit.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
 from trainingkit.bench.result import read
-from trainingkit.bench.suite.frontier.tasks import resnet
-from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
+from trainingkit.bench.suite.frontier.tasks import debian_folder, resnet
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.device import find_cuda

@@ -15,8 +15,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.bench.result import read
-from trainingkit.bench.suite.finetune import FinetuneSettings, Measurements, summarize
-from trainingkit.bench.suite.finetune.contenders import Launch
+from trainingkit.bench.suite.finetune import FinetuneSettings, Launch, Measurements, summarize
 from trainingkit.bench.suite.finetune.workload import CHARACTERS_PER_TOKEN, Batches, write_default_chats
 from trainingkit.bench.suite.gpu.checks import compare_with_trl
 

@@ -17,10 +17,9 @@ from support.system import require_program
 from trainingkit.bench.suite.frontier.coders import Exact
 from trainingkit.bench.suite.frontier.schemes import Scheme
 from trainingkit.bench.suite.frontier.simulate import simulate
-from trainingkit.bench.suite.frontier.tasks import TASKS, Job, Task
+from trainingkit.bench.suite.frontier.tasks import TASKS, Job, Task, debian_folder, pypi_folder
 from trainingkit.bench.suite.frontier.tasks.bert import PARTS, BertJob, BertTask, Gloss, read_glosses
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder, pypi_folder
 from trainingkit.bench.suite.frontier.tasks.resnet import ResnetJob, ResnetTask
 from trainingkit.core.errors import DataError
 from trainingkit.sync.parameters import compressed_names

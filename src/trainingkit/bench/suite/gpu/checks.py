@@ -26,7 +26,7 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.result import describe_aa
 from trainingkit.bench.suite import codec, finetune
-from trainingkit.bench.suite.finetune.contenders import INSTALL, require_trl
+from trainingkit.bench.suite.finetune import INSTALL, require_trl
 from trainingkit.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place

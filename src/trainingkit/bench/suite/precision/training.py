@@ -24,9 +24,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.paired import order
 from trainingkit.bench.stats import Interval, figure_interval
-from trainingkit.bench.suite.frontier.tasks import Job
+from trainingkit.bench.suite.frontier.tasks import Job, debian_folder
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
 from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
 from trainingkit.bench.workers import Worker
 from trainingkit.cluster.machine import has_fast_bf16

@@ -24,8 +24,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from trainingkit.bench.suite.frontier.tasks import TASKS, Metric, Task
-from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder, pypi_folder
+from trainingkit.bench.suite.frontier.tasks import TASKS, Metric, Task, debian_folder, pypi_folder
 from trainingkit.core.errors import DataError
 from trainingkit.data.batch import Batch
 from trainingkit.data.files import DataFile, digest_files

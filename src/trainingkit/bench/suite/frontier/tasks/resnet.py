@@ -16,8 +16,7 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from trainingkit.bench.suite.frontier.tasks import TASKS, Metric, Task
-from trainingkit.bench.suite.frontier.tasks.downloads import debian_folder
+from trainingkit.bench.suite.frontier.tasks import TASKS, Metric, Task, debian_folder
 from trainingkit.data.batch import Batch
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.images.idx import find_idx, read_idx
