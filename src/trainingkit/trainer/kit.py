@@ -33,10 +33,10 @@ from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
 from trainingkit.trainer.callbacks.progress import Progress
-from trainingkit.trainer.callbacks.recording import start_record
+from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.evaluate import evaluate
-from trainingkit.trainer.loop.build import builtin_callbacks
+from trainingkit.trainer.loop.build import build_state
 from trainingkit.trainer.loop.loop import Loop, is_plain_exit, script_exit_code
 from trainingkit.trainer.loop.notices import report_start, watch_compression
 from trainingkit.trainer.loop.runtime import Runtime
@@ -90,9 +90,8 @@ class Kit:
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
         for note in (*session.notes, *notes):
             self._events.defer(*note)
-        self._loop = Loop(
-            session, model, optimizer, config, self._events, self._stop, rate=rate, data=data, parallel=placed
-        )
+        build = partial(build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed)
+        self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state
         self._changes: MembershipChanges | None = None
         if session.membership is not None and session.is_elastic:
@@ -114,10 +113,10 @@ class Kit:
         runtime, session = loop.runtime, loop.session
         self.replayed = start.replayed if start else None
         loop.begin()
-        builtin = builtin_callbacks(
-            state, session, self._events, lambda: start_record(state, loop.session, loop.runtime.sync)
-        )
-        for callback in (self._progress, *builtin, *callbacks):
+        describe, on_error = lambda: start_record(state, loop.session, loop.runtime.sync), self._events.warn_unwritable
+        builtin = [Recorder(session.run, describe, on_error), Timelines(state, session.run, session.device, on_error)]
+        trackers = [Tracking()] if state.config.trackers else []
+        for callback in (self._progress, *builtin, *trackers, *callbacks):
             self._events.add(callback, self.keep)
         if session.membership is not None:
             session.membership.notify = self._report_waiting

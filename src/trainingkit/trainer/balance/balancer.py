@@ -271,7 +271,7 @@ class LoadBalancer:
             )
         known, self._known = self._known, None
         change = self._policy.begin(known, counts, limits) if known is not None else None
-        timings = [_step_timing(step - 1, row) for row in rows]
+        timings = [StepTiming(step - 1, int(size), tuple(scaling), fixed) for size, *scaling, fixed, _limit in rows]
         change = change or self._policy.observe(timings, left=left, most=limits)
         self._cache_speeds(counts)
         return self._apply(change)
@@ -426,8 +426,3 @@ def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
     """Return whether every rank passed the same value."""
     most, least = max_over_ranks(group, [value, -value])
     return most == -least
-
-
-def _step_timing(step: int, values: Sequence[float]) -> StepTiming:
-    samples, *growing, fixed_s, _most = values
-    return StepTiming(step, int(samples), tuple(growing), fixed_s)

@@ -11,7 +11,6 @@ from torch import nn
 
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
-from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
@@ -120,12 +119,7 @@ def _pipeline_balance(
     places = session.mesh.degrees.pipeline
     if not isinstance(setting, str) and len(setting) != places:
         notify("balance", f"`balance` has {len(setting)} speeds for {places} stages, so equal speeds are assumed.")
-    if session.rank == 0:
-        with session.run.written():
-            reason = explain_partition(partition, setting)
-            decisions.record(
-                session.run.decisions, step=0, choice=PARTITION_CHOICE, value=list(partition.blocks), reason=reason
-            )
+    session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), explain_partition(partition, setting))
     if is_adaptive_split(setting) and partition.known:
         return StageBalancer(session, partition, places=gather_rank_hardware(session), notify=notify)
     return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
@@ -141,11 +135,7 @@ def explain_partition(partition: StagePartition, setting: str | Sequence[float])
 
 def record_split(session: Session, change: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
-    if session.rank == 0:
-        with session.run.written():
-            decisions.record(
-                session.run.decisions, step=step, choice=SPLIT_CHOICE, value=list(change.counts), reason=change.reason
-            )
+    session.record_decision(step, SPLIT_CHOICE, list(change.counts), change.reason)
     least, most = min(change.counts), max(change.counts)
     shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{least} to {most} each"
     return f"New batch sizes per rank: {shares}. {change.reason[0].upper()}{change.reason[1:]}."

@@ -116,11 +116,6 @@ def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> 
     return most
 
 
-def repartition_count(run: RunFolder) -> int:
-    """Return how many times the run has repartitioned its pipeline."""
-    return sum(row.get("choice") == SPEEDS_CHOICE and row.get("step", 0) > 0 for row in decisions.read(run.decisions))
-
-
 def record_speeds(run: RunFolder, speeds: Sequence[float], *, step: int, reason: str) -> None:
     """Record each rank's speed in the decision log, for the next start."""
     fastest = max(speeds)
@@ -211,12 +206,9 @@ class RepartitionPolicy:
         self._lost_s += WINDOW * (now_s - then_s)
         if self._lost_s < self._cost_s or (left is not None and left * (now_s - then_s) < self._cost_s):
             return None
-        return Repartition(
-            best,
-            tuple(speeds),
-            most,
-            f"{self._describe_slowest(speeds)}; {_describe_gain(self._partition, best, now_s, then_s)}",
-        )
+        took = f"forward and backward time from {format_seconds(now_s)} to about {format_seconds(then_s)}"
+        gain = f"using {best} blocks per stage instead of {self._partition} reduces {took}"
+        return Repartition(best, tuple(speeds), most, f"{self._describe_slowest(speeds)}; {gain}")
 
     def _block_limits(self, room: Sequence[float]) -> tuple[int, ...]:
         """Return each stage's block limit: its current blocks scaled by its memory headroom."""
@@ -300,7 +292,9 @@ class StageBalancer(LoadBalancer):
     def _review(self, agreed: Sequence[float], left: int | None) -> Repartition | None:
         if self._repartition_policy is None:
             name = lambda rank: f"rank {rank} ({self._hosts[rank]})"  # noqa: E731
-            cost_s = (self.restart_s or 0.0) * 2 ** repartition_count(self._session.run)  # Exponential backoff.
+            rows = decisions.read(self._session.run.decisions)
+            repartitions = sum(row.get("choice") == SPEEDS_CHOICE and row.get("step", 0) > 0 for row in rows)
+            cost_s = (self.restart_s or 0.0) * 2**repartitions  # Exponential backoff.
             self._repartition_policy = RepartitionPolicy(self._partition, self._places, cost_s=cost_s, name=name)
         ranks = len(self._places)
         return self._repartition_policy.observe(agreed[:ranks], left=left, room=agreed[ranks:-1])
@@ -339,8 +333,3 @@ def _read_last_decision(session: Session, choice: str) -> list[Any] | None:
         return next((row["value"] for row in reversed(rows) if row.get("choice") == choice), None)
 
     return on_all_ranks(session.snapshot_group, newest, doing="reading what is known of the machines")[0]
-
-
-def _describe_gain(old: StagePartition, new: StagePartition, now_s: float, then_s: float) -> str:
-    took = f"forward and backward time from {format_seconds(now_s)} to about {format_seconds(then_s)}"
-    return f"using {new} blocks per stage instead of {old} reduces {took}"

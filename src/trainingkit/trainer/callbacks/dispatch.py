@@ -7,7 +7,6 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from trainingkit.cluster.default_device import script_default_device
@@ -85,7 +84,9 @@ class Dispatcher:
     def snapshot(self, step: int, waited_s: float, *, durable: bool) -> None:
         """Report a snapshot that blocked training for `waited_s` seconds. If `durable`, it is already on disk."""
         if self._kit.rank == 0:
-            size = _snapshot_bytes(layout.published_path(self._run.snapshots, step)) if durable else None
+            size = None
+            with contextlib.suppress(manifest.BadManifest):
+                size = manifest.read(layout.published_path(self._run.snapshots, step)).total_bytes if durable else None
             what = f"Snapshot of step {step}" if size is None else f"Snapshot of step {step}, {format_bytes(size)}"
             text = f"{what}: training waited {format_seconds(waited_s)} for it."
             detail = {"waited_s": waited_s} | ({} if size is None else {"bytes": size})
@@ -169,10 +170,3 @@ class Dispatcher:
         with script_default_device():
             for callback in self._callbacks:
                 call(callback)
-
-
-def _snapshot_bytes(snapshot: Path) -> int | None:
-    try:
-        return manifest.read(snapshot).total_bytes
-    except manifest.BadManifest:
-        return None

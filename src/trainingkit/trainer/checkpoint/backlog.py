@@ -63,9 +63,8 @@ class Backlog:
             journal, self._rounds = rounds.tap, rounds
             rounds.tap = lambda landed: _call_both(journal, self._add_round, landed)
         elif (gradients := sync.gradient_messages) is not None:
-            clip_norm = state.clipper.limit if state.config.step.clip == "norm" else None
             shared: Any = _SharedTap(gradients)
-            self._gradients = GradientCollector(shared, state.model, range(ranks), clip_norm)
+            self._gradients = GradientCollector(shared, state.model, range(ranks), state.clip_norm)
         return self._gradients is not None
 
     def release(self) -> None:

@@ -26,13 +26,12 @@ from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.compat.ddp import ignored_names
 from trainingkit.compat.parallel import local_shard
-from trainingkit.config.sections import SnapshotSection
-from trainingkit.core import decisions, records
+from trainingkit.config.recipe import Recipe
+from trainingkit.core import records
 from trainingkit.core.errors import CheckpointError, StepError
 from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 from trainingkit.device import is_gpu
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.recovery import (
     Snapshots,
     attach_tensors,
@@ -64,11 +63,11 @@ from trainingkit.trainer.checkpoint.rank_state import (
     was_model_parallel,
 )
 from trainingkit.trainer.checkpoint.snapshot_interval import failure_history, make_schedule
+from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.state.lr_schedule import LrSchedule
 from trainingkit.trainer.state.rng import random_state, set_random_state
-from trainingkit.trainer.state.train_state import TENSORS
+from trainingkit.trainer.state.train_state import TENSORS, TrainState
 
 SAMPLE_ELEMENTS = 32
 _COMPARING = "comparing the replicas"
@@ -78,41 +77,25 @@ class Checkpointer:
     """Saves and restores the model, optimizer, LR schedule, sync state, RNG state and loop state.
 
     Args:
-        seed: The run's seed, from which ranks that the snapshot does not include derive their RNG state.
-        placed: The model's placement on a device mesh, if it uses model parallelism.
         notify: Called with (event, text) for notices to the user, for example about a damaged snapshot.
-        validation: Identifies the validation samples. If it changes on resume, earlier losses are not comparable.
-        budgeted: Whether `memory.budget` is set.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        section: SnapshotSection,
-        *,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        rate: LrSchedule | None,
-        sync: Sync,
-        seed: int,
-        notify: Callable[[str, str], None],
-        placed: ParallelModel | None = None,
-        validation: str = "",
-        budgeted: bool = False,
-    ) -> None:
-        self._staging = StagingLimit(session, section.staging, budgeted=budgeted, notify=notify)
-        self._validation = validation
+    def __init__(self, session: Session, state: TrainState, sync: Sync, notify: Callable[[str, str], None]) -> None:
+        config, section, data = state.config, state.config.snapshot, state.data
+        self._validation = ""  # identifies the validation samples, without which losses are not comparable
+        if data and isinstance(config, Recipe):
+            self._validation = f"{data.sha256}:{eval_limit(config, data, state.model) or 0}"
         self._session = session
-        self._seed = seed
-        self._model = placed.parts if placed else model
-        self._placed = placed
-        self._optimizer = optimizer
-        self._rate = rate
+        self._config = config
+        self._model = state.local_model
+        self._placed = state.parallel
+        self._optimizer = state.optimizer
+        self._rate = state.rate
         self._sync = sync
+        self._has_reported_staging = False
         self._notify = notify
         self.saved_step = 0
-        self._pretrained = pretrained_digests(model)
-        self._keep_best = section.keep_best
+        self._pretrained = pretrained_digests(state.model)
         self._improvements: list[tuple[int, float]] = []
         self._last_failure: str | None = None
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
@@ -122,7 +105,7 @@ class Checkpointer:
         self._memory: Path | None = None
         self._schedule = make_schedule(
             section.every,
-            between_failures_s=lambda: self._between_failures_s(section),
+            between_failures_s=self._between_failures_s,
             decides=session.rank == 0,
             notify=self._report_interval,
         )
@@ -168,7 +151,7 @@ class Checkpointer:
     def improves(self, step: int, loss: float) -> bool:
         """Record a validation loss, and return whether `snapshot.keep_best` requires a snapshot of this step."""
         best = self._improvements[0][1] if self._improvements else math.inf
-        if not (self._keep_best and step > 0 and loss < best):
+        if not (self._config.snapshot.keep_best and step > 0 and loss < best):
             # A lost rank may have interrupted this step's snapshot.
             return self.saved_step == 0 and self._improvements[:1] == [(step, loss)]
         self._improvements.insert(0, (step, loss))
@@ -180,7 +163,7 @@ class Checkpointer:
         If the previous snapshot could not be written, this reports it and proceeds.
 
         Args:
-            extra: This rank's loop state. It holds JSON values, and tensors under the key `extra_state.TENSORS`.
+            extra: This rank's loop state. It holds JSON values, and tensors under the key `TENSORS`.
 
         Raises:
             CheckpointError: If `wait` is set and this save fails, or if an earlier save failed permanently.
@@ -217,16 +200,36 @@ class Checkpointer:
             frozen=list(self._select_frozen()),
             best_steps=[best for best, _ in self._improvements],
             dtypes=dtypes,
-            staging_bytes=0 if wait else self._staging.bytes,
+            staging_bytes=0 if wait else self._staging_bytes,
         )
         if in_memory:
             save(memory=self._memory)
             return
         started_s = time.perf_counter()
         self._schedule.saved(save(wait=wait))
-        if not wait:
-            self._staging.report(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
+        if not wait and not self._has_reported_staging:
+            self._report_staging_limit(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
         self.saved_step = step
+
+    @functools.cached_property
+    def _staging_bytes(self) -> int:
+        """The limit from `snapshot.staging`. Free memory is measured at first use, when training has taken its own."""
+        on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
+        budgeted = self._config.memory.budget is not None
+        return staging_limit(self._config.snapshot.staging, on_gpu=on_gpu, budgeted=budgeted, local_ranks=local_ranks)
+
+    def _report_staging_limit(self, needed_bytes: int, blocked_s: float) -> None:
+        """Tell the user if a snapshot exceeded `snapshot.staging`, which makes training wait for the disk."""
+        if needed_bytes <= self._staging_bytes:
+            return
+        self._has_reported_staging = True
+        enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
+        self._notify(
+            "snapshot",
+            f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
+            f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self._staging_bytes)} in memory. "
+            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
+        )
 
     def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Select the parameters that the replicas train together from a snapshot's tensors."""
@@ -307,7 +310,7 @@ class Checkpointer:
         if session.rank < old:
             set_random_state(state["random"])
         else:
-            seed_new_rank(self._seed, session.rank, snapshot.step)
+            seed_new_rank(self._config.run.seed, session.rank, snapshot.step)
         self.saved_step = snapshot.step
         return snapshot.step, {**state, TENSORS: materialize(attach_tensors(state.get(TENSORS) or {}, tensors))}
 
@@ -337,7 +340,7 @@ class Checkpointer:
         loaded, self._pretrained = self._pretrained, shared.get(PRETRAINED, {})
         verify = partial(check_pretrained, loaded, self._pretrained)
         on_all_ranks(self._session.snapshot_group, verify, doing="verifying the pretrained weights")
-        self._improvements = shared.get(IMPROVEMENTS, []) if self._keep_best else []
+        self._improvements = shared.get(IMPROVEMENTS, []) if self._config.snapshot.keep_best else []
         validation = on_all_ranks(self._session.snapshot_group, lambda: self._validation, doing="resuming")[0]
         if self._improvements and shared.get(VALIDATION) != validation:
             # The previous best stays protected until the next evaluation replaces it.
@@ -404,17 +407,15 @@ class Checkpointer:
             target.folder.mkdir(parents=True, exist_ok=True)
             return folder_of_run(target.folder), former_folders(target.folder)
 
-    def _between_failures_s(self, section: SnapshotSection) -> float:
+    def _between_failures_s(self) -> float:
         """Estimate the mean time between failures from `snapshot.mtbf` and the run's records."""
         history, _ = records.read_records(self._session.run.metrics(self._session.rank))
-        stated_s = parse_seconds(section.mtbf, field="snapshot.mtbf")
+        stated_s = parse_seconds(self._config.snapshot.mtbf, field="snapshot.mtbf")
         return between_failures_s(stated_s, *failure_history(history, attempt=self._session.attempt))
 
     def _report_interval(self, interval_s: float, reason: str) -> None:
         self._notify("snapshot", f"The snapshot interval is now {format_seconds(interval_s)}: {reason}.")
-        run, step = self._session.run, self.saved_step
-        with run.written():
-            decisions.record(run.decisions, step=step, choice="snapshot interval", value=interval_s, reason=reason)
+        self._session.record_decision(self.saved_step, "snapshot interval", interval_s, reason)
 
     def close(self) -> None:
         """Wait for the last snapshot, update the records on all disks and free the memory. All ranks must call this."""
@@ -423,42 +424,6 @@ class Checkpointer:
         self._mirror_records()
         if self._memory is not None and self._frees_memory:
             shutil.rmtree(self._memory, ignore_errors=True)
-
-
-class StagingLimit:
-    """This rank's limit on staged bytes.
-
-    Args:
-        setting: The value of `snapshot.staging`.
-        budgeted: Whether `memory.budget` is set.
-        notify: Called with (event, text) for the notice.
-    """
-
-    def __init__(self, session: Session, setting: str, *, budgeted: bool, notify: Callable[[str, str], None]) -> None:
-        self._session = session
-        self._setting = setting
-        self._budgeted = budgeted
-        self._notify = notify
-        self._reported = False
-
-    @functools.cached_property
-    def bytes(self) -> int:
-        """The limit. Free memory is measured at first use, when training has allocated its own."""
-        on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
-        return staging_limit(self._setting, on_gpu=on_gpu, budgeted=self._budgeted, local_ranks=local_ranks)
-
-    def report(self, needed_bytes: int, blocked_s: float) -> None:
-        """Report the first snapshot that exceeded the limit."""
-        if self._reported or needed_bytes <= self.bytes:
-            return
-        self._reported = True
-        enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
-        self._notify(
-            "snapshot",
-            f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
-            f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self.bytes)} in memory. "
-            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
-        )
 
 
 class ReplicaCheck:
@@ -485,7 +450,8 @@ class ReplicaCheck:
         changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
         published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
         reference = on_all_ranks(group, lambda: published, doing=_COMPARING)[first]
-        drifted = (n for n in reference if n in sample and _differs(sample[n], changes[n], reference[n]))
+        shared = (name for name in reference if name in sample)
+        drifted = (n for n in shared if exceeds_rounding(changes[n], changes[n].new_tensor(reference[n]), sample[n]))
         for rank, name in enumerate(on_all_ranks(group, lambda: next(drifted, None), doing=_COMPARING)):
             if name is not None:
                 other = shards.index(shards[rank])
@@ -502,10 +468,6 @@ class ReplicaCheck:
 def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
     parts = {name: local_shard(tensor) for name, tensor in weights.items()}
     return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
-
-
-def _differs(weights: Tensor, change: Tensor, reference: list[float]) -> bool:
-    return exceeds_rounding(change, change.new_tensor(reference), weights)
 
 
 def _with_gradient_state_loaded(sync_state: dict[str, Any]) -> dict[str, Any]:

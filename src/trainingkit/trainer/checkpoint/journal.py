@@ -40,6 +40,7 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.rng import generator_states, rng_state_to_json
 from trainingkit.trainer.state.step_result import StepResult
+from trainingkit.trainer.state.train_state import TrainState
 
 RUN_ID_FILE = "run-id"
 OFF = "off"
@@ -47,17 +48,10 @@ BUFFER_RANKS = 2
 
 
 def open_journal(
-    session: Session,
-    section: JournalSection,
-    *,
-    sync: JournalHooks,
-    model: nn.Module,
-    buffers: ModelBuffers,
-    clip_norm: float | None,
-    notify: Callable[[str, str], None],
+    session: Session, state: TrainState, sync: JournalHooks, buffers: ModelBuffers, notify: Callable[[str, str], None]
 ) -> JournalRecorder | None:
     """Open the journal, or return None if it is off or unsupported by the sync method. All ranks must call this."""
-    if section.steps == OFF:
+    if state.config.journal.steps == OFF:
         return None
     why = unsupported_feature(sync)
     if why is not None:
@@ -65,10 +59,15 @@ def open_journal(
             "journal", f"The journal does not cover {why}: after a failure this run resumes from its newest snapshot."
         )
         return None
-    rows = {session.rank, (session.rank - 1) % session.world_size}
+    rows = {session.rank, (session.rank - 1) % session.world_size}  # the ranks whose messages this one stores
     if session.disks.is_leader and not session.disks.shared:  # each disk must be enough for a replay
         rows |= set(range(session.world_size)) - set(session.disks.local_ranks)
-    return JournalRecorder(session, section, message_collector(sync, model, rows, clip_norm), buffers, notify)
+    if sync.round_messages is not None:
+        collector = RoundCollector(sync.round_messages, rows)
+    else:
+        assert sync.gradient_messages is not None
+        collector = GradientCollector(sync.gradient_messages, state.model, rows, state.clip_norm)
+    return JournalRecorder(session, state.config.journal, collector, buffers, notify)
 
 
 class JournalRecorder:
@@ -271,20 +270,6 @@ class MessageCollector(Protocol):
     def listen(self, on: bool) -> None:
         """Start or stop collecting."""
         ...
-
-
-def message_collector(
-    sync: JournalHooks, model: nn.Module, rows: Collection[int], clip_norm: float | None
-) -> MessageCollector:
-    """Build the collector for a sync method that the journal supports.
-
-    Args:
-        rows: The ranks whose messages this rank stores.
-    """
-    if sync.round_messages is not None:
-        return RoundCollector(sync.round_messages, rows)
-    assert sync.gradient_messages is not None
-    return GradientCollector(sync.gradient_messages, model, rows, clip_norm)
 
 
 def unsupported_feature(sync: JournalHooks) -> str | None:

@@ -231,13 +231,6 @@ def was_model_parallel(snapshot: LocatedSnapshot) -> bool:
     return bool(read_states(snapshot.path, 1)[0].get(MESH))
 
 
-def as_local_shards(model: nn.Module) -> LocalShards:
-    """Wrap an unsharded model in the interface of a sharded one."""
-    restored = model.state_dict()
-    buffers = {name: buffer for name, buffer in model.named_buffers() if name in restored}
-    return LocalShards(dict(model.named_parameters()), buffers)
-
-
 def collect_mesh_state(
     placed: ParallelModel, training: Mapping[str, torch.Tensor], sync_state: dict[str, Any], session: Session
 ) -> tuple[dict[str, torch.Tensor], Any]:
@@ -270,7 +263,11 @@ def read_mesh_state(
     """
     old = snapshot.world_size
     old_rank = session.rank % old
-    parts = placed.parts if placed else as_local_shards(model)
+    if placed:
+        parts = placed.parts
+    else:  # an unsharded model, in the interface of a sharded one
+        stored = model.state_dict()
+        parts = LocalShards(dict(model.named_parameters()), {n: b for n, b in model.named_buffers() if n in stored})
     sharded, states = ShardedState(parts), read_states(snapshot.path, old)
     state = states[old_rank]
     rest = sharded.settings(optimizer, [each["training"] for each in states])

@@ -21,7 +21,6 @@ import torch
 from torch import nn
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.precision.updates import OptimizerStepper
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, Base, Coverage, Entry, Scan, Step, cover, row_name, until
 from trainingkit.recovery.journal.survey import JournalScan
@@ -36,7 +35,6 @@ from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMET
 from trainingkit.trainer.checkpoint.rank_state import residuals_of
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.lr_schedule import LrSchedule
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import apply_update, repeat_clipping
@@ -52,11 +50,8 @@ class ReplayTarget:
     """The objects that a replay updates."""
 
     sync: Sync
-    model: nn.Module
-    optimizer: torch.optim.Optimizer
-    rate: LrSchedule | None
+    state: TrainState
     buffers: ModelBuffers
-    bf16_updates: OptimizerStepper | None
 
 
 @dataclass(frozen=True)
@@ -80,7 +75,7 @@ class ReplayResult:
 
 
 def replay(
-    session: Session, loop: ReplayTarget, step: int, state: Mapping[str, Any], notify: Callable[[str, str], None]
+    session: Session, target: ReplayTarget, step: int, state: Mapping[str, Any], notify: Callable[[str, str], None]
 ) -> ReplayResult | None:
     """Apply the journal's steps to the snapshot that has just been restored. All ranks must call this.
 
@@ -116,26 +111,26 @@ def replay(
     if not covered.steps:
         return None
     reasons = on_all_ranks(
-        session.snapshot_group, lambda: _incompatibility(loop, covered), doing="replaying the journal"
+        session.snapshot_group, lambda: _incompatibility(target, covered), doing="replaying the journal"
     )
     why = next((each for each in reasons if each is not None), None)
     if why is not None:
         notify("journal", f"{len(covered.steps)} steps of the journal were not replayed: {why}.")
         return None
     covered = journal.fetch(covered)
-    residual = _sum_of_residuals(session, loop.sync)
-    replayed, why = _replay_steps(session, loop, covered)
+    residual = _sum_of_residuals(session, target.sync)
+    replayed, why = _replay_steps(session, target, covered)
     if why is not None:
         notify("journal", f"The replay ends at step {step + replayed}: {why}.")
     covered = until(covered, step + replayed)
     if not covered.steps:
         return None
     common = find_common_state(session, covered, state)
-    final_state = _restore_final_state(session, loop, covered, state, common)
+    final_state = _restore_final_state(session, target, covered, state, common)
     seconds = time.perf_counter() - began
     count = len(covered.steps)
     global_model = ""
-    if loop.sync.round_messages is not None:
+    if target.sync.round_messages is not None:
         global_model = (
             f"All ranks continue from the global model of the last sync, with the optimizer state of step {step}. "
         )
@@ -150,21 +145,21 @@ def replay(
     )
 
 
-def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tuple[int, str | None]:
+def _replay_steps(session: Session, target: ReplayTarget, covered: Coverage) -> tuple[int, str | None]:
     """Replay steps until a state checksum differs. Return their number, and the reason for stopping early.
 
     Raises:
         CheckpointError: If a step cannot be applied, or the ranks stop at different steps.
     """
 
-    replay_step = replay_rounds if loop.sync.round_messages is not None else replay_gradients
+    replay_step = replay_rounds if target.sync.round_messages is not None else replay_gradients
 
     def replay_own() -> tuple[int, str | None]:
         for index, each in enumerate(covered.steps):
-            why = state_mismatch(loop, each, session.rank)
+            why = state_mismatch(target, each, session.rank)
             if why is not None:
                 return index, why
-            replay_step(loop, each, session)
+            replay_step(target, each, session)
         return len(covered.steps), None
 
     ends = on_all_ranks(session.snapshot_group, replay_own, doing="replaying the journal")
@@ -181,32 +176,32 @@ def _replay_steps(session: Session, loop: ReplayTarget, covered: Coverage) -> tu
     return replayed, why
 
 
-def replay_gradients(loop: ReplayTarget, step: Step, session: Session) -> None:
+def replay_gradients(target: ReplayTarget, step: Step, session: Session) -> None:
     """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
-    messages = loop.sync.gradient_messages
+    messages = target.sync.gradient_messages
     assert messages is not None
-    apply_recorded(loop, step, session.world_size, messages.mean_again)
+    apply_recorded(target.state, step, session.world_size, messages.mean_again)
 
 
-def apply_recorded(loop: ReplayTarget | TrainState, step: Step, ranks: int, decode: Decode) -> None:
+def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) -> None:
     """Decode and clip one step's gradients, then step the optimizer and the LR schedule.
 
     Raises:
         CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
     """
     if step.numbers["committed"]:
-        _put_gradients(loop.model, step, decode(_recorded_messages(step, ranks)))
-        _clip(loop.model, step)
-        for group, lr in zip(loop.optimizer.param_groups, step.numbers["lrs"], strict=True):
+        _put_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
+        _clip(state.model, step)
+        for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
             _set_rate(group, float.fromhex(lr))
-        other = set_hyperparameters(loop.optimizer, list(step.shared["groups"].values()))
+        other = set_hyperparameters(state.optimizer, list(step.shared["groups"].values()))
         if other is not None:
             raise _changed_setting_error(step.step, other)
-        apply_update(loop.optimizer, loop.bf16_updates, loop.rate)
-    loop.optimizer.zero_grad(set_to_none=True)
+        apply_update(state.optimizer, state.bf16_updates, state.rate)
+    state.optimizer.zero_grad(set_to_none=True)
 
 
-def state_mismatch(loop: ReplayTarget, step: Step, rank: int) -> str | None:
+def state_mismatch(target: ReplayTarget, step: Step, rank: int) -> str | None:
     """Describe how the current state differs from the one recorded before `step`, or return None if it matches.
 
     Args:
@@ -215,7 +210,7 @@ def state_mismatch(loop: ReplayTarget, step: Step, rank: int) -> str | None:
     own = step.entries.get(rank)
     entry = own or next(iter(step.entries.values()))
     recorded = entry.head.get("probe") or {}
-    current = probe(loop.optimizer) if recorded else {}
+    current = probe(target.state.optimizer) if recorded else {}
     for part in (PARAMETERS, OPTIMIZER) if own is not None else (PARAMETERS,):
         if recorded.get(part) != current.get(part):
             return (
@@ -285,13 +280,13 @@ def _set_rate(group: dict[str, Any], lr: float) -> None:
         group["lr"] = lr
 
 
-def replay_rounds(loop: ReplayTarget, step: Step, session: Session) -> None:
+def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
     """Apply a step's sync rounds to the global model and step the LR schedule. The local optimizer is unchanged.
 
     Raises:
         CheckpointError: If the result differs from the recorded global model.
     """
-    messages = loop.sync.round_messages
+    messages = target.sync.round_messages
     assert messages is not None
     fragments = step.shared["buckets"]
     start = 0
@@ -300,10 +295,10 @@ def replay_rounds(loop: ReplayTarget, step: Step, session: Session) -> None:
         rows = tuple(_rows(step, index, session.world_size) for index in range(start, start + count))
         messages.apply_again(FragmentMessages(fragments[start], rows))
         start += count
-    if loop.rate is not None:
+    if target.state.rate is not None:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message=r"Detected call of `lr_scheduler\.step\(\)` before")
-            loop.rate.step()
+            target.state.rate.step()
     checksum = messages.global_crc32()
     if step.ends and checksum != step.numbers["agreed"]:
         raise CheckpointError(
@@ -342,18 +337,18 @@ def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str,
         notify("journal", f"{text} To keep them, resume with {ranks} workers first.")
 
 
-def _incompatibility(loop: ReplayTarget, covered: Coverage) -> str | None:
+def _incompatibility(target: ReplayTarget, covered: Coverage) -> str | None:
     """Return why the recorded steps do not fit the current configuration, or None if they do."""
-    rounds = loop.sync.round_messages
-    messages = rounds or loop.sync.gradient_messages
+    rounds = target.sync.round_messages
+    messages = rounds or target.sync.gradient_messages
     if messages is None:
-        return f"it does not cover {unsupported_feature(loop.sync)}"
+        return f"it does not cover {unsupported_feature(target.sync)}"
     if any(step.shared["wire"] != messages.wire_format for step in covered.steps):
         what = "model changes" if rounds is not None else "gradients"
         return f"{what} are now compressed or exchanged differently than when it was written"
     if rounds is not None:
         return None
-    groups = len(loop.optimizer.param_groups)
+    groups = len(target.state.optimizer.param_groups)
     if any("groups" not in step.shared for step in covered.steps):
         return "an earlier version wrote it without the optimizer's hyperparameters"
     if any(len(step.numbers["lrs"]) != groups for step in covered.steps):
@@ -362,7 +357,7 @@ def _incompatibility(loop: ReplayTarget, covered: Coverage) -> str | None:
 
 
 def _restore_final_state(
-    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
+    session: Session, target: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> dict[str, Any]:
     """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this.
 
@@ -372,29 +367,29 @@ def _restore_final_state(
     restored: list[tuple[dict[str, Any], dict[str, Any]]] = []
 
     def restore() -> None:
-        restored.append(_restore_local_state(session, loop, covered, state, common))
+        restored.append(_restore_local_state(session, target, covered, state, common))
 
     on_all_ranks(session.snapshot_group, restore, doing="replaying the journal")
-    loop.sync.begin()
+    target.sync.begin()
     final_state, changed_rng_states = restored[0]
     set_random_state({**random_state(), **changed_rng_states})
     return final_state
 
 
 def _restore_local_state(
-    session: Session, loop: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
+    session: Session, target: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank.
 
     Returns:
         This rank's loop state, and the RNG states that have changed.
     """
-    last, messages = covered.steps[-1], loop.sync.round_messages or loop.sync.gradient_messages
+    last, messages = covered.steps[-1], target.sync.round_messages or target.sync.gradient_messages
     assert messages is not None
     messages.catch_up(last.shared["sync"])
     aligned = (0,) if 0 in last.entries and session.disks.leader == 0 else range(session.world_size)
     for name, data in _latest_blobs(covered, "buffer/", aligned).items():
-        buffer = loop.buffers.persistent()[name]
+        buffer = target.buffers.persistent()[name]
         if not data:
             continue
         values = torch.frombuffer(bytearray(data), dtype=torch.uint8).view(buffer.dtype)

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from trainingkit.config.changed_settings import SettingChange, note, script_setting_changes
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core import decisions
-from trainingkit.core.datainfo import OUTDATED_ROWS, DataInfo
+from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.all_ranks import on_all_ranks
@@ -59,27 +59,16 @@ class StartPoint:
     replayed: ReplayResult | None = None
 
 
-def begin_or_resume(
-    session: Session,
-    config: KitConfig,
-    checkpointer: Checkpointer,
-    loop: ReplayTarget,
-    notify: Notify,
-    *,
-    data: DataInfo | None = None,
-    restored_steps: Callable[[Mapping[str, Any]], None],
-) -> StartPoint:
+def begin_or_resume(session: Session, checkpointer: Checkpointer, target: ReplayTarget, notify: Notify) -> StartPoint:
     """Restore the newest intact snapshot and replay the journal. For a new run, save the recipe instead.
 
     All ranks must call this. Changed settings and changed data are reported.
-
-    Args:
-        restored_steps: Called with the snapshot's loop state before the replay.
 
     Raises:
         ConfigError: If a setting has changed that must stay the same on resume.
         CheckpointError: If all snapshots are damaged, or the replay does not reproduce the recorded steps.
     """
+    config, data = target.state.config, target.state.data
     with detect_lost_peers():
         restored = checkpointer.restore()
     if restored is None:
@@ -89,14 +78,13 @@ def begin_or_resume(
         return StartPoint()
     step, state = restored
     _report_changes(session, config, step, notify)
-    other = changed_data_warning(state, data)
-    if other is not None:
-        notify("data", other)
+    if text := changed_data_warning(state, data):
+        notify("data", text)
     for warning in data.warnings if data else ():
         if warning.startswith(OUTDATED_ROWS):
             notify("data", warning)
-    restored_steps(state)
-    replayed = replay(session, loop, step, state, notify)
+    target.state.history.load_state_dict(state)
+    replayed = replay(session, target, step, state, notify)
     if replayed is None:
         return StartPoint(step, state)
     notify("replay", replayed.text)

@@ -20,8 +20,9 @@ from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.replay import ReplayResult
 from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.data_position import data_digest
 from trainingkit.trainer.state.step_result import StepResult
-from trainingkit.trainer.state.train_state import TENSORS
+from trainingkit.trainer.state.train_state import TENSORS, TrainState
 
 
 class SaveCoordinator:
@@ -29,12 +30,11 @@ class SaveCoordinator:
 
     Args:
         journal: None if the journal is off.
-        extra: Returns this rank's data position and other JSON state.
-        tensors: Returns the loop state that contains tensors, which only snapshots store.
-        fixed: Constant state that is added to every snapshot.
+        loop_state: Returns this rank's data position and other JSON state.
 
     Attributes:
         changed: Whether the model has changed outside a step since the last snapshot.
+        watch: Returns the context in which a snapshot is taken, so that a memory budget can measure it.
     """
 
     def __init__(
@@ -43,25 +43,18 @@ class SaveCoordinator:
         journal: JournalRecorder | None,
         buffers: ModelBuffers,
         events: Dispatcher,
-        extra: Callable[[], dict[str, Any]],
-        *,
-        tensors: Callable[[], dict[str, Any]],
-        fixed: Mapping[str, Any],
+        state: TrainState,
+        loop_state: Callable[[], dict[str, Any]],
     ) -> None:
         self._checkpointer = checkpointer
         self._journal = journal
         self._buffers = buffers
         self._events = events
-        self._extra = extra
-        self._tensors = tensors
-        self._fixed = dict(fixed)
+        self._state = state
+        self._loop_state = loop_state
         self._due: Callable[[], None] | None = None
-        self._watch: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.watch: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.changed = False
-
-    def watch_with(self, watch: Callable[[], contextlib.AbstractContextManager[None]]) -> None:
-        """Take every later snapshot inside the context `watch()`."""
-        self._watch = watch
 
     def begin(self, step: int, restored: Mapping[str, Any] | None, replayed: ReplayResult | None) -> None:
         """Start saving after `step`, with an initial snapshot if the journal needs one.
@@ -91,7 +84,7 @@ class SaveCoordinator:
     def journal_step(self, step: int, result: StepResult) -> None:
         """Write a step into the journal."""
         if self._journal is not None:
-            self._journal.step(step, result, self._extra())
+            self._journal.step(step, result, self._loop_state())
 
     def snapshot_if_due(self, step: int, result: StepResult, step_s: float, *, stopped: bool, requested: bool) -> None:
         """Take a snapshot on disk or in memory if one is due after this step.
@@ -147,8 +140,8 @@ class SaveCoordinator:
 
     def _save_in_memory(self, step: int) -> None:
         self._buffers.align()
-        with self._watch():
-            self._checkpointer.save(step, self._state(), in_memory=True)
+        with self.watch():
+            self._checkpointer.save(step, self._snapshot_state(), in_memory=True)
 
     def _save_if_possible(self, step: int) -> None:
         """Take the base snapshot for a journal that was turned on at resume. Only warn if the write fails."""
@@ -161,10 +154,10 @@ class SaveCoordinator:
     def _snapshot(self, step: int, *, wait: bool) -> None:
         began = time.perf_counter()
         self._buffers.align()
-        with self._watch():
-            self._checkpointer.save(step, self._state(), wait=wait)
+        with self.watch():
+            self._checkpointer.save(step, self._snapshot_state(), wait=wait)
         self._events.snapshot(step, time.perf_counter() - began, durable=wait)
 
-    def _state(self) -> dict[str, Any]:
-        state = self._extra() | {TENSORS: self._tensors()} | self._fixed
+    def _snapshot_state(self) -> dict[str, Any]:
+        state = self._loop_state() | {TENSORS: self._state.kept.tensors()} | data_digest(self._state.data)
         return state | ({} if self._journal is None else {MARK: self._journal.mark})

@@ -13,7 +13,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Protocol
 
 from trainingkit.core.records import EventRecord, Record, StartRecord
 from trainingkit.core.units import format_seconds, parse_seconds
@@ -31,48 +30,31 @@ STEP_TIME_DECAY = 0.9
 """Decay of the moving average of the step time."""
 
 
-class SnapshotSchedule(Protocol):
-    """Decides after which steps to save. All ranks call its methods in the same order."""
-
-    def requests_snapshot(self) -> bool:
-        """Return whether this rank requests a snapshot after the current step. Called before each exchange."""
-        ...
-
-    def due(self, step: int, *, agreed: bool) -> bool:
-        """Return whether a snapshot is due after this step. `agreed` means that some rank requested one."""
-        ...
-
-    def after_step(self, step_s: float, *, writing: bool) -> None:
-        """Record a step's duration and whether it overlapped with a snapshot write."""
-        ...
-
-    def saved(self, staging_s: float) -> None:
-        """Record that a snapshot has started, and how long staging took."""
-        ...
-
-
 class StepSchedule:
-    """Saves every `every` steps, or never if that is 0."""
+    """Saves every `every` steps, or never if that is 0. The subclasses decide by time.
+
+    All ranks call the methods of a schedule in the same order.
+    """
 
     def __init__(self, every: int) -> None:
         self._every = every
 
     def requests_snapshot(self) -> bool:
-        """Return False, because every rank can count steps by itself."""
+        """Return whether this rank requests a snapshot after the current step. Counting steps needs no request."""
         return False
 
     def due(self, step: int, *, agreed: bool) -> bool:
-        """Return whether `step` is a multiple of the interval."""
+        """Return whether a snapshot is due after this step. `agreed` means that some rank requested one."""
         return self._every > 0 and step % self._every == 0
 
     def after_step(self, step_s: float, *, writing: bool) -> None:
-        """Ignore the step time."""
+        """Record a step's duration and whether it overlapped with a snapshot write."""
 
     def saved(self, staging_s: float) -> None:
-        """Ignore the staging time."""
+        """Record that a snapshot has started, and how long staging took."""
 
 
-class TimeSchedule:
+class TimeSchedule(StepSchedule):
     """Saves every `interval_s` seconds.
 
     Args:
@@ -80,6 +62,7 @@ class TimeSchedule:
     """
 
     def __init__(self, interval_s: float, *, decides: bool, now: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(every=0)
         self.interval_s = interval_s
         self._decides = decides
         self._now = now
@@ -98,9 +81,6 @@ class TimeSchedule:
     def due(self, step: int, *, agreed: bool) -> bool:
         """Return whether the deciding rank requested a snapshot."""
         return agreed
-
-    def after_step(self, step_s: float, *, writing: bool) -> None:
-        """Ignore the step time."""
 
     def saved(self, staging_s: float) -> None:
         """Restart the interval."""
@@ -178,7 +158,7 @@ class AdaptiveSchedule(TimeSchedule):
 
 def make_schedule(
     every: int | str, *, between_failures_s: Callable[[], float], decides: bool, notify: Callable[[float, str], None]
-) -> SnapshotSchedule:
+) -> StepSchedule:
     """Build the schedule for `snapshot.every`. `between_failures_s` is called only for "auto"."""
     if isinstance(every, int):
         return StepSchedule(every)

@@ -1,10 +1,10 @@
-"""Build the components of a loop from its settings: the training state, the built-in callbacks and the synchronizer."""
+"""Build the components of a loop from its settings: the training state and the synchronizer."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,10 +13,8 @@ from torch import nn
 from trainingkit.cluster.islands import FEWEST_RANKS
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.recipe import KitConfig
-from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.records import StartRecord
 from trainingkit.device import device_clock
 from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
@@ -37,9 +35,7 @@ from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
-from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
@@ -48,7 +44,6 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import CLIPPERS
-from trainingkit.tuning import Tuner
 
 
 def build_state(
@@ -125,17 +120,6 @@ def _make_scaler(model: nn.Module) -> LossScaler:
     return LossScaler()
 
 
-def builtin_callbacks(
-    state: TrainState, session: Session, events: Dispatcher, describe: Callable[[], StartRecord]
-) -> list[Callback]:
-    """Return the callbacks that record every run. `describe` returns the current attempt's start record."""
-    return [
-        Recorder(session.run, describe, events.warn_unwritable),
-        Timelines(state, session.run, session.device, events.warn_unwritable),
-        *([Tracking()] if state.config.trackers else []),
-    ]
-
-
 def make_replica_sync(
     state: TrainState, session: Session, *, islands: str | None = None
 ) -> tuple[Sync, dist.ProcessGroup | None]:
@@ -179,78 +163,50 @@ def make_sync(
         bucket_views: Keep the gradients in DDP's buckets. This saves a copy, but each step overwrites the previous
             step's `.grad` tensors, which a script may still use.
     """
-    if takes_local_steps(config.sync.codec):
-        local_steps = _make_local_steps(model, optimizer, group, config, all_agree or decide_alone, session.tuner)
-        _record_islands(local_steps, session)
-        return local_steps
-    if group is None or dist.get_world_size(group) == 1 or (all_agree is not None and not trainable_elements(model)):
+    section, is_local = config.sync, takes_local_steps(config.sync.codec)
+    is_alone = group is None or dist.get_world_size(group) == 1
+    if not is_local and (is_alone or (all_agree is not None and not trainable_elements(model))):
         return SingleProcess(model)  # also for a part of a model that has nothing to train
+    # Under a memory budget, the GPU's free memory is not available for residuals.
+    residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
+    common: dict[str, Any] = {
+        "warmup_steps": section.warmup_steps,
+        "timeout_s": section.timeout_s,
+        "normalise": section.normalise,
+        "residuals": residuals,
+        "adaptive": section.adaptive,
+        "islands": section.islands,
+        "tuner": session.tuner,
+    }
     with detect_lost_peers():
-        ddp = wrap_in_ddp(model, group, bucket_mb=config.sync.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
-        section = config.sync
-        sync = build_sync(
-            ddp,
-            section.codec,
-            warmup_steps=section.warmup_steps,
-            timeout_s=section.timeout_s,
-            normalise=section.normalise,
-            embeddings=section.embeddings,
-            residuals=_residual_place(config),
-            adaptive=section.adaptive,
-            islands=section.islands,
-            optimizer=optimizer if all_agree is None else None,
-            auto=AutoSettings(
+        if is_local:
+            sync = build_local_steps(
+                model,
+                optimizer,
+                section.codec,
+                group=group,
+                embeddings=section.compresses_embeddings,
+                bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
+                all_agree=all_agree or decide_alone,
+                **common,
+            )
+        else:
+            assert group is not None
+            ddp = wrap_in_ddp(model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
+            auto = AutoSettings(
                 max_ratio=section.max_ratio,
                 min_density=section.min_density,
                 max_every=section.max_every,
                 replay=Path(section.replay) if section.replay else None,
-            ),
-            tuner=session.tuner,
-        )
-    _record_islands(sync, session)
-    return sync
-
-
-def _make_local_steps(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    group: dist.ProcessGroup | None,
-    config: KitConfig,
-    all_agree: AllAgree,
-    tuner: Tuner | None,
-) -> Sync:
-    section = config.sync
-    with detect_lost_peers():
-        return build_local_steps(
-            model,
-            optimizer,
-            section.codec,
-            group=group,
-            warmup_steps=section.warmup_steps,
-            normalise=section.normalise,
-            embeddings=section.compresses_embeddings,
-            residuals=_residual_place(config),
-            adaptive=section.adaptive,
-            timeout_s=section.timeout_s,
-            islands=section.islands,
-            bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
-            all_agree=all_agree,
-            tuner=tuner,
-        )
-
-
-def _residual_place(config: KitConfig) -> str:
-    """Resolve `sync.residuals`. Under a memory budget, the GPU's free memory is not available for residuals."""
-    return "host" if config.sync.residuals == "auto" and config.memory.budget is not None else config.sync.residuals
-
-
-def _record_islands(sync: Sync, session: Session) -> None:
-    """Record which ranks were grouped into islands of fast links, if there were enough ranks to choose."""
+            )
+            switching = optimizer if all_agree is None else None
+            sync = build_sync(
+                ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
+            )
     facts = sync.describe()
-    if session.place.rank == 0 and session.world_size >= FEWEST_RANKS and "islands" in facts:
-        value, reason = facts["islands"], facts["islands_reason"]
-        with session.run.written():
-            decisions.record(session.run.decisions, step=0, choice="islands", value=value, reason=reason)
+    if session.world_size >= FEWEST_RANKS and "islands" in facts:  # fewer ranks leave no choice of islands
+        session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
+    return sync
 
 
 def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, events: Dispatcher) -> None:

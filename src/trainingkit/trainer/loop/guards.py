@@ -17,9 +17,7 @@ from torch import nn
 
 from trainingkit.core.errors import is_out_of_memory
 from trainingkit.device import is_gpu
-from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.overflow import OverflowSearch
-from trainingkit.precision.scaler import LossScaler
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.step_ddp import StepDDP, spoil
 from trainingkit.trainer.balance.balancer import LoadBalancer, free_memory
@@ -105,7 +103,7 @@ def make_guards(
     if state.balance.width:
         guards.append(OutOfMemoryGuard(state.balance, session, events))
     if state.compute.runs_low:
-        guards.append(Fp32Retry(state.model, state.compute, state.scaler, collectives, events))
+        guards.append(Fp32Retry(state, collectives, events))
     if state.spikes is not None:
         guards.append(RepeatedSpikeGuard(state.spikes, events, rollback))
     return guards
@@ -157,11 +155,9 @@ class DenominatorGuard(StepGuard):
         mispredicted, without_inputs = self._collectives.sum(attempt.mispredicted, not attempt.micro_batches)
         if not mispredicted:
             return verdict
-        return (
-            Skip(WRONG_DENOMINATOR)
-            if without_inputs
-            else Retry(WRONG_DENOMINATOR, attempt.micro_batches, is_final=False)
-        )
+        if without_inputs:
+            return Skip(WRONG_DENOMINATOR)
+        return Retry(WRONG_DENOMINATOR, attempt.micro_batches, is_final=False)
 
 
 class OutOfMemoryGuard(StepGuard):
@@ -203,17 +199,10 @@ class Fp32Retry(StepGuard):
     is skipped, and the loss scale decreases without a measurement.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        compute: ComputePrecision,
-        scaler: LossScaler | None,
-        collectives: Collectives,
-        events: Dispatcher,
-    ) -> None:
-        self._model = model
-        self._compute = compute
-        self._scaler = scaler
+    def __init__(self, state: TrainState, collectives: Collectives, events: Dispatcher) -> None:
+        self._model = state.model
+        self._compute = state.compute
+        self._scaler = state.scaler
         self._collectives = collectives
         self._events = events
         self._loss_was_finite = True
@@ -314,9 +303,8 @@ class RepeatedSpikeGuard(StepGuard):
         if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
             return verdict
         self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)
-        if self._detector.count_skip() == MAX_CONSECUTIVE_SPIKES and self._rollback.plan(
-            is_local_step=attempt.is_local
-        ):
+        is_last = self._detector.count_skip() == MAX_CONSECUTIVE_SPIKES
+        if is_last and self._rollback.plan(is_local_step=attempt.is_local):
             return Rollback(verdict.reason)
         return verdict
 

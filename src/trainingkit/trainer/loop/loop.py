@@ -8,21 +8,16 @@ the exit code.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from torch import nn
-from torch.optim import Optimizer
-
 from trainingkit.cluster.garbage_collection import freeze_gc
-from trainingkit.config.recipe import KitConfig
 from trainingkit.core import exitcodes
-from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, leave_failure
 from trainingkit.models.chunked_loss import chunked_heads
-from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.trainer.balance.build import record_split
 from trainingkit.trainer.balance.split_policy import SplitChange
@@ -30,7 +25,7 @@ from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.resume import StartPoint
-from trainingkit.trainer.loop.build import agree_on_muon_form, build_state
+from trainingkit.trainer.loop.build import agree_on_muon_form
 from trainingkit.trainer.loop.guards import Rollback, Verdict
 from trainingkit.trainer.loop.notices import report_formats, watch_compression
 from trainingkit.trainer.loop.runtime import Handover, Runtime
@@ -40,10 +35,10 @@ from trainingkit.trainer.memory.budget import SNAPSHOT, MemoryBudget, Overrun, m
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives, StopRequest
-from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
+from trainingkit.trainer.state.lr_schedule import PlateauSchedule
 from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 from trainingkit.trainer.state.step_result import Attempt, StepResult
-from trainingkit.trainer.state.train_state import RestartReason
+from trainingkit.trainer.state.train_state import RestartReason, TrainState
 
 WARM_STEPS = 10
 """Steps before the garbage collector is frozen. By then all long-lived objects exist, and shorter runs are spared a
@@ -55,7 +50,10 @@ class Loop:
     """Advances a `TrainState` on one `Runtime` after another.
 
     A loop gets its first runtime from `restore` or, on a worker that joins a running job, from `install`. `begin` then
-    prepares the first step. `Kit` describes the arguments.
+    prepares the first step.
+
+    Args:
+        build_state: Builds the state, given collectives that follow the session when it is replaced.
 
     Attributes:
         session: The current process groups. It is replaced before the runtime that uses it.
@@ -71,26 +69,17 @@ class Loop:
     def __init__(
         self,
         session: Session,
-        model: nn.Module,
-        optimizer: Optimizer,
-        config: KitConfig,
         events: Dispatcher,
         stop: StopRequest,
-        *,
-        rate: LrSchedule | None,
-        data: DataInfo | None,
-        parallel: ParallelModel | None,
+        build_state: Callable[[Collectives, Dispatcher], TrainState],
     ) -> None:
         self.session = session
         self.events = events
         self.stop = stop
-        collectives = Collectives(lambda: self.session.control_group)
-        self.state = build_state(
-            session, model, optimizer, config, collectives, events, rate=rate, data=data, parallel=parallel
-        )
+        self.state = build_state(Collectives(lambda: self.session.control_group), events)
         self.budget: MemoryBudget | None = None
         self.is_running = False
-        self._chunked_heads = chunked_heads(model)
+        self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
 
     def build_runtime(self, handover: Handover | None, backlog: Backlog | None) -> Runtime:
@@ -277,7 +266,7 @@ class Loop:
 
     def _watch_snapshots(self) -> None:
         if self.budget is not None:
-            self.runtime.saving.watch_with(partial(self.budget.phase, SNAPSHOT))
+            self.runtime.saving.watch = partial(self.budget.phase, SNAPSHOT)
 
     def _accept_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
         state, control = self.state, result.control

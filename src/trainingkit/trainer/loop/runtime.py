@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 
 from trainingkit.compat.ddp import remove_reducer
-from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery.journal import slots
 from trainingkit.sync.control import detect_lost_peers
@@ -22,7 +21,6 @@ from trainingkit.trainer.checkpoint.journal import open_journal
 from trainingkit.trainer.checkpoint.replay import ReplayTarget
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, begin_or_resume
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
-from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.guards import (
     make_guards,
@@ -31,7 +29,6 @@ from trainingkit.trainer.loop.step import StepEngine
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives, StopRequest
-from trainingkit.trainer.state.data_position import data_digest
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 
@@ -86,7 +83,11 @@ class Runtime:
         with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later
             on_error.callback(remove_reducer, self.sync.module)
             on_error.callback(self.sync.close)
-            self._open_storage()
+            self.checkpointer = Checkpointer(session, state, self.sync, events.defer)
+            self.journal = open_journal(session, state, self.sync, self.buffers, events.defer)
+            self.saving = SaveCoordinator(
+                self.checkpointer, self.journal, self.buffers, events, state, self._loop_state
+            )
             on_error.callback(self.saving.close)
             self.rollback = RollbackPlanner(session, state, self.checkpointer, events.notify)
             self.engine = StepEngine(
@@ -110,15 +111,8 @@ class Runtime:
     def restore(self) -> StartPoint:
         """Load the newest snapshot into the state and replay the journal, if the run folder has them."""
         state = self._state
-        start = begin_or_resume(
-            self.session,
-            state.config,
-            self.checkpointer,
-            ReplayTarget(self.sync, state.model, state.optimizer, state.rate, self.buffers, state.bf16_updates),
-            self._events.defer,
-            data=state.data,
-            restored_steps=state.history.load_state_dict,
-        )
+        target = ReplayTarget(self.sync, state, self.buffers)
+        start = begin_or_resume(self.session, self.checkpointer, target, self._events.defer)
         if start.state is not None:
             state.restore(start.step, start.state)
             self.engine.restore_usual_weight(
@@ -149,8 +143,11 @@ class Runtime:
         self.checkpointer.wait()
         self.close()
         remove_reducer(self.sync.module)
-        if self.journal is not None:
-            self._remove_empty_segment()
+        # A snapshot of this step may have opened an empty journal segment, which the successor opens again.
+        empty = self.session.rank, self.session.attempt, self._state.step + 1
+        for slot in slots(self.session.run.journal) if self.journal is not None else ():
+            if (slot.rank, slot.attempt, slot.first_step) == empty:
+                slot.path.unlink()
         return handover
 
     def salvage(self) -> dict[str, Any]:
@@ -186,49 +183,6 @@ class Runtime:
         self.checkpointer.load_state_dict(handover.checkpointer)
         self._align_history()
         set_random_state(handover.random)
-
-    def _remove_empty_segment(self) -> None:
-        """Remove the journal segment that a snapshot of this step has opened, because the successor opens it again."""
-        session = self.session
-        for slot in slots(session.run.journal):
-            if (slot.rank, slot.attempt, slot.first_step) == (session.rank, session.attempt, self._state.step + 1):
-                slot.path.unlink()
-
-    def _open_storage(self) -> None:
-        state, config, notify = self._state, self._state.config, self._events.defer
-        self.checkpointer = Checkpointer(
-            self.session,
-            config.snapshot,
-            model=state.model,
-            optimizer=state.optimizer,
-            rate=state.rate,
-            sync=self.sync,
-            seed=config.run.seed,
-            notify=notify,
-            placed=state.parallel,
-            budgeted=config.memory.budget is not None,
-            validation=f"{state.data.sha256}:{eval_limit(config, state.data, state.model) or 0}"
-            if state.data and isinstance(config, Recipe)
-            else "",
-        )
-        self.journal = open_journal(
-            self.session,
-            config.journal,
-            sync=self.sync,
-            model=state.model,
-            buffers=self.buffers,
-            clip_norm=state.clipper.limit if config.step.clip == "norm" else None,
-            notify=notify,
-        )
-        self.saving = SaveCoordinator(
-            self.checkpointer,
-            self.journal,
-            self.buffers,
-            self._events,
-            self._loop_state,
-            tensors=state.kept_tensors,
-            fixed=data_digest(state.data),
-        )
 
     def _loop_state(self) -> dict[str, Any]:
         usual = self.engine.usual_weight

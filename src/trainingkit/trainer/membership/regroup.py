@@ -172,7 +172,7 @@ def merge(
     if own.cursor != replica.cursor():
         backlog.clear()
     for receiver in (each for each, member in enumerate(members) if member.is_new or not member.is_current):
-        extra_tensors = send_value(state.kept_tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
+        extra_tensors = send_value(state.kept.tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
         if rank == receiver:
             state.kept.load({PLAIN: leader_progress["kept"], TENSORS: extra_tensors})
     progress.is_current, replica.landed = True, members[source].landed
@@ -238,16 +238,12 @@ def resize_state(
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
     may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.data is None, policy=state.compute.policy)
     balance = make_balance(session, state.config, events.defer, may_idle=may_idle)
-    as_local_steps = _loads_local_steps(state.config.sync.codec, ranks)
+    codec = state.config.sync.codec  # one rank needs a state of local steps only for an outer step
+    as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.restart_s, state.balance = state.balance.restart_s, balance
     probes = state.config.sync.islands != NO_ISLANDS and (extras["has_islands"] or ranks > extras["world_size"])
     return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS)
-
-
-def _loads_local_steps(codec: str, ranks: int) -> bool:
-    """Return whether the new synchronizer can load a state of local steps. One rank needs it only for an outer step."""
-    return ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
 
 
 def report_change(

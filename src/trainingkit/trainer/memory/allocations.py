@@ -19,7 +19,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -71,7 +71,7 @@ class AllocationTracer(TorchDispatchMode):
         self._on_gpu = on_gpu
         self._gaps_resident = True
         self._scale: Scale | None = None
-        self.heap = heap or NoHeap()
+        self.heap = heap or Heap()
         self._events: list[tuple[int, int]] = []
         self._names: dict[int, str] = {}
         self._live: dict[int, tuple[int, weakref.ref[Any]]] = {}
@@ -193,38 +193,23 @@ class AllocationTracer(TorchDispatchMode):
         self.heap.free(block, size)
 
 
-class Heap(Protocol):
-    """An allocator that tracks its peak size, including fragmentation."""
+class Heap:
+    """An allocator that tracks its peak size, including fragmentation.
 
-    peak: int
-
-    def allocate(self, size: int) -> int:
-        """Allocate a block and return its address."""
-        ...
-
-    def free(self, block: int, size: int) -> None:
-        """Free a block."""
-        ...
-
-    def update_peak(self) -> None:
-        """Update `peak` with the current heap size."""
-        ...
-
-
-class NoHeap:
-    """A heap that measures nothing, for GPUs and for systems without glibc 2.33 or newer."""
+    This base class measures nothing. It serves GPUs, and systems without glibc 2.33 or newer.
+    """
 
     peak = 0
 
     def allocate(self, size: int) -> int:
-        """Do nothing."""
+        """Allocate a block and return its address."""
         return 0
 
     def free(self, block: int, size: int) -> None:
-        """Do nothing."""
+        """Free a block."""
 
     def update_peak(self) -> None:
-        """Do nothing."""
+        """Update `peak` with the current heap size."""
 
 
 class _Mallinfo(ctypes.Structure):
@@ -233,7 +218,7 @@ class _Mallinfo(ctypes.Structure):
     _fields_ = tuple((name, ctypes.c_size_t) for name in MALLINFO_FIELDS)
 
 
-class GlibcHeap:
+class GlibcHeap(Heap):
     """This process's glibc heap. Creating it makes the process retain freed memory, as workers do.
 
     Blocks large enough to be mmapped cause no fragmentation, so they are counted but not allocated.
@@ -285,7 +270,7 @@ def worker_heap() -> Heap:
             return GlibcHeap()
         except AttributeError:
             pass
-    return NoHeap()
+    return Heap()
 
 
 def _pages(size: int) -> int:

@@ -267,11 +267,6 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
             module.register_forward_hook(partial(_hook_output, release))
 
 
-def _hook_output(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
-    if output.requires_grad:
-        output.register_hook(lambda _gradient: release())
-
-
 def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float) -> set[int]:
     """Return the indices of the blocks that should keep their activations.
 
@@ -409,3 +404,8 @@ def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], toler
             if not distance <= tolerance * first.double().norm():
                 return False
     return True
+
+
+def _hook_output(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
+    if output.requires_grad:
+        output.register_hook(lambda _gradient: release())

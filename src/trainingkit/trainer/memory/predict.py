@@ -38,7 +38,7 @@ from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.local_steps.build import DENSE_CODEC
 from trainingkit.sync.section import SyncSection
 from trainingkit.trainer.memory.accounting import GRADIENTS, PROCESS
-from trainingkit.trainer.memory.allocations import AllocationTracer, NoHeap, worker_heap
+from trainingkit.trainer.memory.allocations import AllocationTracer, worker_heap
 from trainingkit.trainer.memory.budget import retains_freed_memory
 from trainingkit.trainer.memory.footprint import Footprint, Phases, build_on_meta, footprints, initial_codec
 from trainingkit.trainer.memory.traced_run import TracedRun
@@ -168,7 +168,7 @@ class _RecipeTracer:
         model = build_on_meta(self.build)
         retains = not (self._on_gpu or self._recipe.parallel.spreads) and retains_freed_memory(self._recipe, model)
         retains = retains and not has_large_compact_base(model, predicted_compute(self._recipe, on_gpu=False))
-        with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else NoHeap(), on_gpu=self._on_gpu) as log:
+        with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else None, on_gpu=self._on_gpu) as log:
             run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(self._sample, STEPS if retains else 2)
 
@@ -186,7 +186,8 @@ class _RecipeTracer:
         }
 
     def _on_samples(self, footprint: Footprint, count: int) -> Phases:
-        model, sample = self.build(), {name: _first_samples(value, count) for name, value in self._sample.items()}
+        model = self.build()
+        sample = {name: value[torch.arange(count) % len(value)] for name, value in self._sample.items()}  # may repeat
         with AllocationTracer(on_gpu=self._on_gpu) as log:
             run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(sample, 2, separate_peaks=True)  # the whole batch may peak at another moment
@@ -218,11 +219,6 @@ def _check_free_memory(recipe: Recipe, corpus: Corpus) -> None:
         found=f"at least {format_bytes(needed)} for parameters, gradients and states",
         next_step="Run this on a machine with more memory, or with a smaller model of the same kind.",
     )
-
-
-def _first_samples(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """Return the first `count` samples, repeating them if there are fewer."""
-    return tensor[torch.arange(count) % len(tensor)]
 
 
 def _make_codec(section: SyncSection, replicas: int) -> Codec | None:

@@ -162,6 +162,12 @@ class Session:
                 next_step="If the run does not continue by itself, use `trainingkit resume`.",
             )
 
+    def record_decision(self, step: int, choice: str, value: object, reason: str) -> None:
+        """Append an automatic choice and its reason to `decisions.jsonl`, on rank 0. A failed write raises."""
+        if self.rank == 0:
+            with self.run.written():
+                decisions.record(self.run.decisions, step=step, choice=choice, value=value, reason=reason)
+
     def watched(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that converts errors caused by a dead rank into a `PeerLost` that names it."""
         return self.peers.translate_errors() if self.peers is not None else contextlib.nullcontext()
@@ -457,24 +463,16 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
         announced.append(name)
 
     def note(winner: Winner) -> None:
-        if is_rank_zero:
-            with run.written():
-                decisions.record(
-                    run.decisions,
-                    step=0,
-                    choice=decisions.TUNED + winner.choice,
-                    value=winner.to_table(),
-                    reason=explain_winner(winner),
-                )
+        if not is_rank_zero:
+            return
+        reason = "no other candidate matches the reference result"
+        if winner.instead_of:
+            reason = f"{winner.speedup:.3g} times as fast as {winner.instead_of}"
+        with run.written():
+            choice = decisions.TUNED + winner.choice
+            decisions.record(run.decisions, step=0, choice=choice, value=winner.to_table(), reason=reason)
 
     return Tuner(users_cache(), anew=anew and place.local_rank == 0, on_winner=note, before_measuring=announce)
-
-
-def explain_winner(winner: Winner) -> str:
-    """Explain why a candidate won, for the decision log."""
-    if not winner.instead_of:
-        return "no other candidate matches the reference result"
-    return f"{winner.speedup:.3g} times as fast as {winner.instead_of}"
 
 
 def summarize_tuning(tuner: Tuner | None) -> str | None:

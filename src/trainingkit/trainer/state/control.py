@@ -9,8 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -91,7 +90,7 @@ class ControlChannel:
         """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`."""
         self._late_sums = None
         if readback is not None:
-            values = self._start_late_sums(values, partial(_read_loss_and_tokens, readback, values.weight))
+            values = self._start_late_sums(values, readback)
         if self.single_process:
             self._result = values
             return
@@ -118,20 +117,24 @@ class ControlChannel:
         if self._helper is not None:
             self._helper.shutdown()
 
-    def _start_late_sums(self, values: Control, read: Callable[[], list[float]]) -> Control:
+    def _start_late_sums(self, values: Control, readback: StepReadback) -> Control:
+        def read() -> list[float]:
+            loss, tokens = readback.wait()
+            return [loss * values.weight if values.weight else 0.0, tokens]
+
+        def finish() -> list[float]:
+            started.result()
+            return self._loss_sum.finish()
+
         if self.single_process:
             self._late_sums = read
         elif self._helper is not None:
             started = self._helper.submit(lambda: self._loss_sum.start(read()))
-            self._late_sums = partial(self._finish_loss_sum, started)
+            self._late_sums = finish
         else:
             weighted_loss, tokens = read()
             return values._replace(weighted_loss=weighted_loss, tokens=tokens)
         return values
-
-    def _finish_loss_sum(self, started: Future[None]) -> list[float]:
-        started.result()
-        return self._loss_sum.finish()
 
 
 class Collectives:
@@ -239,8 +242,3 @@ def _start_copy(value: int | torch.Tensor) -> HostCopy:
     if type(value) is torch.Tensor:
         return HostCopy(value)
     return HostCopy(torch.tensor(float(value), dtype=torch.float64, device="cpu"))
-
-
-def _read_loss_and_tokens(readback: StepReadback, weight: float) -> list[float]:
-    loss, tokens = readback.wait()
-    return [loss * weight if weight else 0.0, tokens]

@@ -44,7 +44,13 @@ def generator_states() -> dict[str, Any]:
 
 def rng_state_to_json(part: str, value: Any) -> Any:
     """Convert one state from `generator_states` to JSON. This is much slower than reading the state."""
-    return _PACK[part](value)
+    if part == "python":
+        version, words, gauss = value
+        return [version, list(words), gauss]
+    if part == "numpy":
+        name, keys, position, has_gauss, gauss = value
+        return [name, np.frombuffer(keys, dtype=np.uint32).tolist(), int(position), int(has_gauss), float(gauss)]
+    return base64.b64encode(value).decode()
 
 
 def random_state() -> dict[str, Any]:
@@ -70,25 +76,8 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
-def _pack_python(value: Any) -> list[Any]:
-    version, words, gauss = value
-    return [version, list(words), gauss]
-
-
-def _pack_numpy(value: Any) -> list[Any]:
-    name, keys, position, has_gauss, gauss = value
-    return [name, np.frombuffer(keys, dtype=np.uint32).tolist(), int(position), int(has_gauss), float(gauss)]
-
-
-def _pack(state: bytes) -> str:
-    return base64.b64encode(state).decode()
-
-
 def _unpack(text: str) -> torch.Tensor:
     return torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
-
-
-_PACK = {"python": _pack_python, "numpy": _pack_numpy, "torch": _pack, "cuda": _pack}
 
 
 class _StateAccessors(NamedTuple):
@@ -99,7 +88,7 @@ class _StateAccessors(NamedTuple):
 GENERATOR_KINDS: dict[type, _StateAccessors] = {
     torch.Generator: _StateAccessors(
         lambda own: base64.b64encode(own.get_state().numpy().tobytes()).decode(),
-        lambda own, state: own.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)),
+        lambda own, state: own.set_state(_unpack(state)),
     ),
     np.random.Generator: _StateAccessors(
         lambda own: encode_arrays(own.bit_generator.state),

@@ -113,6 +113,11 @@ class TrainState:
         return total is not None and self.step >= total
 
     @property
+    def clip_norm(self) -> float | None:
+        """The limit on the global gradient norm, or None if clipping is off or adaptive."""
+        return self.clipper.limit if self.config.step.clip == "norm" else None
+
+    @property
     def restarting(self) -> bool:
         """Whether the loop has stopped in order to roll back or to repartition a pipeline."""
         return isinstance(self.stopped, RestartReason)
@@ -136,10 +141,6 @@ class TrainState:
             PLAIN: self.kept.plain(),
             **({PRECISION_KEY: precision} if precision else {}),
         }
-
-    def kept_tensors(self) -> dict[str, Any]:
-        """Return the states in `kept` that hold tensors, which snapshots store but the journal does not."""
-        return self.kept.tensors()
 
     def restore(self, step: int, saved: Mapping[str, Any]) -> None:
         """Resume after `step` from a result of `state_dict`."""

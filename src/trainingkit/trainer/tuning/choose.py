@@ -116,10 +116,14 @@ class _RunTuner:
                 self._record_default(name, "the run is too short to repay the time for tuning")
                 return
             self._apply(kind, choice, self._benchmark(choice))
-        elif self._all_agree(self._ahead or kind.pays(winner, self._untuned_run_seconds(winner))):
+            return
+        untuned_run_s = self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
+        if self._all_agree(self._ahead or kind.pays(winner, untuned_run_s)):
             begin_s = time.perf_counter()
             self._apply(kind, choice, winner)
-            self._update_startup_time(choice, winner, time.perf_counter() - begin_s)
+            took_s = time.perf_counter() - begin_s  # the startup time drops once the compiler's own cache is warm
+            if abs(took_s - winner.first_s) > 1.0 and self._session.place.local_rank == 0:
+                self._tuner.keep(choice, dataclasses.replace(winner, first_s=took_s))
         else:
             self._record_default(
                 name, f"{winner.taken} would be {winner.speedup:.3g} times as fast, but the run is too short"
@@ -151,11 +155,6 @@ class _RunTuner:
                 "the run began with %s: %s. It resumes with %s, and sums may be rounded differently: %s",
                 *(choice.name, original.taken, choice.usual, obstacle),
             )
-
-    def _update_startup_time(self, choice: Choice, winner: Winner, took_s: float) -> None:
-        """Update the winner's cached startup time, which drops once the compiler's own cache is warm."""
-        if abs(took_s - winner.first_s) > 1.0 and self._session.place.local_rank == 0:
-            self._tuner.keep(choice, dataclasses.replace(winner, first_s=took_s))
 
     def _benchmark(self, choice: Choice) -> Winner | None:
         """Benchmark on all ranks at once, as in training. One rank compiles first to fill the compiler cache."""
@@ -214,9 +213,6 @@ class _RunTuner:
         """Return whether `own` is true on every rank. Hosts can differ in speed and cache contents."""
         return all(self._gather(own))
 
-    def _untuned_run_seconds(self, winner: Winner) -> float:
-        return self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
-
     def _gather(self, own: Any) -> list[Any]:
         return on_all_ranks(self._session.control_group, lambda: own, doing="autotuning")
 
@@ -226,8 +222,5 @@ class _RunTuner:
         return {"choice": choice.name, "case": choice.case, "device": machine}
 
     def _record_default(self, name: str, reason: str) -> None:
-        if self._session.rank == 0 and self._session.attempt == 1:
-            with self._session.run.written():
-                decisions.record(
-                    self._session.run.decisions, step=0, choice=name, value=decisions.AS_USUAL, reason=reason
-                )
+        if self._session.attempt == 1:
+            self._session.record_decision(0, name, decisions.AS_USUAL, reason)
