@@ -32,6 +32,19 @@ REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+LORA, GATED_MLP = "LoRA", "gated MLP"
+ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu", "NewGELUActivation": "gelu"}
+"""The activation of a gated MLP, by class name. "gelu" is the tanh approximation."""
+MLP_NAMES = frozenset(("gate_proj", "up_proj", "down_proj", "act_fn"))
+
+NORM_NAMES = frozenset(
+    ("weight", "variance_epsilon", "eps", "with_scale", "_norm", "pow", "mean", "rsqrt")
+) | frozenset(("torch", "dtype", "float32", "float16", "bfloat16", "to", "float", "type_as"))
+"""What the forward of a plain RMSNorm may refer to. Gated and grouped norms need other names."""
+
+ROTARY_FUNCTION = "apply_rotary_pos_emb"
+TRIAL_HEADS = 8, 2
+
 
 class Trial(NamedTuple):
     """A forward pass on fixed random inputs, the tensors whose gradients are compared, and the module that runs."""
@@ -90,12 +103,18 @@ class Fusion:
             wrap_forward(module, Slot.FUSED_KERNEL, functools.partial(self.wrapper, module, implementation == COMPILED))
 
 
+def find_fusions(model: nn.Module) -> list[Fusion]:
+    """Return the groups of a model's layers that have a fused form, inner layers first."""
+    finders = (_find_lora_layers, _find_gated_mlps, _find_rms_norms, _find_rotary_embeddings)
+    return [fusion for find in finders for fusion in find(model)]
+
+
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
     """Return reproducible normal values, without advancing the global generator."""
     return torch.randn(tuple(shape), generator=torch.Generator().manual_seed(seed), device="cpu").to(device)
 
 
-def maybe_compiled(function: F, compiled: bool) -> F:
+def _maybe_compiled(function: F, compiled: bool) -> F:
     """Return `function`, or its compiled form, which serves any number of tokens."""
 
     def call_compiled(*args: Any) -> Any:
@@ -110,7 +129,7 @@ def _compile(function: Any) -> Any:
     return torch.compile(function, dynamic=True)
 
 
-def group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type) -> list[list[Any]]:
+def _group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type) -> list[list[Any]]:
     """Group modules that one trial can stand for."""
     groups: defaultdict[Hashable, list[Any]] = defaultdict(list)
     for module in modules:
@@ -118,21 +137,15 @@ def group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type)
     return list(groups.values())
 
 
-def forward_code(module: nn.Module) -> Any:
+def _forward_code(module: nn.Module) -> Any:
     """Return the code object of a module's `forward`, below any decorators."""
     return getattr(inspect.unwrap(type(module).forward), "__code__", (lambda: None).__code__)
 
 
-def is_plain(tensor: Any) -> bool:
+def _is_plain(tensor: Any) -> bool:
     """Return False for a sharded, quantized or deferred tensor, and for a weight in 64 bits."""
     is_subclass = type(tensor) not in (Tensor, nn.Parameter) and type(tensor).__name__ != "FakeTensor"
     return not is_subclass and tensor.dtype in (torch.float32, torch.bfloat16, torch.float16)
-
-
-LORA, GATED_MLP = "LoRA", "gated MLP"
-ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu", "NewGELUActivation": "gelu"}
-"""The activation of a gated MLP, by class name. "gelu" is the tanh approximation."""
-MLP_NAMES = frozenset(("gate_proj", "up_proj", "down_proj", "act_fn"))
 
 
 class _Operands(NamedTuple):
@@ -145,19 +158,19 @@ class _Operands(NamedTuple):
     scale: float = 0.0
 
 
-def find_lora_layers(model: nn.Module) -> list[Fusion]:
+def _find_lora_layers(model: nn.Module) -> list[Fusion]:
     """Return the plain LoRA layers. Those with dropout, DoRA or a 4-bit base keep peft's code."""
     layers = [module for module in model.modules() if hasattr(module, "lora_A") and _operands(module) is not None]
     return [
-        Fusion(LORA, group, _lora_forward, group[0].in_features, can_compile=False) for group in group_modules(layers)
+        Fusion(LORA, group, _lora_forward, group[0].in_features, can_compile=False) for group in _group_modules(layers)
     ]
 
 
-def find_gated_mlps(model: nn.Module) -> list[Fusion]:
+def _find_gated_mlps(model: nn.Module) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
-    mlps: list[Any] = [module for module in model.modules() if set(forward_code(module).co_names) == MLP_NAMES]
+    mlps: list[Any] = [module for module in model.modules() if set(_forward_code(module).co_names) == MLP_NAMES]
     mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and _operands(mlp.down_proj) is not None]
-    groups = group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
+    groups = _group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
     return [Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features) for group in groups]
 
 
@@ -181,7 +194,7 @@ def _operands(layer: Any) -> _Operands | None:
     """Return the operands of a linear or LoRA layer, or None if it currently does more than its matmuls."""
     if not hasattr(layer, "lora_A"):
         is_transposed = type(layer).__name__ == "Conv1D"
-        if not ((type(layer) is nn.Linear or is_transposed) and is_plain(layer.weight)):
+        if not ((type(layer) is nn.Linear or is_transposed) and _is_plain(layer.weight)):
             return None
         return _Operands(layer.weight.t() if is_transposed else layer.weight, layer.bias)
     if type(layer).__name__ != "Linear" or layer.disable_adapters or layer.merged or layer.lora_variant:
@@ -193,7 +206,7 @@ def _operands(layer: Any) -> _Operands | None:
     base = _operands(layer.base_layer) if all(map(_is_unobserved, (layer.base_layer, a, b))) else None
     if base is None or not isinstance(layer.lora_dropout[name], nn.Identity) or b.bias is not None:
         return None
-    return base._replace(a=a.weight, b=b.weight, scale=layer.scaling[name]) if is_plain(a.weight) else None
+    return base._replace(a=a.weight, b=b.weight, scale=layer.scaling[name]) if _is_plain(a.weight) else None
 
 
 def _is_unobserved(module: nn.Module) -> bool:
@@ -240,7 +253,7 @@ class _FusedLinear(torch.autograd.Function):
         ctx.shape = x.shape
         x, up, low = x.flatten(0, -2).to(dtype), None if up is None else up.flatten(0, -2).to(dtype), None
         with torch.autocast(device, enabled=False):
-            inputs = x if up is None else maybe_compiled(_gate, ctx.compiled)(x, up, ctx.activation)
+            inputs = x if up is None else _maybe_compiled(_gate, ctx.compiled)(x, up, ctx.activation)
             output = inputs.new_empty((*ctx.shape[:-1], len(weight)))
             rows = output.view(-1, len(weight))
             if bias is None:
@@ -267,7 +280,7 @@ class _FusedLinear(torch.autograd.Function):
                 if a is not None:
                     grad_x.addmm_(grad_low, a.to(ctx.dtype))
                 if up is not None:
-                    x, grad_x, grad_up = maybe_compiled(_gate_backward, ctx.compiled)(grad_x, x, up, ctx.activation)
+                    x, grad_x, grad_up = _maybe_compiled(_gate_backward, ctx.compiled)(grad_x, x, up, ctx.activation)
             return (
                 grad_x.view(ctx.shape) if needs_x and grad_x is not None else None,
                 grad_up.view(ctx.shape) if needs_up and grad_up is not None else None,
@@ -279,15 +292,9 @@ class _FusedLinear(torch.autograd.Function):
             )
 
 
-NORM_NAMES = frozenset(
-    ("weight", "variance_epsilon", "eps", "with_scale", "_norm", "pow", "mean", "rsqrt")
-) | frozenset(("torch", "dtype", "float32", "float16", "bfloat16", "to", "float", "type_as"))
-"""What the forward of a plain RMSNorm may refer to. Gated and grouped norms need other names."""
-
-
-def find_rms_norms(model: nn.Module) -> list[Fusion]:
+def _find_rms_norms(model: nn.Module) -> list[Fusion]:
     """Return the RMSNorm layers that transformers implements with elementwise operations."""
-    groups = group_modules(filter(_is_rms_norm, model.modules()))
+    groups = _group_modules(filter(_is_rms_norm, model.modules()))
     return [
         Fusion("RMSNorm", group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
         for group in groups
@@ -295,7 +302,7 @@ def find_rms_norms(model: nn.Module) -> list[Fusion]:
 
 
 def _is_rms_norm(module: Any) -> bool:
-    code, weight = forward_code(module), getattr(module, "weight", None)
+    code, weight = _forward_code(module), getattr(module, "weight", None)
     has_weight = isinstance(weight, nn.Parameter) and weight.dim() == 1 and _eps(module) is not None
     is_plain_code = code.co_argcount == 2 and set(code.co_names) <= NORM_NAMES
     return has_weight and is_plain_code and type(module).__name__.endswith(("RMSNorm", "T5LayerNorm"))
@@ -306,11 +313,11 @@ def _eps(module: nn.Module) -> float | None:
 
 
 def _weight_offset(module: nn.Module) -> float:
-    return float(any(isinstance(value, float) and value == 1.0 for value in forward_code(module).co_consts))
+    return float(any(isinstance(value, float) and value == 1.0 for value in _forward_code(module).co_consts))
 
 
 def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    if len(args) != 1 or kwargs or not (is_plain(args[0]) and is_plain(norm.weight)):
+    if len(args) != 1 or kwargs or not (_is_plain(args[0]) and _is_plain(norm.weight)):
         return forward(*args, **kwargs)
     weight = norm.weight.float() + offset if offset else norm.weight.float()
     return _FusedNorm.apply(args[0], weight, _eps(norm), compiled)
@@ -341,7 +348,7 @@ class _FusedNorm(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool) -> Tensor:
         """Return the normalized and scaled input, in its dtype."""
-        output, inverse = maybe_compiled(_normalize, compiled)(x, weight, eps)
+        output, inverse = _maybe_compiled(_normalize, compiled)(x, weight, eps)
         ctx.save_for_backward(x, weight, inverse)
         ctx.compiled = compiled
         return output
@@ -351,13 +358,9 @@ class _FusedNorm(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of the input and the weight."""
         x, weight, inverse = ctx.saved_tensors
-        backward = maybe_compiled(_normalize_backward, ctx.compiled)
+        backward = _maybe_compiled(_normalize_backward, ctx.compiled)
         with torch.autocast(x.device.type, enabled=False):
             return *backward(gradients[0], x, weight, inverse, ctx.needs_input_grad[1]), None, None
-
-
-ROTARY_FUNCTION = "apply_rotary_pos_emb"
-TRIAL_HEADS = 8, 2
 
 
 @dataclass(frozen=True)
@@ -376,9 +379,9 @@ class _RotaryFusion(Fusion):
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
 
 
-def find_rotary_embeddings(model: nn.Module) -> list[Fusion]:
+def _find_rotary_embeddings(model: nn.Module) -> list[Fusion]:
     """Return the attention modules that rotate the halves of each head, as Llama does."""
-    groups = group_modules(filter(_rotates_halves, model.modules()))
+    groups = _group_modules(filter(_rotates_halves, model.modules()))
     return [_RotaryFusion("rotary embeddings", group, _attention_forward, group[0].head_dim) for group in groups]
 
 
@@ -387,7 +390,7 @@ def _own_rotary_function(module: nn.Module) -> Any:
 
 
 def _rotates_halves(module: nn.Module) -> bool:
-    if ROTARY_FUNCTION not in forward_code(module).co_names or not hasattr(module, "head_dim"):
+    if ROTARY_FUNCTION not in _forward_code(module).co_names or not hasattr(module, "head_dim"):
         return False
     function = _own_rotary_function(module)
     if not inspect.isfunction(function) or list(inspect.signature(function).parameters)[:4] != ["q", "k", "cos", "sin"]:
@@ -407,7 +410,7 @@ def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /
 
 
 def _apply_rotary(own: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
-    if len(args) == 4 and not kwargs and all(map(is_plain, args)):
+    if len(args) == 4 and not kwargs and all(map(_is_plain, args)):
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
@@ -445,7 +448,7 @@ class _FusedRotary(torch.autograd.Function):
         ctx.save_for_backward(cos, sin)
         ctx.compiled = compiled
         first, second = sin.chunk(2, -1)
-        return maybe_compiled(_rotate, compiled)(x, cos, first, second, 1)
+        return _maybe_compiled(_rotate, compiled)(x, cos, first, second, 1)
 
     @staticmethod
     @once_differentiable
@@ -453,10 +456,4 @@ class _FusedRotary(torch.autograd.Function):
         """Rotate the gradient back."""
         cos, sin = ctx.saved_tensors
         first, second = sin.chunk(2, -1)
-        return maybe_compiled(_rotate, ctx.compiled)(gradients[0], cos, second, first, -1), None, None, None
-
-
-def find_fusions(model: nn.Module) -> list[Fusion]:
-    """Return the groups of a model's layers that have a fused form, inner layers first."""
-    finders = (find_lora_layers, find_gated_mlps, find_rms_norms, find_rotary_embeddings)
-    return [fusion for find in finders for fusion in find(model)]
+        return _maybe_compiled(_rotate, ctx.compiled)(gradients[0], cos, second, first, -1), None, None, None
