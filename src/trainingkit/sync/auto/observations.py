@@ -347,7 +347,7 @@ def median(samples: Sequence[Measurement], figure: Callable[[Measurement], float
 def format_rate(bytes_per_s: float) -> str:
     """Format a rate in Mbit/s or Gbit/s.
 
-    >>> mbit(12.5e6), mbit(5.8e9)
+    >>> format_rate(12.5e6), format_rate(5.8e9)
     ('100 Mbit/s', '46.4 Gbit/s')
     """
     rate = bytes_per_s * 8e-6
