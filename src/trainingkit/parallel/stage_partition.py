@@ -125,7 +125,7 @@ def partition_blocks(
         speeds: The relative speed of each stage.
         max_blocks: The maximum number of blocks per stage. It is ignored if the blocks cannot all fit.
 
-    >>> split([1.0] * 12, [2.0, 1.0])
+    >>> partition_blocks([1.0] * 12, [2.0, 1.0])
     [range(0, 8), range(8, 12)]
     """
     limits = max_blocks if max_blocks is not None and sum(max_blocks) >= len(costs) else [len(costs)] * len(speeds)
