@@ -26,7 +26,6 @@ from trainingkit.bench.suite.frontier.simulate import (
     ScheduledOptimizers,
     SimulatedExchange,
     as_int8,
-    make_scheduled_optimizers,
     round_to_storage,
     simulate,
     trainable_parameters,
@@ -226,7 +225,7 @@ def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum
     task = SmallTask(warmup_steps=0, weight_decay=0.0)
     model = SmallJob(task).build(0)
     scheme = Scheme("d", "d", "gradient", Largest, optimizer=optimizer, momentum_correction=0.9)
-    optimizing = make_scheduled_optimizers(model, CARRIED, task, scheme)
+    optimizing = ScheduledOptimizers(model, CARRIED, task, scheme)
     moved = {}
     for step, sign in enumerate((1.0, -1.0)):
         before = {name: p.detach().clone() for name, p in trainable_parameters(model).items()}
@@ -255,7 +254,7 @@ def test_muon_steps_a_convolution_as_the_matrix_it_is():
     matrix = nn.Parameter(model[0].weight.detach().flatten(1).clone())
     task = SmallTask(weight_decay=0.0)
     scheme = Scheme("m", "m", "gradient", Exact, optimizer="muon")
-    optimizing: ScheduledOptimizers = make_scheduled_optimizers(model, compressed_names(model), task, scheme)
+    optimizing = ScheduledOptimizers(model, compressed_names(model), task, scheme)
     oracle = torch.optim.Muon([matrix], lr=task.muon_lr / task.warmup_steps, momentum=0.95, weight_decay=0.0)
     model[0].weight.grad = torch.randn(64, 8, 3, 3)
     matrix.grad = model[0].weight.grad.flatten(1).clone()

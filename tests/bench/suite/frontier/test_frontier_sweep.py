@@ -69,7 +69,7 @@ def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) ->
 
 
 def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
-    write_cached(RunSpec(task, scheme, seed, 4, cache).path, kept(task, scheme, seed, value, bits))
+    write_cached(RunSpec(task, scheme, seed, cache).path, kept(task, scheme, seed, value, bits))
 
 
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
@@ -214,7 +214,7 @@ def test_what_is_kept_is_not_done_again_and_only_those_near_the_frontier_go_on(t
                 keep(tmp_path, "decoder", name, seed, value, bits)
     told = []
     pairs = [("decoder", name) for name in values if name != "dense"]
-    found = sweep(pairs, seeds=3, jobs=1, workers=4, cache=tmp_path, only_near=True, show=told.append)
+    found = sweep(pairs, seeds=3, jobs=1, cache=tmp_path, only_near=True, show=told.append)
     assert sorted((k.scheme, k.seed) for k in found) == sorted(
         [(name, 0) for name in values] + [(name, seed) for name in ("dense", "int4", "sign") for seed in (1, 2)]
     )
@@ -227,7 +227,7 @@ def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
         pytest.skip("no scheme uses Muon")
     keep(tmp_path, "decoder", "dense-muon", 0, 1.7, 32.0)
     keep(tmp_path, "decoder", muon[0], 0, 1.8, 2.0)
-    found = sweep([("decoder", muon[0])], seeds=1, jobs=1, workers=4, cache=tmp_path)
+    found = sweep([("decoder", muon[0])], seeds=1, jobs=1, cache=tmp_path)
     assert [k.scheme for k in found] == ["dense-muon", muon[0]]
     assert scheme_of(muon[0]).optimizer == "muon"
 
@@ -259,7 +259,7 @@ def test_a_sweep_that_fails_ends_its_own_processes_and_no_other(tmp_path):
     other.start()
     try:
         with pytest.raises(ConfigError, match="no scheme called 'none'"):
-            list(_run_in_pool([RunSpec("decoder", "none", 0, 4, tmp_path)], 1))
+            list(_run_in_pool([RunSpec("decoder", "none", 0, tmp_path)], 1))
         assert other.is_alive()
         assert multiprocessing.active_children() == [other]
     finally:

@@ -94,7 +94,7 @@ def test_decoder():
     check_job(task, job)
     model = job.build(0)
     assert model.get_output_embeddings().weight is model.get_input_embeddings().weight
-    held = torch.cat([torch.from_numpy(rows) for rows in job._held])
+    held = torch.cat([torch.from_numpy(rows) for rows in job._held_out])
     assert len(held.unique()) == 70
     assert job.evaluate(model) == pytest.approx(np.log(256), rel=0.08)
 

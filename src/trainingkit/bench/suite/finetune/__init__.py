@@ -55,6 +55,34 @@ REPORT_GPU_PEAK = (
     "import atexit, torch; from trainingkit.cli import main; "
     "atexit.register(lambda: print('peak GPU bytes', torch.accelerator.max_memory_allocated())); main()"
 )
+GOALS = {"lora": ">= 2", "full": ">= 1.6"}
+"""The required speedup in each case."""
+LOSS_GOAL = "<= 0.03"
+PAIRED, RANGE = "90 % interval over paired steps", "range over launches"
+
+
+class FinetuneSettings(Settings):
+    """The options of `bench finetune`."""
+
+    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    """A causal language model with a chat template: a Hugging Face Hub name or a folder."""
+    data: str | None = None
+    """A file of chats. By default, chats of realistic lengths are built from Python's standard library."""
+    cases: tuple[Annotated[str, one_of(GOALS)], ...] = Field(default=("lora", "full"), min_length=1)
+    """What is trained, separated by commas: lora, full (all weights)."""
+    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] | None = Field(default=None, min_length=1)
+    """Separated by commas: trainingkit, trl-default, trl-unpadded, trl-padding-free, trl-padded. Default: all of them,
+    except trl-padded on a CPU."""
+    steps: int | None = Field(default=None, ge=2, le=10_000)
+    """Steps per launch, of which the first is not timed. An interval needs five timed steps over all rounds.
+    Default: 6 on a CPU and 30 on a GPU."""
+    rounds: int = Field(default=1, ge=1, le=100)
+    """Launches of each contender in each case."""
+    threads: int | None = Field(default=None, ge=1, le=1024)
+    """CPU threads of every contender. Default: one per physical core."""
+    json_: Path | None = None
+    """Write the result to this JSON file after each launch. If it holds a result with the same settings, the cases
+    and contenders that do not run now are kept."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +112,64 @@ class Launch:
     peak_flops: float
 
 
+@dataclass(frozen=True)
+class Measurements:
+    """The finished launches, the settings that they share, and caveats."""
+
+    launches: list[Launch]
+    facts: dict[str, Any]
+    notes: Sequence[str] = ()
+
+
+def measure(settings: FinetuneSettings, context: Context) -> Measurements:
+    """Launch the contenders one at a time. After Ctrl-C, return the launches that have finished.
+
+    Raises:
+        ConfigError, DataError, ModelError: If TRL is missing, or an input cannot be used.
+        ClusterError: If a contender fails.
+    """
+    check_json_path(settings.json_)
+    context.show(Status("preparing the model and the batches"))
+    require_trl()
+    from trainingkit.bench.suite.finetune import workload
+    from trainingkit.device import find_cuda
+
+    on_gpu = find_cuda().count > 0
+    steps = settings.steps or (30 if on_gpu else FEWEST + 1)
+    names = list(dict.fromkeys(settings.contenders or (CONTENDERS if on_gpu else CONTENDERS[:-1])))
+    with tempfile.TemporaryDirectory() as temporary:
+        default_chats = Path(temporary, "chats.jsonl")
+        if settings.data is None:
+            workload.write_default_chats(default_chats)
+        data = settings.data or str(default_chats)
+        cases = [workload.prepare_case(name, settings.model, data, steps) for name in dict.fromkeys(settings.cases)]
+        machine = workload.measure_machine(cases[0].recipe, settings.threads, on_gpu=on_gpu)
+        facts = workload.describe_work(settings.model, settings.data, cases[0], machine)
+        earlier, notes = _earlier_launches(settings.json_, facts)
+        launches = [each for each in earlier if each.case not in settings.cases or each.contender not in names]
+        plan = [(case, name) for case in cases for number in range(settings.rounds) for name in order(names, number, 0)]
+        try:
+            for index, (case, name) in enumerate(plan, start=1):
+                launches.append(_launch(case, name, machine, context, f"{index} of {len(plan)}"))
+                if settings.json_ is not None:
+                    write(summarize(settings, Measurements(launches, facts, notes)), settings.json_)
+        except KeyboardInterrupt:
+            if not launches:
+                raise
+            return Measurements(launches, facts | {STOPPED: True}, [*notes, "The benchmark was interrupted."])
+    return Measurements(launches, facts, notes)
+
+
+def _earlier_launches(path: Path | None, facts: dict[str, Any]) -> tuple[list[Launch], list[str]]:
+    """Return the launches of an earlier result with the same settings, and a note if they differ."""
+    with contextlib.suppress(ConfigError, KeyError, TypeError):
+        if path is not None and (earlier := read(path)).bench == "finetune":
+            if changed := [name for name, value in facts.items() if earlier.facts[name] != value]:
+                return [], [f"An earlier result was replaced, because it differed in: {', '.join(changed)}."]
+            return [Launch(**each) for each in earlier.facts["launches"]], []
+    return [], []
+
+
 def require_trl() -> None:
     """Import TRL's trainer, which also brings its files into the page cache before any launch is timed.
 
@@ -98,7 +184,7 @@ def require_trl() -> None:
         ) from error
 
 
-def launch(case: Case, name: str, machine: Machine, context: Context, position: str) -> Launch:
+def _launch(case: Case, name: str, machine: Machine, context: Context, position: str) -> Launch:
     """Run the contender `name` to its end. Raise ClusterError if it fails. `position` labels the progress."""
     from trainingkit.launch.pool import describe_exit, reap_children
 
@@ -204,94 +290,6 @@ def _resident_bytes(pid: int) -> int:
     except (psutil.Error, OSError):  # a process has just ended
         return 0
     return max(together, 1024 * int(peak[1]) if peak else 0)
-
-
-GOALS = {"lora": ">= 2", "full": ">= 1.6"}
-"""The required speedup in each case."""
-LOSS_GOAL = "<= 0.03"
-PAIRED, RANGE = "90 % interval over paired steps", "range over launches"
-
-
-class FinetuneSettings(Settings):
-    """The options of `bench finetune`."""
-
-    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
-    """A causal language model with a chat template: a Hugging Face Hub name or a folder."""
-    data: str | None = None
-    """A file of chats. By default, chats of realistic lengths are built from Python's standard library."""
-    cases: tuple[Annotated[str, one_of(GOALS)], ...] = Field(default=("lora", "full"), min_length=1)
-    """What is trained, separated by commas: lora, full (all weights)."""
-    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] | None = Field(default=None, min_length=1)
-    """Separated by commas: trainingkit, trl-default, trl-unpadded, trl-padding-free, trl-padded. Default: all of them,
-    except trl-padded on a CPU."""
-    steps: int | None = Field(default=None, ge=2, le=10_000)
-    """Steps per launch, of which the first is not timed. An interval needs five timed steps over all rounds.
-    Default: 6 on a CPU and 30 on a GPU."""
-    rounds: int = Field(default=1, ge=1, le=100)
-    """Launches of each contender in each case."""
-    threads: int | None = Field(default=None, ge=1, le=1024)
-    """CPU threads of every contender. Default: one per physical core."""
-    json_: Path | None = None
-    """Write the result to this JSON file after each launch. If it holds a result with the same settings, the cases
-    and contenders that do not run now are kept."""
-
-
-@dataclass(frozen=True)
-class Measurements:
-    """The finished launches, the settings that they share, and caveats."""
-
-    launches: list[Launch]
-    facts: dict[str, Any]
-    notes: Sequence[str] = ()
-
-
-def measure(settings: FinetuneSettings, context: Context) -> Measurements:
-    """Launch the contenders one at a time. After Ctrl-C, return the launches that have finished.
-
-    Raises:
-        ConfigError, DataError, ModelError: If TRL is missing, or an input cannot be used.
-        ClusterError: If a contender fails.
-    """
-    check_json_path(settings.json_)
-    context.show(Status("preparing the model and the batches"))
-    require_trl()
-    from trainingkit.bench.suite.finetune import workload
-    from trainingkit.device import find_cuda
-
-    on_gpu = find_cuda().count > 0
-    steps = settings.steps or (30 if on_gpu else FEWEST + 1)
-    names = list(dict.fromkeys(settings.contenders or (CONTENDERS if on_gpu else CONTENDERS[:-1])))
-    with tempfile.TemporaryDirectory() as temporary:
-        default_chats = Path(temporary, "chats.jsonl")
-        if settings.data is None:
-            workload.write_default_chats(default_chats)
-        data = settings.data or str(default_chats)
-        cases = [workload.prepare_case(name, settings.model, data, steps) for name in dict.fromkeys(settings.cases)]
-        machine = workload.measure_machine(cases[0].recipe, settings.threads, on_gpu=on_gpu)
-        facts = workload.describe_work(settings.model, settings.data, cases[0], machine)
-        earlier, notes = _earlier_launches(settings.json_, facts)
-        launches = [each for each in earlier if each.case not in settings.cases or each.contender not in names]
-        plan = [(case, name) for case in cases for number in range(settings.rounds) for name in order(names, number, 0)]
-        try:
-            for index, (case, name) in enumerate(plan, start=1):
-                launches.append(launch(case, name, machine, context, f"{index} of {len(plan)}"))
-                if settings.json_ is not None:
-                    write(summarize(settings, Measurements(launches, facts, notes)), settings.json_)
-        except KeyboardInterrupt:
-            if not launches:
-                raise
-            return Measurements(launches, facts | {STOPPED: True}, [*notes, "The benchmark was interrupted."])
-    return Measurements(launches, facts, notes)
-
-
-def _earlier_launches(path: Path | None, facts: dict[str, Any]) -> tuple[list[Launch], list[str]]:
-    """Return the launches of an earlier result with the same settings, and a note if they differ."""
-    with contextlib.suppress(ConfigError, KeyError, TypeError):
-        if path is not None and (earlier := read(path)).bench == "finetune":
-            if changed := [name for name, value in facts.items() if earlier.facts[name] != value]:
-                return [], [f"An earlier result was replaced, because it differed in: {', '.join(changed)}."]
-            return [Launch(**each) for each in earlier.facts["launches"]], []
-    return [], []
 
 
 def summarize(settings: FinetuneSettings, measured: Measurements) -> Result:

@@ -50,14 +50,12 @@ class FrontierSettings(Settings):
 
 def measure(settings: FrontierSettings, context: Context) -> list[CachedRun]:
     """Perform the runs that are not cached, and return all requested ones."""
-    from trainingkit.bench.suite.frontier.simulate import WORKERS
     from trainingkit.bench.suite.frontier.sweep import chosen_pairs, default_cache, sweep
 
     return sweep(
         chosen_pairs(settings.tasks, settings.schemes or None),
         seeds=settings.seeds,
         jobs=settings.jobs,
-        workers=WORKERS,
         cache=(settings.cache or default_cache()).expanduser().absolute(),
         steps=settings.steps,
         only_near=settings.only is not None,

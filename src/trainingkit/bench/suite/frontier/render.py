@@ -22,11 +22,6 @@ Place = Callable[[float, float], tuple[float, float]]
 
 MEASURED = ("bits", "carried bits", "fp32 / bits", "by seed", "gap", "90 % interval")
 COLUMNS = ("scheme", "side", *MEASURED, "frontier", "codec")
-NOT_IN_PACKAGE = "-"
-CAPTION = (
-    "Rows that name a codec used TrainingKit's own implementation; normalised rows add `sync.normalise`. Presets "
-    "follow published settings, with the differences listed in the notes."
-)
 SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
 PRESET_COLOR = "#009e73"
 """Marker outline of published presets."""
@@ -47,7 +42,16 @@ LABEL_FLIP = 0.8
 
 def tables(result: Result) -> list[Table]:
     """Build one table per task."""
-    return [_table(_task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
+    by_task = []
+    for task, rows in _rows_by_task(result).items():
+        metric = "validation loss, nats" if rows[0]["metric"] == "loss" else "accuracy, points"
+        note = (
+            f"By seed: {metric}. The gap is in {rows[0]['unit']}; smaller is better. Rows that name a codec used "
+            "TrainingKit's own implementation; normalised rows add `sync.normalise`. Presets follow published "
+            "settings, with the differences listed in the notes."
+        )
+        by_task.append(Table(_task_title(result, task), COLUMNS, tuple(_cells(row) for row in rows), note))
+    return by_task
 
 
 def plots(result: Result) -> list[Figure]:
@@ -94,32 +98,20 @@ def _task_title(result: Result, task: str) -> str:
     return f"{task}: {title}" if title else task
 
 
-def _table(title: str, rows: Sequence[Row]) -> Table:
-    unit = rows[0]["unit"]
-    metric = "validation loss, nats" if rows[0]["metric"] == "loss" else "accuracy, points"
-    note = f"By seed: {metric}. The gap is in {unit}; smaller is better. {CAPTION}"
-    return Table(title, COLUMNS, tuple(_cells(row) for row in rows), note)
-
-
 def _cells(row: Row) -> tuple[str, ...]:
+    digits = 4 if row["metric"] == "loss" else 2
     return (
         row["label"] + (" (preset)" if row["preset"] else ""),
         row["side"],
         f"{row['bits']:.3g}",
         f"{row['carried_bits']:.3g}",
         f"{row['ratio']:.3g}",
-        ", ".join(_value(row["metric"], value) for value in row["values"]),
+        ", ".join("diverged" if value is None else f"{value:.{digits}f}" for value in row["values"]),
         "-" if row["gap"] is None else f"{row['gap']:.2f}",
         "-" if row["gap_low"] is None else f"{row['gap_low']:.2f} to {row['gap_high']:.2f}",
         "yes" if row["on_frontier"] else "",
-        row["spec"] or NOT_IN_PACKAGE,
+        row["spec"] or "-",
     )
-
-
-def _value(metric: str, value: float | None) -> str:
-    if value is None:
-        return "diverged"
-    return f"{value:.4f}" if metric == "loss" else f"{value:.2f}"
 
 
 def _gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
@@ -152,6 +144,7 @@ def _marker_trace(side: str, rows: Sequence[Row]) -> dict[str, Any]:
     color, symbol = SIDES[side]
     has_bounds = [row["gap_low"] is not None for row in rows]
     above = [row["gap_high"] - row["gap"] if known else 0.0 for row, known in zip(rows, has_bounds, strict=True)]
+    tooltip = "{name}<br>{bits:.3g} bits, 1/{ratio:.3g} of fp32<br>gap {gap:.2f} {unit} over {seeds} seed(s)"
     rims = [PRESET_COLOR if row["preset"] else color for row in rows]
     return {
         "type": "scatter",
@@ -159,18 +152,11 @@ def _marker_trace(side: str, rows: Sequence[Row]) -> dict[str, Any]:
         "name": f"{side} is coded",
         "x": numbers(row["bits"] for row in rows),
         "y": numbers(row["gap"] for row in rows),
-        "text": [_tooltip(row) for row in rows],
+        "text": [tooltip.format(**row, name=label(row["label"]), seeds=len(row["gaps"])) for row in rows],
         "hovertemplate": "%{text}<extra></extra>",
         "error_y": {"type": "data", "array": numbers(above), "thickness": 1, "width": 3},
         "marker": {"color": color, "symbol": symbol, "size": 9, "line": {"width": 2, "color": rims}},
     }
-
-
-def _tooltip(row: Row) -> str:
-    """Return the tooltip of a scheme."""
-    lines = [label(row["label"]), f"{row['bits']:.3g} bits, 1/{row['ratio']:.3g} of fp32"]
-    lines.append(f"gap {row['gap']:.2f} {row['unit']} over {len(row['gaps'])} seed(s)")
-    return "<br>".join(lines)
 
 
 def _frontier_trace(rows: Sequence[Row]) -> dict[str, Any]:

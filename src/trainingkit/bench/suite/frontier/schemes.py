@@ -55,7 +55,6 @@ DECODER_RESNET = ("decoder", "resnet")
 TERNARY_256, FOUR_256, SIGN_256 = (FewLevels(levels, 256) for levels in (TERNARY, FOUR, SIGN))
 INT4 = Integers(4)
 INT2 = "all|int2(block=256)"
-ADAPTIVE_4, ADAPTIVE_3 = "all|int4(block=64)", "all|int3(block=64)"
 DGC_DENSITIES = ((0.05, 0.25), (0.1, 0.0625))
 """DGC's warm-up as (fraction of the run, density) pairs. The final density is 1.56 %."""
 
@@ -99,11 +98,6 @@ class Scheme:
     revision: int = 0
 
 
-def outer(coder: partial[Coder], rate: float, momentum: float) -> Coder:
-    """Create a coder followed by an outer optimizer."""
-    return Outer(coder(), rate, momentum)
-
-
 def gradient(name: str, label: str, form: Form, **more: Any) -> Scheme:
     """Return a scheme that quantizes gradients with `form`."""
     return Scheme(name, label, "gradient", partial(TwoSided, form), **more)
@@ -114,9 +108,9 @@ def normalized(name: str, label: str, form: Form, **more: Any) -> Scheme:
     return Scheme(name, f"{label}, normalised", "gradient", partial(Normalised, form), **more)
 
 
-def adaptive(around: type[TwoSided], spec: str) -> Coder:
-    """Create a coder that chooses a codec per tensor, within the total bytes of `spec`."""
-    return around(AdaptiveForm(spec))
+def adaptive(name: str, label: str, coder: type[TwoSided], spec: str) -> Scheme:
+    """Return a scheme that chooses a codec per tensor, within the total bytes of `spec`."""
+    return Scheme(name, label, "gradient", lambda: coder(AdaptiveForm(spec)), tasks=DECODER_RESNET)
 
 
 def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0, **more: Any) -> Scheme:
@@ -136,7 +130,9 @@ REFERENCES: dict[OptimizerName, Scheme] = {
 }
 """The uncompressed baselines. They list no tasks, because a sweep adds them as needed."""
 
-GRADIENT = (
+
+SCHEMES: tuple[Scheme, ...] = (
+    # Quantized, sparsified and low-rank gradients.
     package("bf16", "bf16", "all|bf16", tasks=DECODER),
     package("int8", "int8", "all|int8(block=64)", tasks=DECODER),
     package("int4", "int4", "all|int4(block=64)"),
@@ -158,9 +154,7 @@ GRADIENT = (
         "powersgd-16-int4", "PowerSGD rank 16, int4 factors", "gradient", partial(PowerSGD, 16, INT4), tasks=DECODER
     ),
     Scheme("acp-4", "ACP-SGD rank 4", "gradient", partial(AcpSGD, 4), preset=True, tasks=DECODER),
-)
-
-NORMALIZED = (
+    # Normalized gradients.
     normalized("level-int4", "int4", INT4, tasks=DECODER),
     normalized("level-int3", "int3", Integers(3), tasks=DECODER),
     normalized("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
@@ -170,34 +164,11 @@ NORMALIZED = (
     normalized("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
     normalized("level-sign", "sign", SIGN_256, tasks=DECODER),
     normalized("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
-)
-
-ADAPTIVE = (
-    Scheme(
-        "adaptive-int4",
-        "adaptive, in int4's bytes",
-        "gradient",
-        partial(adaptive, TwoSided, ADAPTIVE_4),
-        tasks=DECODER_RESNET,
-    ),
-    Scheme(
-        "adaptive-int3",
-        "adaptive, in int3's bytes",
-        "gradient",
-        partial(adaptive, TwoSided, ADAPTIVE_3),
-        tasks=DECODER_RESNET,
-    ),
-    Scheme(
-        "level-adaptive-int3",
-        "adaptive, in int3's bytes, normalised",
-        "gradient",
-        partial(adaptive, Normalised, ADAPTIVE_3),
-        tasks=DECODER_RESNET,
-    ),
-)
-"""Schemes that test whether per-tensor bit allocation beats uniform int4 and int3."""
-
-UPDATE = (
+    # Whether per-tensor bit allocation beats uniform int4 and int3.
+    adaptive("adaptive-int4", "adaptive, in int4's bytes", TwoSided, "all|int4(block=64)"),
+    adaptive("adaptive-int3", "adaptive, in int3's bytes", TwoSided, "all|int3(block=64)"),
+    adaptive("level-adaptive-int3", "adaptive, in int3's bytes, normalised", Normalised, "all|int3(block=64)"),
+    # Updates instead of gradients.
     update("u1-int4", "int4", INT4, 1, tasks=DECODER),
     update("u1-ternary", "ternary", TERNARY_256, 1, tasks=DECODER),
     update("u2-four", "four levels", FOUR_256, 2),
@@ -208,9 +179,7 @@ UPDATE = (
         "u1-topk2-four", "64 of 4096, two bits", TopK(1 / 64, Centroids()), 1, decay=0.99, tasks=DECODER, revision=1
     ),
     update("u1-sign", "sign", SIGN_256, 1, tasks=DECODER),
-)
-
-CORRECTED = (
+    # DGC's momentum correction, at a density that fits in 1/20 of the fp32 bytes.
     Scheme(
         "corrected-topk6-int4",
         "top 6.25 % int4, momentum on the workers",
@@ -219,10 +188,7 @@ CORRECTED = (
         warmup=((0.05, partial(TwoSided, TopK(0.25, INT4))),),
         momentum_correction=0.9,
     ),
-)
-"""DGC's momentum correction, at a density that fits in 1/20 of the fp32 bytes."""
-
-PRESETS = (
+    # Published methods.
     Scheme(
         "loco",
         "LoCo: int4, decay 0.8, residual in int8",
@@ -258,7 +224,7 @@ PRESETS = (
         "diloco",
         "DiLoCo with an outer step on what is carried, every 20",
         "update",
-        partial(outer, partial(Exact), 0.7, 0.9),
+        lambda: Outer(Exact(), rate=0.7, momentum=0.9),
         every=20,
         preset=True,
         tasks=DECODER,
@@ -277,7 +243,7 @@ PRESETS = (
         "muloco",
         "MuLoCo, two bits, every 10",
         "update",
-        partial(outer, partial(TwoSided, Centroids(), decay=0.9), 0.7, 0.6),
+        lambda: Outer(TwoSided(Centroids(), decay=0.9), rate=0.7, momentum=0.6),
         optimizer="muon",
         every=10,
         decay=0.9,
@@ -286,8 +252,6 @@ PRESETS = (
         revision=1,
     ),
 )
-
-SCHEMES: tuple[Scheme, ...] = (*GRADIENT, *NORMALIZED, *ADAPTIVE, *UPDATE, *CORRECTED, *PRESETS)
 """Every candidate, in the order of the tables. Names are unique."""
 CATALOG = {scheme.name: scheme for scheme in (*REFERENCES.values(), *SCHEMES)}
 """All schemes by name, baselines first."""

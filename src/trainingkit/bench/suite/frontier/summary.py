@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.bench.result import Check, Result, known, make_check, make_result
-from trainingkit.bench.stats import Interval, mean_interval
+from trainingkit.bench.result import Result, known, make_check, make_result
+from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier.forms import FP32_BITS
 from trainingkit.bench.suite.frontier.schemes import Scheme, reference_of
 from trainingkit.bench.suite.frontier.sweep import UNITS, CachedRun, Point, frontier, gap
@@ -66,12 +66,16 @@ def summarize_runs(runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], fac
     rows = [row for task in dict.fromkeys(run.task for run in runs) for row in _rows(task, runs, schemes)]
     checks, chosen, notes = [], {}, list(NOTES)
     for claim in CLAIMS:
-        check, scheme = _check_claim(claim, [row for row in rows if row["task"] == claim.task])
-        if check is None:
+        of_task = [row for row in rows if row["task"] == claim.task and row["gap"] is not None]
+        if not (eligible := [row for row in of_task if row["bits"] <= claim.max_bits]):
             notes.append(f"{claim.name} is not judged: no scheme in the sweep meets the bit budget on {claim.task}.")
-        else:
-            checks.append(check)
-            chosen[claim.name] = f"{scheme}, at most {claim.max_bits:.3g} bits"
+            continue
+        best = min(eligible, key=lambda row: (-len(row["gaps"]), row["gap"]))  # among those with the most seeds
+        samples = best["gaps"]
+        if claim.is_share:
+            samples = [100 * value / (value + drop) for value, drop in zip(best["values"], samples, strict=True)]
+        checks.append(make_check(claim.name, mean_interval(samples), claim.goal, unit=claim.unit))
+        chosen[claim.name] = f"{best['label']}, at most {claim.max_bits:.3g} bits"
     facts = {**facts, "best": chosen, **_facts(runs)}
     return make_result("frontier", checks=checks, rows=rows, facts=facts, notes=notes)
 
@@ -112,7 +116,8 @@ def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None
     metric = task_of(task).metric
     gaps = [gap(metric, run.value, dense[run.seed]) for run in group]
     finite = [seed_gap for seed_gap in gaps if seed_gap is not None]
-    interval = mean_interval(finite) if len(finite) == len(gaps) else Interval(float("nan"), float("nan"), float("nan"))
+    interval = mean_interval(finite if len(finite) == len(gaps) else [])  # One diverged seed leaves no gap.
+    baselines = [value for run in group if (value := dense[run.seed]) is not None]
     bits = statistics.fmean(run.bits for run in group)
     return {
         "task": task,
@@ -134,24 +139,8 @@ def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None
         "on_frontier": False,
         "preset": scheme.preset,
         "spec": scheme.spec if scheme.in_package else None,
-        "dense_mean": _mean([dense[run.seed] for run in group]),
+        "dense_mean": statistics.fmean(baselines) if baselines else None,
     }
-
-
-def _check_claim(claim: Claim, rows: Sequence[Mapping[str, Any]]) -> tuple[Check | None, str]:
-    """Return the check and label of the best scheme within the budget, among those with the most seeds."""
-    eligible = [row for row in rows if row["bits"] <= claim.max_bits and row["gap"] is not None]
-    if not eligible:
-        return None, ""
-    seeds = max(len(row["gaps"]) for row in eligible)
-    best = min((row for row in eligible if len(row["gaps"]) == seeds), key=lambda row: row["gap"])
-    interval = mean_interval(_shares(best) if claim.is_share else best["gaps"])
-    return make_check(claim.name, interval, claim.goal, unit=claim.unit), best["label"]
-
-
-def _shares(row: Mapping[str, Any]) -> list[float]:
-    """Return each seed's accuracy as a percentage of the baseline's."""
-    return [100 * value / (value + seed_gap) for value, seed_gap in zip(row["values"], row["gaps"], strict=True)]
 
 
 def _facts(runs: Sequence[CachedRun]) -> dict[str, Any]:
@@ -168,8 +157,3 @@ def _facts(runs: Sequence[CachedRun]) -> dict[str, Any]:
         }
         for name, run in sorted(first.items())
     }
-
-
-def _mean(values: Sequence[float | None]) -> float | None:
-    finite = [value for value in values if value is not None]
-    return statistics.fmean(finite) if finite else None

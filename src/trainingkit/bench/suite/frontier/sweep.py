@@ -28,12 +28,11 @@ from pydantic import Field
 
 from trainingkit.bench.result import read_cached, require_writable, write_cached
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
-from trainingkit.bench.suite.frontier.simulate import simulate
+from trainingkit.bench.suite.frontier.simulate import WORKERS, Outcome, simulate
 from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
-from trainingkit.core.section import Section
 from trainingkit.core.status import Show, Status, ignore
 
 VERSION = 1
@@ -41,25 +40,18 @@ VERSION = 1
 NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
 """Fields of a scheme that do not change what it computes."""
 UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
-MARGIN = {"loss": 0.5, "accuracy": 0.5}
+NEAR_MARGIN = 0.5
 """The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
 RELATIVE_MARGIN = 0.2
 """The margin of `near` grows by this fraction of the frontier's own gap."""
 
 
-class CachedRun(Section):
-    """A cached run. `simulate.Outcome` describes the measurements."""
+class CachedRun(Outcome):
+    """The outcome of a run, together with what was run."""
 
     task: str = Field(description="name of the task")
     scheme: str = Field(description="name of the scheme")
     seed: int = Field(description="seed of the weights and the data order")
-    value: float | None = Field(description="the task's metric; null if the run diverged")
-    bits: float = Field(description="bits per parameter and step, in one direction")
-    carried_bits: float = Field(description="bits per compressed parameter and step")
-    parameters: int = Field(description="number of trainable parameters")
-    carried_parameters: int = Field(description="number of compressed parameters")
-    diverged_at: int | None = Field(description="the first step without a finite loss")
-    losses: list[float] = Field(description="training loss per step")
     seconds: float = Field(description="CPU time of the run")
     settings: dict[str, Any] = Field(description="settings of the task")
     facts: dict[str, Any] = Field(description="description of the data, with its sha256")
@@ -164,16 +156,14 @@ class RunSpec:
     task: str
     scheme: str
     seed: int
-    workers: int
     cache: Path
     steps: int | None = None
 
     @property
     def path(self) -> Path:
         """The run's cache file."""
-        return cache_path(
-            self.cache, self.task, task_of(self.task, self.steps), scheme_of(self.scheme), self.seed, self.workers
-        )
+        task = task_of(self.task, self.steps)
+        return cache_path(self.cache, self.task, task, scheme_of(self.scheme), self.seed, WORKERS)
 
 
 def sweep(
@@ -181,7 +171,6 @@ def sweep(
     *,
     seeds: int,
     jobs: int,
-    workers: int,
     cache: Path,
     steps: int | None = None,
     only_near: bool = False,
@@ -204,10 +193,10 @@ def sweep(
     """
     require_writable(cache)
     all_pairs = list(dict.fromkeys([*((task, reference_of(scheme_of(name)).name) for task, name in pairs), *pairs]))
-    first = _load_or_run([RunSpec(*pair, 0, workers, cache, steps) for pair in all_pairs], jobs, "first seed", show)
+    first = _load_or_run([RunSpec(*pair, 0, cache, steps) for pair in all_pairs], jobs, "first seed", show)
     chosen = _select_near_frontier(first) if only_near else set(all_pairs)
     remaining = [pair for pair in all_pairs if pair in chosen]
-    further = [RunSpec(*pair, seed, workers, cache, steps) for seed in range(1, seeds) for pair in remaining]
+    further = [RunSpec(*pair, seed, cache, steps) for seed in range(1, seeds) for pair in remaining]
     return first + _load_or_run(further, jobs, "further seeds", show)
 
 
@@ -229,7 +218,7 @@ def run_one(spec: RunSpec) -> CachedRun:
     task = task_of(spec.task, spec.steps)
     job = _open_task(spec.task, spec.cache, spec.steps)
     begin_s = time.process_time()
-    outcome = simulate(task, job, scheme_of(spec.scheme), seed=spec.seed, workers=spec.workers)
+    outcome = simulate(task, job, scheme_of(spec.scheme), seed=spec.seed)
     about = {"task": spec.task, "scheme": spec.scheme, "seed": spec.seed}
     data = {"settings": task.model_dump(), "facts": job.facts, "torch": version("torch")}
     result = CachedRun(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
@@ -284,18 +273,13 @@ def _select_near_frontier(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
     """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
     names = {reference_of(scheme_of(run.scheme)).name for run in first}
     for task in {run.task for run in first}:
-        names |= near(_points([run for run in first if run.task == task]), MARGIN[task_of(task).metric])
+        metric, runs = task_of(task).metric, {run.scheme: run for run in first if run.task == task}
+        points = []
+        for name, run in runs.items():
+            if (run_gap := gap(metric, run.value, runs[reference_of(scheme_of(name)).name].value)) is not None:
+                points.append(Point(name, run.bits, run_gap))
+        names |= near(points, NEAR_MARGIN)
     return {(run.task, run.scheme) for run in first if run.scheme in names}
-
-
-def _points(runs: Sequence[CachedRun]) -> list[Point]:
-    """Return the bits and gap of each non-diverged run of one task and seed."""
-    values = {run.scheme: run.value for run in runs}
-    points = []
-    for run in runs:
-        run_gap = gap(task_of(run.task).metric, run.value, values[reference_of(scheme_of(run.scheme)).name])
-        points += [] if run_gap is None else [Point(run.scheme, run.bits, run_gap)]
-    return points
 
 
 @functools.cache
