@@ -10,22 +10,7 @@ import pytest
 from trainingkit.core import errors
 
 SOURCE = Path(__file__).parents[2] / "src" / "trainingkit"
-PACKAGES = (
-    "api",
-    "bench",
-    "cli",
-    "cluster",
-    "core",
-    "data",
-    "doctor",
-    "models",
-    "netlab",
-    "planner",
-    "recovery",
-    "report",
-    "sync",
-    "trainer",
-)
+PACKAGES = sorted(path.name for path in SOURCE.iterdir() if path.suffix == ".py" or (path / "__init__.py").is_file())
 FAMILY = {name for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, Exception)}
 
 
