@@ -80,7 +80,7 @@ class Choice:
         reference: Computes the expected result. By default, the `usual` candidate does.
         tolerance: The allowed error relative to the reference's norm. 0 requires bitwise equality.
         sources: Packages or modules whose source code is part of the cache key.
-        budget_s: The time after which no further round starts, once the fewest rounds are done.
+        budget_s: The time after which no further round starts, once `MIN_ROUNDS` are done.
         min_gain: The relative speedup that another candidate needs to replace `usual`.
     """
 
@@ -218,13 +218,13 @@ class Tuner:
 def measure(choice: Choice) -> Winner | None:
     """Return the winner, or None if no candidate produces the correct result."""
     begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
-    refused, first = _check_candidates(choice, wait)
-    valid = {name: choice.candidates[name] for name in first}
+    refused, first_s = _check_candidates(choice, wait)
+    valid = {name: choice.candidates[name] for name in first_s}
     for name, reason in refused.items():
         LOG.warning("%s: %s is not used because %s", choice.name, name, reason)
     if not valid:
         return None
-    seconds = {name: [first[name]] for name in valid}
+    seconds = {name: [first_s[name]] for name in valid}
     if len(valid) > 1:
         seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s)
     taken = select_fastest(seconds, choice.usual, choice.min_gain)
@@ -236,7 +236,7 @@ def measure(choice: Choice) -> Winner | None:
         instead_of=baseline,
         speedup=speedup(seconds, taken, baseline) if baseline else 1.0,
         seconds=median(seconds[taken]),
-        first_s=first[taken],
+        first_s=first_s[taken],
         measured_s=time.perf_counter() - begin,
         refused=refused,
     )
@@ -246,7 +246,7 @@ def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[
     """Run each candidate once. Return the reasons for the rejected ones, and the durations of the others."""
     expected = (choice.reference or choice.candidates[choice.usual])()
     refused: dict[str, str] = {}
-    first: dict[str, float] = {}
+    first_s: dict[str, float] = {}
     for name, candidate in choice.candidates.items():
         begin = time.perf_counter()
         try:
@@ -260,8 +260,8 @@ def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[
         if relative_error > choice.tolerance:
             refused[name] = f"its result differs from the reference by a relative error of {relative_error:.2g}"
         else:
-            first[name] = seconds
-    return refused, first
+            first_s[name] = seconds
+    return refused, first_s
 
 
 def time_interleaved(
@@ -281,16 +281,16 @@ def time_interleaved(
         return (time.perf_counter() - begin) / calls
 
     wait()
-    first: dict[str, list[float]] = {name: [] for name in candidates}
+    screening: dict[str, list[float]] = {name: [] for name in candidates}
     for _ in range(SCREENING_TRIALS):
         for name in candidates:
-            first[name].append(run_trial(name, 1))
-    quickest = min(min(seconds) for seconds in first.values())
-    contenders = [name for name in candidates if min(first[name]) <= DROP_RATIO * quickest]
+            screening[name].append(run_trial(name, 1))
+    quickest = min(min(seconds) for seconds in screening.values())
+    contenders = [name for name in candidates if min(screening[name]) <= DROP_RATIO * quickest]
     if len(contenders) < 2:
-        return first
+        return screening
     calls = max(1, round(MIN_TRIAL_S / max(quickest, 1e-9)))
-    seconds: dict[str, list[float]] = {name: [] if name in contenders else first[name] for name in candidates}
+    seconds: dict[str, list[float]] = {name: [] if name in contenders else screening[name] for name in candidates}
     end_s = time.perf_counter() + budget_s
     for number in range(MAX_ROUNDS):
         if number >= MIN_ROUNDS and time.perf_counter() > end_s:

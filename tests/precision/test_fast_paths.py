@@ -75,7 +75,7 @@ def test_auto_precision_runs_compiled_code_unless_a_layer_is_measured_or_pinned(
     with ComputePrecision("bf16", CPU).forward():
         model(torch.randn(32, 8))
     compiled.settled = True
-    compute = build_compute(PrecisionSection(), "bf16", CPU, model, worst=list, gather=lambda offer: [offer])
+    compute = build_compute(PrecisionSection(), "bf16", CPU, model, max_reduce=list, gather=lambda offer: [offer])
     for step in range(1, 8):
         calls.clear()
         compute.pin_to_fp32(["1.linear"] if step == 7 else [])
@@ -110,7 +110,7 @@ def test_a_gpu_without_bf16_uses_fp16_beside_a_newer_one(
     device = torch.device("cuda", 0)
     model = nn.Sequential(nn.Linear(8, 8), Block(), nn.Linear(8, 1)).to(device)
     offers = [[[name, "fp32"], ["1.linear"]] for name in ("bf16", "fp16")]
-    compute = build_compute(PrecisionSection(), usual, device, model, worst=list, gather=lambda _: offers)
+    compute = build_compute(PrecisionSection(), usual, device, model, max_reduce=list, gather=lambda _: offers)
     matmuls = MatmulDtypes()
     for _ in range(3):
         with matmuls, compute.forward():

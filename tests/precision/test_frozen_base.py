@@ -145,7 +145,7 @@ def step_without_bf16(tmp_path, base, *settings):
     model = build_initial_model(recipe, INFO)
     prepare_local_model(model, recipe, CPU)
     with formats_of_a_t4():
-        compute = build_compute(recipe.precision, "fp32", CPU, model, worst=list, gather=lambda offer: [offer])
+        compute = build_compute(recipe.precision, "fp32", CPU, model, max_reduce=list, gather=lambda offer: [offer])
     assert compute.needs_scaling
     losses, saved = [], []
     for _ in range(3):

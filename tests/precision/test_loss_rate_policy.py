@@ -13,7 +13,7 @@ from trainingkit.precision.section import PrecisionSection
 
 def build() -> ComputePrecision:
     section = PrecisionSection(compute="loss-rate")
-    return build_compute(section, "bf16", torch.device("cpu"), nn.Linear(2, 2), worst=list, gather=lambda x: [x])
+    return build_compute(section, "bf16", torch.device("cpu"), nn.Linear(2, 2), max_reduce=list, gather=lambda x: [x])
 
 
 def test_the_format_follows_the_speed_of_the_loss_and_goes_on_after_a_resume() -> None:

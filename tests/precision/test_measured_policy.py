@@ -113,7 +113,7 @@ def test_the_same_settings_in_a_loop_of_ones_own(tmp_path: Path) -> None:
 
 def build(model: nn.Module, usual: str = "fp32", **section: Any) -> Any:
     settings = PrecisionSection(**(AUTO | section))
-    return build_compute(settings, usual, torch.device("cpu"), model, worst=list, gather=lambda offer: [offer])
+    return build_compute(settings, usual, torch.device("cpu"), model, max_reduce=list, gather=lambda offer: [offer])
 
 
 def test_a_device_with_one_fast_format_has_nothing_to_choose() -> None:

@@ -25,7 +25,7 @@ def figures(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: fl
 def test_rounding_errors_are_those_of_the_format() -> None:
     assert figures().snr_db == pytest.approx(31.5, abs=0.5)
     assert figures(name="bf16").snr_db == pytest.approx(55.5, abs=0.5)
-    assert figures().beyond == 0.0
+    assert figures().overflow == 0.0
 
 
 @pytest.mark.parametrize("operand", ["x", "g"])
@@ -39,9 +39,9 @@ def test_the_ratio_fails_long_before_noise_reaches_the_gradient(operand: str) ->
 
 
 def test_what_a_format_cannot_hold_and_what_never_was_a_number() -> None:
-    assert figures(1e6, name="fp16").beyond > 0.0
-    assert figures(1e6, name="bf16").beyond == 0.0
-    assert figures(value=float("nan")).beyond == 1.0
+    assert figures(1e6, name="fp16").overflow > 0.0
+    assert figures(1e6, name="bf16").overflow == 0.0
+    assert figures(value=float("nan")).overflow == 1.0
 
 
 def test_a_layer_that_did_not_run_has_no_figures() -> None:

@@ -30,9 +30,9 @@ def test_down_after_some_clean_windows_up_in_the_first_bad_one_and_then_twice_as
 def test_each_reason_names_its_figure() -> None:
     reasons = {
         "below 27": BAD,
-        "overflows the format": GOOD._replace(beyond=0.01),
-        "underflow to zero": GOOD._replace(lost=0.9),
-        "times the weight gradient": GOOD._replace(loss_of_gain=-1.0),
+        "overflows the format": GOOD._replace(overflow=0.01),
+        "underflow to zero": GOOD._replace(underflow=0.9),
+        "times the weight gradient": GOOD._replace(negative_gain=-1.0),
     }
     for words, figures in reasons.items():
         assert words in str(LayerFormatState("fp8").record_measurement({"fp8": figures}, FORMATS, 27.0))

@@ -10,14 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from markupsafe import Markup
-
 from trainingkit.bench.benchmark import find_renderer
 from trainingkit.bench.result import INTERVAL, TOO_NOISY, Check, Result, write_output
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure
-from trainingkit.report.page import asset, drawing, plotly, script_json, template
+from trainingkit.report.page import render_template
 from trainingkit.report.tables import Table, facts
 
 DISPLAY_NAMES = {"rung": "compression level", "steps_to_rung": "steps_to_level", "said_mb": "reported_mb"}
@@ -100,7 +98,9 @@ def render_bench(result: Result) -> str:
         facts("What was run", run, "No settings were recorded."),
         facts("Machine", {**result.machine, **result.versions}, "No machine was recorded."),
     ]
-    return template("figures.html").render(
+    return render_template(
+        "figures.html",
+        plots,
         kind="bench",
         pictures="Side by side",
         name=_title(result),
@@ -113,10 +113,6 @@ def render_bench(result: Result) -> str:
         plots=plots,
         tables=[checks_table(result), *row_tables(result), *about],
         trainingkit_version=result.versions.get("trainingkit", ""),
-        css=Markup(asset("page.css")),
-        script=Markup(asset("page.js")),
-        plotly=plotly(),
-        figures_json=Markup(script_json([drawing(plot) for plot in plots if plot.data])),
     )
 
 

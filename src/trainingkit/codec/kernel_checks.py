@@ -29,16 +29,16 @@ TIMED_VALUES = 1 << 16
 SOURCES = ("trainingkit.kernels", "trainingkit.codec")
 
 
-def fastest_kernel(spec: Spec, usual: type[Kernel], device: str, tuner: Tuner) -> type[Kernel]:
+def fastest_kernel(spec: Spec, default: type[Kernel], device: str, tuner: Tuner) -> type[Kernel]:
     """Return the fastest kernel for this device type that matches the reference.
 
     Args:
-        usual: The default kernel if nothing is measured.
+        default: The kernel to use if nothing is measured.
 
     Raises:
         ConfigError: If no kernel matches the reference.
     """
-    choice = kernel_choice(spec, usual, device)
+    choice = kernel_choice(spec, default, device)
     chosen = tuner.choose(choice)
     if chosen is None:
         raise ConfigError(
@@ -51,7 +51,7 @@ def fastest_kernel(spec: Spec, usual: type[Kernel], device: str, tuner: Tuner) -
     return KERNELS.get(chosen)
 
 
-def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
+def kernel_choice(spec: Spec, default: type[Kernel], device: str) -> Choice:
     """Build the tuning choice that times each kernel on `TIMED_VALUES` values."""
     from trainingkit.tuning import Choice
 
@@ -60,7 +60,7 @@ def kernel_choice(spec: Spec, usual: type[Kernel], device: str) -> Choice:
     return Choice(
         f"codec {spec}",
         {name: functools.partial(_round_trip, spec, KERNELS.get(name), device) for name in names},
-        usual=next(name for name in names if KERNELS.get(name) is usual),
+        usual=next(name for name in names if KERNELS.get(name) is default),
         device=device,
         case=f"{TIMED_VALUES} float32 values",
         reference=functools.partial(_round_trip, spec, KERNELS.get(REFERENCE), "cpu"),

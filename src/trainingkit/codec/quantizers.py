@@ -44,36 +44,32 @@ class Quantizer(Section, ABC):
 QUANTIZERS: Registry[type[Quantizer]] = Registry("quantizer", "trainingkit.codec.quantizers")
 
 
+class Unscaled(Quantizer):
+    """Stores each value on its own, in whole bytes."""
+
+    def scale_block(self) -> int:
+        """Return 1, because there are no shared scales."""
+        return 1
+
+    def value_bytes(self, n: int) -> int:
+        """Return the size of `n` values."""
+        return self.bits // 8 * n
+
+
 @QUANTIZERS.register("fp32")
-class Fp32(Quantizer):
+class Fp32(Unscaled):
     """Sends every value unchanged, in 32 bits."""
 
     number_format: ClassVar[str] = "fp32"
     bits: ClassVar[int] = 32
 
-    def scale_block(self) -> int:
-        """Return 1, because there are no shared scales."""
-        return 1
-
-    def value_bytes(self, n: int) -> int:
-        """Return 4 bytes per value."""
-        return 4 * n
-
 
 @QUANTIZERS.register("bf16")
-class Bf16(Quantizer):
+class Bf16(Unscaled):
     """Rounds each value to bfloat16 with ties to even, saturating at the largest finite value."""
 
     number_format: ClassVar[str] = "bf16"
     bits: ClassVar[int] = 16
-
-    def scale_block(self) -> int:
-        """Return 1, because there are no shared scales."""
-        return 1
-
-    def value_bytes(self, n: int) -> int:
-        """Return 2 bytes per value."""
-        return 2 * n
 
 
 class Blocked(Quantizer):

@@ -83,8 +83,15 @@ def parse(text: str | Spec, *, field: str = "codec") -> Spec:
             expected=" or ".join(FACTOR_QUANTIZERS),
             next_step="Use int4, and raise the rank for more accuracy.",
         )
+    if not selection.indexed and parts[2:]:
+        raise ConfigError(
+            f"The selection {selection_name!r} sends no indices, so there is nothing to pack.",
+            field=field,
+            found=repr(text),
+            expected="two parts, for example 'all|int4(block=64)'",
+            next_step=f"Remove '|{parts[2]}'.",
+        )
     if not selection.indexed:
-        _refuse_packing(text, selection_name, parts[2:], field)
         return Spec(selection, quantizer, None, names)
     packing_name, packing = _parse_part(PACKINGS, parts[2] if parts[2:] else _default_packing(selection), field)
     return Spec(selection, quantizer, packing, (*names, packing_name))
@@ -125,17 +132,6 @@ def _parse_part(registry: Registry[Any], text: str, field: str) -> tuple[str, An
 def _default_packing(selection: Selection) -> str:
     chunk = selection.rows(selection.granule(1))[0]
     return smallest_packing(chunk.keep, selection.index_range())
-
-
-def _refuse_packing(text: str, selection: str, rest: list[str], field: str) -> None:
-    if rest:
-        raise ConfigError(
-            f"The selection {selection!r} sends no indices, so there is nothing to pack.",
-            field=field,
-            found=repr(text),
-            expected="two parts, for example 'all|int4(block=64)'",
-            next_step=f"Remove '|{rest[0]}'.",
-        )
 
 
 def split_part(text: str, *, field: str) -> tuple[str, list[str]]:

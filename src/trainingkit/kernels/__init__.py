@@ -8,4 +8,4 @@ device (`self_check`).
 from trainingkit.kernels.choice import pick, usable_kernels, warm
 from trainingkit.kernels.interface import KERNELS, Kernel, RowPlan, new_flag
 
-__all__ = ["KERNELS", "Kernel", "RowPlan", "usable_kernels", "new_flag", "pick", "warm"]
+__all__ = ["KERNELS", "Kernel", "RowPlan", "new_flag", "pick", "usable_kernels", "warm"]

@@ -105,7 +105,6 @@ def probe_adamw(scalars: Coefficients, kernel: type[AdamWKernel], device: str) -
     fp32 = sample_gradient(PROBED_ELEMENTS, 0, device)
     bf16 = fp32.bfloat16()
     for step, weight in enumerate((fp32, fp32, bf16, bf16), start=1):
-        kernel.step(
-            weight, sample_gradient(PROBED_ELEMENTS, step, device).to(weight.dtype), mean, square, scalars, step
-        )
+        gradient = sample_gradient(PROBED_ELEMENTS, step, device).to(weight.dtype)
+        kernel.step(weight, gradient, mean, square, scalars, step)
     return {"fp32 weights": fp32, "bf16 weights": bf16, "first moment": mean, "second moment": square}

@@ -8,13 +8,7 @@ from typing import TYPE_CHECKING
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.kernels.interface import KERNELS, Kernel, RowPlan, new_flag
-from trainingkit.kernels.self_check import (
-    REFERENCE,
-    SelfCheck,
-    device_name,
-    sample_gradient,
-    warn_once,
-)
+from trainingkit.kernels.self_check import REFERENCE, SelfCheck, device_name, sample_gradient, warn_once
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -35,14 +29,14 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     Raises:
         ConfigError: If the kernel is unknown or cannot run the plan on this device.
     """
-    kind = device and device.partition(":")[0]
+    device_type = device and device.partition(":")[0]
+    if name == "auto" and device_type == "cuda":
+        return _fastest_on_gpu(plan, device_name(device))
     if name == "auto":
-        return (
-            _fastest_on_gpu(plan, device_name(device)) if kind == "cuda" else _pick_fastest_kernel(plan, kind or "cpu")
-        )
+        return _pick_fastest_kernel(plan, device_type or "cpu")
     kernel = KERNELS.get(name, field="kernel")
-    obstacle = _unavailable_reason(kernel, plan, kind)
-    if obstacle is None and kind == "cuda":
+    obstacle = _unavailable_reason(kernel, plan, device_type)
+    if obstacle is None and device_type == "cuda":
         obstacle = codec_check(plan, device_name(device)).result(KERNELS.find(name) or name).detail or None
     if obstacle is not None:
         install = f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."
@@ -67,12 +61,12 @@ def warm(name: str, plan: RowPlan, device: str | None = None) -> None:
     import torch
 
     kernel = pick(name, plan, device)
-    place = device or kernel.devices()[0]
-    if place.startswith("cuda"):
-        pick(name, plan, place)  # The comparison with the reference compiles the kernel.
+    target = device or kernel.devices()[0]
+    if target.startswith("cuda"):
+        pick(name, plan, target)  # The comparison with the reference compiles the kernel.
         return
-    zeros = torch.zeros(plan.width, dtype=torch.float32, device=place)
-    message = torch.zeros(plan.row_bytes, dtype=torch.uint8, device=place)
+    zeros = torch.zeros(plan.width, dtype=torch.float32, device=target)
+    message = torch.zeros(plan.row_bytes, dtype=torch.uint8, device=target)
     kernel.encode(plan, zeros, zeros, message, torch.empty_like(zeros))
     kernel.decode(plan, message, zeros, 1.0, False)
 

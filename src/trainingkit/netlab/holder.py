@@ -210,9 +210,9 @@ class Server:
 
     def _signal_host(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         """Stop all of the host's processes first, so that none reacts to the end of another or starts a new one."""
-        space = os.fstat(self._network.hosts[request["host"]].net)
+        namespace = os.fstat(self._network.hosts[request["host"]].net)
         stopped: set[int] = set()
-        while running := _processes_in(space) - stopped:
+        while running := _processes_in(namespace) - stopped:
             _signal_all(running, signal.SIGSTOP)
             stopped |= running
         _signal_all(stopped, request["signal"])
@@ -274,9 +274,9 @@ class Server:
 def read_device(table: str, device: str) -> dict[str, Any]:
     """Parse a device's line of /proc/net/dev into the fields of `Counters`, or raise `ClusterError`."""
     for line in table.splitlines():
-        name, colon, figures = line.partition(":")
+        name, colon, counts = line.partition(":")
         if colon and name.strip() == device:
-            values = [int(figure) for figure in figures.split()]
+            values = [int(count) for count in counts.split()]
             received, sent = values[:8], values[8:]
             return {
                 "sent_bytes": sent[0],

@@ -73,13 +73,13 @@ class _Rank:
 
     rank: int
     process: HostProcess
-    written: dict[str, bytearray] = field(default_factory=lambda: {"stdout": bytearray(), "stderr": bytearray()})
+    output: dict[str, bytearray] = field(default_factory=lambda: {"stdout": bytearray(), "stderr": bytearray()})
     partial_line: dict[str, bytes] = field(default_factory=lambda: {"stdout": b"", "stderr": b""})
     ended_s: float = 0.0
 
-    def take(self, stream: str, data: bytes, on_line: LineSink | None) -> None:
+    def add_output(self, stream: str, data: bytes, on_line: LineSink | None) -> None:
         """Store output and forward complete lines. Empty `data` marks the end of the stream and flushes the rest."""
-        self.written[stream] += data
+        self.output[stream] += data
         if on_line is None:
             return
         *lines, rest = (self.partial_line[stream] + data).split(b"\n")
@@ -92,7 +92,7 @@ class _Rank:
     def end(self) -> RankEnd:
         """Return the exit code and output of a rank that has exited."""
         assert self.process.returncode is not None
-        texts = {name: data.decode(errors="replace") for name, data in self.written.items()}
+        texts = {name: data.decode(errors="replace") for name, data in self.output.items()}
         return RankEnd(self.rank, self.process.returncode, self.ended_s, **texts)
 
 
@@ -100,13 +100,13 @@ def run_job(
     ranks: Iterable[HostProcess], deadline_s: float | None, grace_s: float, on_line: LineSink | None
 ) -> JobResult:
     """Wait until all ranks have exited. `ranks` starts them one by one, so that a failed start kills the others."""
-    watch = _JobMonitor(deadline_s, grace_s, on_line)
+    monitor = _JobMonitor(deadline_s, grace_s, on_line)
     try:
         for rank, process in enumerate(ranks):
-            watch.add(_Rank(rank, process))
-        return watch.wait()
+            monitor.add(_Rank(rank, process))
+        return monitor.wait()
     finally:
-        watch.clear()
+        monitor.close()
 
 
 def rank_variables(
@@ -163,7 +163,7 @@ class _JobMonitor:
         ends = tuple(rank.end() for rank in self._ranks)
         return JobResult(ends, None if self._failed is None else ends[self._failed], self._unfinished)
 
-    def clear(self) -> None:
+    def close(self) -> None:
         """Kill the remaining ranks and close their pipes."""
         for rank in self._ranks:
             if rank.rank in self._running:
@@ -183,7 +183,7 @@ class _JobMonitor:
 
     def _read(self, rank: _Rank, stream: str, pipe: int) -> None:
         data = os.read(pipe, READ_BYTES)
-        rank.take(stream, data, self._on_line)
+        rank.add_output(stream, data, self._on_line)
         if not data:
             self._selector.unregister(pipe)
 

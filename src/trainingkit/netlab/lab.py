@@ -39,7 +39,6 @@ class Counters:
     """
 
     at_s: float
-
     sent_bytes: int
     received_bytes: int
     sent_packets: int

@@ -48,7 +48,7 @@ def measure_pair(lab: Lab, source: int, target: int, *, seconds: float = 0.5, pi
     try:
         lab.wait([receiver], limit_s)
     finally:
-        _end(sender)
+        _kill_and_read_stderr(sender)
     if receiver.returncode != 0:
         raise _measurement_error(receiver)
     rate_bps, round_trips_s = json.loads(_text(receiver.stdout))
@@ -83,7 +83,7 @@ def _start(lab: Lab, host: int, *arguments: object) -> HostProcess:
     return lab.run(host, argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-def _end(process: HostProcess) -> str:
+def _kill_and_read_stderr(process: HostProcess) -> str:
     """Kill a process, and return its stderr."""
     process.kill()
     process.wait()
@@ -96,7 +96,7 @@ def _measurement_error(process: HostProcess) -> ClusterError:
     return ClusterError(
         "A measurement between two hosts failed.",
         field=f"host {process.host}",
-        found=_end(process).strip(),
+        found=_kill_and_read_stderr(process).strip(),
         next_step="Try again; if it fails again, give the link less delay or loss.",
     )
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab import linux
 from trainingkit.netlab.disks import HostDisk, mount_lab_memory
-from trainingkit.netlab.relay import FRAME_BYTES, MEMORY_BYTES, SEGMENT_BYTES, TUN_DEVICE, Relay, open_tap, run_relay
+from trainingkit.netlab.relay import FRAME_BYTES, MEMORY_BYTES, SEGMENT_BYTES, TUN_DEVICE, Relay, open_tap
 from trainingkit.netlab.spec import (
     DEVICE,
     PREFIX_LENGTH,
@@ -107,8 +107,8 @@ def build_network(spec: LabSpec) -> Network:
     taps = {index: _open_taps(link, hosts) for index, link in enumerate(links) if not (link.is_unimpaired or netem)}
     for index, link in enumerate(links):
         if link.host is not None:
-            _run_batch("ip", _host_commands(link, made=index in taps), hosts[link.host])
-    _run_batch("ip", _parent_commands(spec, links, made=taps), None)
+            _run_batch("ip", _host_commands(link, has_tap=index in taps), hosts[link.host])
+    _run_batch("ip", _parent_commands(spec, links, taps=taps), None)
     network = Network(spec, links, hosts, netem, {})
     for link in links:
         shape_link(network, link, link.rate_bps, first=True)
@@ -119,7 +119,7 @@ def build_network(spec: LabSpec) -> Network:
 
 def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: bool = False) -> None:
     """Set the rate of both directions of a link. Pass `first` if its devices have no queueing discipline yet."""
-    space = None if link.host is None else network.hosts[link.host]
+    namespaces = None if link.host is None else network.hosts[link.host]
     netem = network.netem and not link.is_unimpaired
     near = impair_commands(link.near, delay_s=link.delay_s, loss=link.loss) if netem and first else []
     parent = NETEM_PARENT if netem else "root"
@@ -132,7 +132,7 @@ def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: boo
         far = []
     else:
         near, far = unshape_commands(link.near, parent=parent), unshape_commands(link.far)
-    _run_batch("tc", near, space)
+    _run_batch("tc", near, namespaces)
     _run_batch("tc", far, None)
 
 
@@ -185,26 +185,26 @@ def _make_host(host: int) -> HostSpace:
         os.close(home_uts)
 
 
-def _host_commands(link: Link, *, made: bool) -> list[str]:
+def _host_commands(link: Link, *, has_tap: bool) -> list[str]:
     """Return the `ip` commands for a host's end of its link. With loss, netem must see individual frames."""
     assert link.host is not None
-    cable = [] if made else [f"link add {DEVICE} type veth peer name {link.far} netns {os.getpid()}"]
-    if link.loss and not made:
-        cable.append(f"link set {DEVICE} gso_max_segs 1")
+    veth = [] if has_tap else [f"link add {DEVICE} type veth peer name {link.far} netns {os.getpid()}"]
+    if link.loss and not has_tap:
+        veth.append(f"link set {DEVICE} gso_max_segs 1")
     return [
         "link set lo up",
-        *cable,
+        *veth,
         *_link_up_commands(DEVICE),
         f"address add {host_address(link.host)}/{PREFIX_LENGTH} dev {DEVICE}",
     ]
 
 
-def _parent_commands(spec: LabSpec, links: Sequence[Link], *, made: dict[int, tuple[int, int]]) -> list[str]:
+def _parent_commands(spec: LabSpec, links: Sequence[Link], *, taps: dict[int, tuple[int, int]]) -> list[str]:
     lines = ["link set lo up"]
     for switch in plan_switches(spec):
         lines += [f"link add {switch} type bridge forward_delay 0 mcast_snooping 0", *_link_up_commands(switch)]
     for index, link in enumerate(links):
-        if link.host is None and index not in made:
+        if link.host is None and index not in taps:
             lines.append(f"link add {link.near} type veth peer name {link.far}")
         if link.near_switch is not None:
             lines += [f"link set {link.near} master {link.near_switch}", *_link_up_commands(link.near)]
@@ -245,15 +245,15 @@ def unshape_commands(device: str, *, parent: str = "root") -> list[str]:
 
 def impair_commands(device: str, *, delay_s: float, loss: float) -> list[str]:
     """Return the commands that add delay and loss with netem as the device's root queueing discipline."""
-    chance = f" loss {loss * 100:.6g}%" if loss else ""
-    return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{chance}"]
+    drops = f" loss {loss * 100:.6g}%" if loss else ""
+    return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{drops}"]
 
 
-def _run_batch(program: str, lines: Sequence[str], space: HostSpace | None) -> None:
+def _run_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None) -> None:
     """Run the commands in a host or in the parent namespace. Raise ClusterError with their stderr if they fail."""
     if not lines:
         return
-    done = _try_batch(program, lines, space)
+    done = _try_batch(program, lines, namespaces)
     if done.returncode != 0:
         raise ClusterError(
             f"The kernel or `{program}` refused a part of the network lab.",
@@ -264,14 +264,14 @@ def _run_batch(program: str, lines: Sequence[str], space: HostSpace | None) -> N
         )
 
 
-def _try_batch(program: str, lines: Sequence[str], space: HostSpace | None) -> subprocess.CompletedProcess[bytes]:
+def _try_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None) -> subprocess.CompletedProcess[bytes]:
     try:
         return subprocess.run(
             [program, "-batch", "-"],
             input=("\n".join(lines) + "\n").encode(),
             capture_output=True,
             check=False,
-            preexec_fn=space.enter if space else None,
+            preexec_fn=namespaces.enter if namespaces else None,
         )
     except FileNotFoundError as error:
         raise ClusterError(
@@ -313,8 +313,7 @@ def _start_relay(link: Link, files: tuple[int, int], *, seed: int) -> RelayProce
         with contextlib.suppress(PermissionError):
             os.setpriority(os.PRIO_PROCESS, 0, RELAY_NICE)
         frame_bytes = FRAME_BYTES if link.loss else SEGMENT_BYTES
-        relay = Relay(*files, link.delay_s, link.loss, random.Random(seed), frame_bytes)
-        run_relay(relay, memory)
+        Relay(*files, link.delay_s, link.loss, random.Random(seed), frame_bytes).run(memory)
     except BaseException:
         traceback.print_exc()
     finally:

@@ -80,7 +80,7 @@ class Relay:
         near, far: The file descriptors of the two TAP devices.
         delay_s: The delay from `near` to `far`.
         loss: The fraction of frames dropped from `near` to `far`.
-        draw: The random generator that selects the frames to drop.
+        rng: The random generator that selects the frames to drop.
         frame_bytes: The maximum frame size.
     """
 
@@ -88,12 +88,18 @@ class Relay:
     far: int
     delay_s: float
     loss: float
-    draw: random.Random
+    rng: random.Random
     frame_bytes: int = SEGMENT_BYTES
     counters: RelayCounters = field(default_factory=RelayCounters)
     delayed: deque[tuple[float, bytes]] = field(default_factory=deque)
 
-    def run_once(self) -> None:
+    def run(self, memory: mmap.mmap) -> None:
+        """Forward frames until the process is killed. Raise OSError if a device is removed."""
+        while True:
+            self._run_once()
+            self.counters.store(memory)
+
+    def _run_once(self) -> None:
         """Wait until a frame arrives or becomes due, then forward all due frames."""
         wait_s = max(0.0, self.delayed[0][0] - time.monotonic()) if self.delayed else None
         ready, _, _ = select.select((self.near, self.far), (), (), wait_s)
@@ -107,7 +113,7 @@ class Relay:
     def _enqueue(self, frames: list[bytes]) -> None:
         due = time.monotonic() + self.delay_s
         for frame in frames:
-            if self.loss and self.draw.random() < self.loss:
+            if self.loss and self.rng.random() < self.loss:
                 self.counters.lost += 1
             else:
                 self.delayed.append((due, frame))
@@ -139,13 +145,6 @@ def drain(device: int, frame_bytes: int) -> list[bytes]:
     except BlockingIOError:
         pass
     return frames
-
-
-def run_relay(relay: Relay, memory: mmap.mmap) -> None:
-    """Forward frames until the process is killed. Raise OSError if a device is removed."""
-    while True:
-        relay.run_once()
-        relay.counters.store(memory)
 
 
 def open_tap(name: str, *, segments: bool) -> int:

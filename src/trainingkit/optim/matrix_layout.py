@@ -33,9 +33,9 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     row or column. It also excludes other tensors with three or more dimensions, such as position tables and stacked
     experts. A partial model, such as a pipeline stage, can override the choice with a `hidden_matrices` method.
     """
-    own = getattr(model, "hidden_matrices", None)
-    if inspect.ismethod(own):
-        return own()
+    override = getattr(model, "hidden_matrices", None)
+    if inspect.ismethod(override):
+        return override()
     filters = {id(module.weight) for module in model.modules() if isinstance(module, CONVOLUTIONS)}
     outer = parameter_ids([*_inputs(model), *head(model)])
     return [
@@ -101,9 +101,9 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
         if not isinstance(weight, Tensor) or weight.dim() != 2:
             continue
         out, width = Layout(turned).shape(weight.shape)
-        owner, _, own = name.rpartition(".")
+        owner, _, layer_name = name.rpartition(".")
         fused = isinstance(module, nn.MultiheadAttention) or (
-            own in FUSED_QKV_NAMES and not hasattr(modules[owner], INTERLEAVED_QKV_MARKER)
+            layer_name in FUSED_QKV_NAMES and not hasattr(modules[owner], INTERLEAVED_QKV_MARKER)
         )
         layout = Layout(turned, 3 if split_qkv and fused and out == 3 * width else 1)
         if layout != PLAIN:

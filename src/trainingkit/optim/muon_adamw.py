@@ -120,8 +120,4 @@ def _muon(group: Group) -> Muon:
     return Muon([{**group, "params": [torch.empty(p.shape, device="meta").flatten(1) for p in group["params"]]}])
 
 
-def _adamw(group: Group) -> AdamW:
-    return AdamW([group])
-
-
-_FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _muon, "adamw": _adamw}
+_FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _muon, "adamw": lambda group: AdamW([group])}

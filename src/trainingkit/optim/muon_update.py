@@ -65,11 +65,11 @@ def step(
         state: The state of each parameter. A missing momentum buffer is created.
         layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
-    for members, cuts in _batches(parameters):
+    for members, shardings in _batches(parameters):
         weight_layouts = [_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
-        parts = [_update_momentum(p, state[p], group, cut) for p, cut in zip(members, cuts, strict=True)]
+        parts = [_update_momentum(p, state[p], group, sharding) for p, sharding in zip(members, shardings, strict=True)]
         with torch.autocast(parts[0].device.type, enabled=False):
-            updates = _updates(parts, cuts, weight_layouts, group)
+            updates = _updates(parts, shardings, weight_layouts, group)
         for parameter, update, layout in zip(members, updates, weight_layouts, strict=True):
             _apply(parameter, update, layout.shape(parameter_of(parameter).shape), group)
 
@@ -83,11 +83,11 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
     sharded: dict[Any, tuple[list[Tensor], list[ShardLayout]]] = {}
     whole: list[Tensor] = []
     for parameter in parameters:
-        cut = shard_layout(parameter)
-        if cut is not None:
-            members, cuts = sharded.setdefault(cut.group, ([], []))
+        sharding = shard_layout(parameter)
+        if sharding is not None:
+            members, shardings = sharded.setdefault(sharding.group, ([], []))
             members.append(parameter)
-            cuts.append(cut)
+            shardings.append(sharding)
             continue
         if whole and sum(each.numel() for each in whole) + parameter.numel() > BATCH_ELEMENTS:
             yield whole, [None] * len(whole)
@@ -95,46 +95,46 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
         whole.append(parameter)
     if whole:
         yield whole, [None] * len(whole)
-    for members, cuts in sharded.values():
-        yield from _balanced_batches(members, cuts)
+    for members, shardings in sharded.values():
+        yield from _balanced_batches(members, shardings)
 
 
 def _balanced_batches(
-    parameters: Sequence[Tensor], cuts: Sequence[ShardLayout]
+    parameters: Sequence[Tensor], shardings: Sequence[ShardLayout]
 ) -> Iterator[tuple[list[Tensor], list[ShardLayout]]]:
     """Batch sharded weights of similar shape, with an equal number per rank to balance the work."""
-    ranks, waiting = cuts[0].group.size(), list[int]()
-    for index in sorted(range(len(cuts)), key=lambda index: cuts[index].shape):
+    ranks, waiting = shardings[0].group.size(), list[int]()
+    for index in sorted(range(len(shardings)), key=lambda index: shardings[index].shape):
         waiting.append(index)
-        elements = sum(math.prod(cuts[each].shape) for each in waiting)
+        elements = sum(math.prod(shardings[each].shape) for each in waiting)
         if len(waiting) % ranks == 0 and elements >= BATCH_ELEMENTS * ranks:
-            yield [parameters[each] for each in waiting], [cuts[each] for each in waiting]
+            yield [parameters[each] for each in waiting], [shardings[each] for each in waiting]
             waiting = []
     if waiting:
-        yield [parameters[each] for each in waiting], [cuts[each] for each in waiting]
+        yield [parameters[each] for each in waiting], [shardings[each] for each in waiting]
 
 
 def _updates(
-    parts: Sequence[Tensor], cuts: Sequence[ShardLayout | None], weight_layouts: Sequence[Layout], group: Group
+    parts: Sequence[Tensor], shardings: Sequence[ShardLayout | None], weight_layouts: Sequence[Layout], group: Group
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
-    shardings = [cut for cut in cuts if cut is not None]
-    if not shardings:
+    sharded = [sharding for sharding in shardings if sharding is not None]
+    if not sharded:
         return _orthogonalize_weights(parts, weight_layouts, group)
     in_fp32 = group.get("block_rows") is not None or group.get("ns_form") == "gram"
 
-    def work(indexes: Sequence[int], wholes: Sequence[Tensor]) -> Sequence[Tensor]:
-        return _orthogonalize_weights(wholes, [weight_layouts[index] for index in indexes], group)
+    def work(indices: Sequence[int], full_tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        return _orthogonalize_weights(full_tensors, [weight_layouts[index] for index in indices], group)
 
-    return apply_on_owners(parts, shardings, work, torch.float32 if in_fp32 else torch.bfloat16)
+    return apply_on_owners(parts, sharded, work, torch.float32 if in_fp32 else torch.bfloat16)
 
 
 def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
     """Apply weight decay, then the update with the learning rate for this shape."""
-    (rows, columns), rate, own = shape, float(group["lr"]), local_tensor(parameter)
+    (rows, columns), rate, local = shape, float(group["lr"]), local_tensor(parameter)
     rows = group["block_rows"] if splits_into_blocks(rows, columns, group.get("block_rows")) else rows
-    own.mul_(1 - rate * group["weight_decay"])
-    own.add_(update.reshape(own.shape), alpha=-rate * LR_FACTORS[group["adjust_lr_fn"]](rows, columns))
+    local.mul_(1 - rate * group["weight_decay"])
+    local.add_(update.reshape(local.shape), alpha=-rate * LR_FACTORS[group["adjust_lr_fn"]](rows, columns))
 
 
 def splits_into_blocks(rows: int, columns: int, block: int | None) -> bool:
@@ -142,7 +142,7 @@ def splits_into_blocks(rows: int, columns: int, block: int | None) -> bool:
     return block is not None and rows > block and columns >= block
 
 
-def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut: ShardLayout | None) -> Tensor:
+def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sharding: ShardLayout | None) -> Tensor:
     """Update this rank's shard of the momentum, with optional Nesterov look-ahead as in torch's Muon.
 
     A plain weight's momentum has shape [out, rest], as in torch. A DTensor's momentum has the weight's shape at any
@@ -154,7 +154,7 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, cut
         state[MOMENTUM] = torch.zeros_like(gradient)
     momentum, gradient = local_tensor(state[MOMENTUM]), local_tensor(gradient)
     if momentum.shape != gradient.shape:  # a convolution filter from a snapshot with different sharding
-        whole = momentum if cut is None else cut.pieces(momentum.view(cut.shape))[cut.group.rank()]
+        whole = momentum if sharding is None else sharding.pieces(momentum.view(sharding.shape))[sharding.group.rank()]
         state[MOMENTUM] = momentum = whole.reshape(gradient.shape).clone()
     momentum.lerp_(gradient, 1 - group["momentum"])
     return gradient.lerp(momentum, group["momentum"]) if group["nesterov"] else momentum
@@ -183,10 +183,10 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
             batches.setdefault(min(matrix.shape), []).append(index)
         else:
             results[index] = iterated(matrix, *settings)
-    for height, indexes in batches.items():
-        wide = [matrices[index] if height < 0 else _transpose_if_tall(matrices[index]) for index in indexes]
+    for height, indices in batches.items():
+        wide = [matrices[index] if height < 0 else _transpose_if_tall(matrices[index]) for index in indices]
         stacks = by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
-        for index, matrix, stack in zip(indexes, wide, stacks, strict=True):
+        for index, matrix, stack in zip(indices, wide, stacks, strict=True):
             whole = stack.flatten(0, 1)[: len(matrix)]
             results[index] = whole if whole.shape == matrices[index].shape else whole.T
     return [results[index] for index in range(len(matrices))]

@@ -151,9 +151,9 @@ class MuonSection(OptimizerSection):
             LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
         muon_ids = {id(parameter) for parameter in matrices}
         rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
-        turned = {TRANSPOSE_SETTING: True} if any(each.turned for each in weight_layouts.values()) else {}
+        transpose_setting = {TRANSPOSE_SETTING: True} if any(each.turned for each in weight_layouts.values()) else {}
         groups = [
-            {"params": matrices, **self._muon(), **turned},
+            {"params": matrices, **self._muon(), **transpose_setting},
             {"params": [p for p in rest if p.dim() >= 2], **self._adamw(self.weight_decay)},
             {"params": [p for p in rest if p.dim() < 2], **self._adamw(0.0)},
         ]

@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ from torch import Tensor
 from trainingkit.models.parameters import parameter_of
 
 Work = Callable[[Sequence[int], Sequence[Tensor]], Sequence[Tensor]]
-"""Maps indexes and their full tensors to tensors of the same shapes."""
+"""Maps indices and their full tensors to tensors of the same shapes."""
 
 
 @dataclass(frozen=True)
@@ -70,49 +71,45 @@ def shard_layout(parameter: Tensor) -> ShardLayout | None:
     if not is_dtensor(dtensor):
         return None
     mesh = dtensor.device_mesh
-    cut = [
+    sharded_axes = [
         (axis, placement)
         for axis, placement in enumerate(dtensor.placements)
         if mesh.size(axis) > 1 and not placement.is_replicate()
     ]
-    if not cut:
+    if not sharded_axes:
         return None
-    (axis, placement), *more = cut
+    (axis, placement), *more = sharded_axes
     if more or type(placement).__name__ != "Shard":
         raise ValueError(f"sharded as {dtensor.placements}")
     return ShardLayout(tuple(dtensor.shape), placement.dim % dtensor.dim(), mesh.get_group(axis))
 
 
 def apply_on_owners(
-    parts: Sequence[Tensor], cuts: Sequence[ShardLayout], work: Work, dtype: torch.dtype
+    parts: Sequence[Tensor], shardings: Sequence[ShardLayout], work: Work, dtype: torch.dtype
 ) -> Sequence[Tensor]:
     """Apply `work` to the full tensors and return this rank's shards of the results. This is a collective.
 
     Args:
         parts: This rank's shards.
-        cuts: The sharding of each tensor. All must use the same process group.
+        shardings: The sharding of each tensor. All must use the same process group.
         work: Called with the full tensors that this rank owns.
         dtype: The dtype in which all tensors are sent.
     """
-    group = cuts[0].group
+    group = shardings[0].group
     ranks, rank = range(group.size()), group.rank()
-    owners = assign_tasks([_cost(cut.shape) for cut in cuts], group.size())
+    owners = assign_tasks([_cost(sharding.shape) for sharding in shardings], group.size())
     owned = [[index for index, owner in enumerate(owners) if owner == each] for each in ranks]
     local = owned[rank]
-    outgoing, template = [[parts[index] for index in indexes] for indexes in owned], parts[0].new_empty(0, dtype=dtype)
+    outgoing, template = [[parts[index] for index in indices] for indices in owned], parts[0].new_empty(0, dtype=dtype)
     received = _all_to_all(
-        outgoing, [[cuts[index].part_shape(each) for index in local] for each in ranks], template, group
+        outgoing, [[shardings[index].part_shape(each) for index in local] for each in ranks], template, group
     )
-    full_tensors = [torch.cat([received[each][n] for each in ranks], cuts[index].dim) for n, index in enumerate(local)]
-    results = work(local, full_tensors) if local else []
-    pieces = [cuts[index].pieces(whole) for index, whole in zip(local, results, strict=True)]
-    shapes = [[cuts[index].part_shape(rank) for index in indexes] for indexes in owned]
+    full = [torch.cat([received[each][n] for each in ranks], shardings[index].dim) for n, index in enumerate(local)]
+    results = work(local, full) if local else []
+    pieces = [shardings[index].pieces(whole) for index, whole in zip(local, results, strict=True)]
+    shapes = [[shardings[index].part_shape(rank) for index in indices] for indices in owned]
     returned = _all_to_all([[each[to] for each in pieces] for to in ranks], shapes, template, group)
-    shards = {
-        i: part
-        for indexes, incoming in zip(owned, returned, strict=True)
-        for i, part in zip(indexes, incoming, strict=True)
-    }
+    shards = dict(zip(chain(*owned), chain(*returned), strict=True))
     return [shards[index] for index in range(len(parts))]
 
 

@@ -28,13 +28,7 @@ from torch.optim import Optimizer
 from trainingkit.core.errors import ConfigError
 from trainingkit.kernels.choice import pick
 from trainingkit.kernels.interface import Kernel, RowPlan, new_flag
-from trainingkit.kernels.reference.adamw import (
-    BLOCK,
-    SCALE_BYTES,
-    encoded_bytes,
-    key_of,
-    write_roots,
-)
+from trainingkit.kernels.reference.adamw import BLOCK, SCALE_BYTES, encoded_bytes, key_of, write_roots
 from trainingkit.models.parameters import parameter_of
 from trainingkit.optim import fused_adamw
 
@@ -79,7 +73,7 @@ class SmallStates(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        compiled: list[Callable[[], None]] = []
+        cpu_tasks: list[Callable[[], None]] = []
         for group in self.param_groups:
             with_grad = [parameter for parameter in group["params"] if parameter.grad is not None]
             large = [parameter for parameter in with_grad if _is_large(parameter)]
@@ -93,12 +87,12 @@ class SmallStates(Optimizer):
                 assert parameter.grad is not None
                 gradient = parameter.grad.contiguous().view(-1)
                 if parameter.is_contiguous() and fused_adamw.supports_cpu_step(self._inner, group, parameter, stored):
-                    compiled += fused_adamw.cpu_tasks(group, flat, gradient, stored)
+                    cpu_tasks += fused_adamw.cpu_tasks(group, flat, gradient, stored)
                 else:
                     self._update_large(group, flat, gradient, stored)
                     if not parameter.is_contiguous():
                         parameter.copy_(flat.view(parameter.shape))
-        fused_adamw.run_tasks(compiled)
+        fused_adamw.run_tasks(cpu_tasks)
         return loss
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -130,30 +124,29 @@ class SmallStates(Optimizer):
             return
         count, roundings = len(flat), stored.pop(ROUNDINGS, 0) + 1
         new: dict[str, Any] = {ROUNDINGS: roundings}
-        portion_size = GPU_CHUNK if flat.device.type == "cuda" else CPU_CHUNK
-        for start in range(0, count, portion_size):
-            stop = min(count, start + portion_size)
-            portion = flat[start:stop].float()
-            portion.grad = gradient[start:stop].float()
+        chunk_size = GPU_CHUNK if flat.device.type == "cuda" else CPU_CHUNK
+        for start in range(0, count, chunk_size):
+            stop = min(count, start + chunk_size)
+            chunk = flat[start:stop].float()
+            chunk.grad = gradient[start:stop].float()
             state = {name: _read_chunk(name, value, count, start, stop) for name, value in stored.items()}
             for name in SQUARES & state.keys():
                 for other in state.keys() - SQUARES:
-                    if _is_elementwise_state(state[other], portion):
+                    if _is_elementwise_state(state[other], chunk):
                         # Never divide by a second moment that was rounded to zero.
                         state[other].mul_(state[name].sign())
-            self._update(group, {portion: state})
-            if flat.dtype != portion.dtype:
-                flat[start:stop] = portion
+            self._update(group, {chunk: state})
+            if flat.dtype != chunk.dtype:
+                flat[start:stop] = chunk
             for name, value in state.items():
-                if not _is_elementwise_state(value, portion):
+                if not _is_elementwise_state(value, chunk):
                     new[name] = value
                     continue
                 if start == 0:
-                    own = stored.get(name)
-                    is_encoded = isinstance(own, Tensor) and own.dtype == torch.uint8
-                    new[name] = (
-                        own if is_encoded else torch.empty(encoded_bytes(count), dtype=torch.uint8, device=flat.device)
-                    )
+                    previous = stored.get(name)
+                    is_encoded = isinstance(previous, Tensor) and previous.dtype == torch.uint8
+                    size = encoded_bytes(count)
+                    new[name] = previous if is_encoded else torch.empty(size, dtype=torch.uint8, device=flat.device)
                 code = new[name][encoded_bytes(start) : encoded_bytes(stop)]
                 encode_state(value, code, square=name in SQUARES, step=roundings, start=start)
         stored.update(new)
@@ -216,8 +209,8 @@ def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any
     return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
 
 
-def _is_elementwise_state(value: Any, portion: Tensor) -> bool:
-    return isinstance(value, Tensor) and value.shape == portion.shape
+def _is_elementwise_state(value: Any, chunk: Tensor) -> bool:
+    return isinstance(value, Tensor) and value.shape == chunk.shape
 
 
 def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, start: int = 0) -> None:

@@ -88,7 +88,7 @@ class ParallelSection(Section):
                 _experts_fit,
             )
         trained = trained_schedules()[self.schedule].trained if self.pipeline > 1 else None
-        if trained and (lacking := trained.lacking(self.pipeline, self.micro_batches)):
+        if trained and (lacking := trained.unmet_requirement(self.pipeline, self.micro_batches)):
             raise ConfigError(
                 f"The schedule {self.schedule!r} does not support this number of micro-batches.",
                 field="parallel.micro_batches",

@@ -135,12 +135,12 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
     cluster = with_hosts(
         cluster, [_fit_host(run, cluster, *pair) for pair in zip(cluster.hosts, run.hosts, strict=True)]
     )
-    coding_s = codec_seconds(cluster, layout, trained_params(job, layout))
-    measured_coding_s = run.typical(lambda step: step.codec_s + _codec_contention_s(step))
+    predicted_codec_s = codec_seconds(cluster, layout, trained_params(job, layout))
+    measured_codec_s = run.typical(lambda step: step.codec_s + _codec_contention_s(step))
     cluster = _with_constants(
         cluster,
         update=run.typical(lambda step: step.update_s, max) / optimizer_seconds(job, cluster, layout),
-        codec=measured_coding_s / coding_s if coding_s and measured_coding_s else 1.0,
+        codec=measured_codec_s / predicted_codec_s if predicted_codec_s and measured_codec_s else 1.0,
         host_s=run.typical(lambda step: step.other_s),
     )
     # A short run may not have balanced its batches yet, so the measured compute time replaces the predicted one.
@@ -148,14 +148,14 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
     costs = pipe_costs(job, cluster, layout)
     costs = scale_pass_times(costs, compute_s / costs.busiest_s / layout.micro_batches(job.global_batch))
 
-    def timed(where: Cluster) -> StepTime:
-        return assemble(job, where, layout, costs, compute_s)
+    def step_time(candidate: Cluster) -> StepTime:
+        return assemble(job, candidate, layout, costs, compute_s)
 
     step_s, note = run.typical(lambda step: step.step_s), "The run used one host, so the link rate is not calibrated."
     if len(run.hosts) > 1:
         jitter_s = max(0.0, run.typical(_compute_s, max) - compute_s)
-        cluster, note = _fit_link(run, cluster, lambda where: timed(where).step_s + jitter_s, link_known=link_known)
-    sync_s = max(0.0, step_s - timed(cluster).step_s) if layout.devices > 1 else 0.0
+        cluster, note = _fit_link(run, cluster, lambda each: step_time(each).step_s + jitter_s, link_known=link_known)
+    sync_s = max(0.0, step_s - step_time(cluster).step_s) if layout.devices > 1 else 0.0
     return _with_constants(cluster, sync_s=sync_s * layout.every), note
 
 
@@ -164,17 +164,17 @@ def _fit_link(
 ) -> tuple[Cluster, str]:
     """Attribute the rest of the step to the network, if even the last rank to arrive waits for it."""
     step_s, wait_s = run.typical(lambda step: step.step_s), run.typical(lambda step: step.wait_s, min)
-    waited, stated = wait_s > MIN_WAIT * step_s, cluster.far_gbit * cluster.per_node
+    waited, stated_gbit = wait_s > MIN_WAIT * step_s, cluster.far_gbit * cluster.per_node
     target_s = step_s if waited else predicted_s(with_link(cluster, MAX_GBIT)) + wait_s
     gbit = _solve(lambda rate: predicted_s(with_link(cluster, rate)), target_s, MIN_GBIT, MAX_GBIT)
-    if not waited and link_known and gbit < stated:
+    if not waited and link_known and gbit < stated_gbit:
         return cluster, "The run hardly waited for the network, so the link rate is that of --cluster."
     if not waited:
         note = f"The run hardly waited for the network, so the link may be faster than the assumed {_mbit(gbit)}."
         return _with_slowest_link(cluster, gbit), note
-    if link_known and run.layout.codec != "none" and gbit < stated < MAX_STRETCH * gbit:
-        note = f"The compressed exchange reached {gbit / stated:.0%} of the expected rate on {_mbit(stated)}."
-        return _with_constants(cluster, stretch=stated / gbit), note
+    if link_known and run.layout.codec != "none" and gbit < stated_gbit < MAX_STRETCH * gbit:
+        note = f"The compressed exchange reached {gbit / stated_gbit:.0%} of the expected rate on {_mbit(stated_gbit)}."
+        return _with_constants(cluster, stretch=stated_gbit / gbit), note
     return _with_slowest_link(cluster, gbit), f"The run measured a link of {_mbit(gbit)}."
 
 
@@ -208,8 +208,8 @@ def _fit_mesh(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[
             next_step="Add --cluster with a file that has `node_gbit`, or calibrate with a smaller model or with LoRA.",
         )
 
-    def step_s(where: Cluster) -> float:
-        return predict(run.job, where, run.layout).step_s
+    def step_s(candidate: Cluster) -> float:
+        return predict(run.job, candidate, run.layout).step_s
 
     def faster(factor: float) -> Cluster:
         return with_hosts(cluster, [host.model_copy(update={"speed": host.speed * factor}) for host in cluster.hosts])
@@ -256,8 +256,8 @@ def recorded_cluster(run: ObservedRun) -> Cluster:
     """
     hosts = [Host(name=host.name, gpu=_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts]
     workers = typical_workers(run.job.precision) if run.hosts[0].device == "cpu" else None
-    one = Cluster(gpu=hosts[0].gpu, nodes=1, per_node=1, island=1, far_gbit=1.0, far_share=TCP_SHARE, workers=workers)
-    return with_hosts(one, hosts)
+    base = Cluster(gpu=hosts[0].gpu, nodes=1, per_node=1, island=1, far_gbit=1.0, far_share=TCP_SHARE, workers=workers)
+    return with_hosts(base, hosts)
 
 
 def has_same_hosts(run: ObservedRun, stated: Cluster) -> bool:
@@ -288,15 +288,15 @@ def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
 
 
 def _check_devices(run: ObservedRun, stated: Cluster) -> None:
-    have = {"cpu"} if stated.workers else {host.gpu.name for host in stated.hosts} or {stated.gpu.name}
+    offered = {"cpu"} if stated.workers else {host.gpu.name for host in stated.hosts} or {stated.gpu.name}
     used = {"cpu" if host.device == "cpu" else getattr(find_gpu(host.device), "name", "GPU") for host in run.hosts}
-    matches = used == have or ("GPU" in used and not stated.workers)
-    if not matches or (len(have) > 1 and not has_same_hosts(run, stated)):
+    matches = used == offered or ("GPU" in used and not stated.workers)
+    if not matches or (len(offered) > 1 and not has_same_hosts(run, stated)):
         raise ConfigError(
             "The run did not use the devices of `--cluster`.",
             field="--calibrate",
             found=f"{run.layout.devices} x {', '.join(sorted(used))}",
-            expected=f"a run on {', '.join(sorted(have))}" + (" that uses all hosts" if len(have) > 1 else ""),
+            expected=f"a run on {', '.join(sorted(offered))}" + (" that uses all hosts" if len(offered) > 1 else ""),
             next_step="Omit --cluster to plan for the run's own machines, or calibrate with a run on that cluster.",
         )
 

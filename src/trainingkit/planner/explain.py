@@ -57,8 +57,8 @@ def reasons(result: SearchResult) -> list[str]:
     plan = result.plans[0]
     time = plan.time
     share = {word: getattr(time, name) / time.step_s for name, word in PARTS.items()}
-    spent = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
-    text = [f"Step time breakdown: {spent}."]
+    breakdown = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
+    text = [f"Step time breakdown: {breakdown}."]
     text += [*plan.cluster.calibration.notes, *_cautions(result)]
     text += [alone] if (alone := single_device_advice(plan)) else []
     too_big = f", and at least {result.too_big:,} do not fit in memory" if result.too_big else ""
@@ -90,8 +90,7 @@ def _cautions(result: SearchResult) -> Iterator[str]:
 def single_device_advice(plan: Plan) -> str:
     """Return advice for the case that the model fits on a single device."""
     layout = Layout(dp=plan.layout.devices, micro_batch=1)
-    fits = peak_memory(plan.job, plan.cluster, layout).high <= plan.cluster.gpu.memory_bytes
-    if not fits:
+    if peak_memory(plan.job, plan.cluster, layout).high > plan.cluster.gpu.memory_bytes:
         return ""
     if plan.layout.tp == plan.layout.pp == plan.layout.cp == 1:
         return "This model fits one device: use data parallel only."
@@ -110,7 +109,8 @@ def neighbors(plan: Plan) -> list[Neighbor]:
 
 def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
     best = plan.layout
-    yield from _other_shards(best)
+    for shard in sorted({0, 1, 2, 3} - {best.shard}) if best.dp * best.cp > 1 else ():
+        yield f"shard {shard}", replace(best, shard=shard, shard_group=0)
     for micro in {best.micro_batch * 2, max(1, best.micro_batch // 2)} - {best.micro_batch}:
         yield f"micro-batch {micro}", replace(best, micro_batch=micro)
     if plan.job.is_conv:
@@ -124,32 +124,24 @@ def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
         if mode != best.recompute:
             yield f"recompute {mode}", replace(best, recompute=mode)
     if best.tp > 1 and plan.job.software.sequence_parallel:
-        yield (
-            f"sequence parallel {not best.sequence_parallel}",
-            replace(best, sequence_parallel=not best.sequence_parallel),
-        )
+        toggled = not best.sequence_parallel
+        yield f"sequence parallel {toggled}", replace(best, sequence_parallel=toggled)
     for schedule, virtual in (("1f1b", 1), ("zb-h1", 1), ("zb-v", 2), ("interleaved", 2)):
         if best.pp > 1 and schedule != best.schedule:
             yield schedule, replace(best, schedule=schedule, virtual=virtual)
 
 
-def _other_shards(best: Layout) -> Iterator[tuple[str, Layout]]:
-    for shard in sorted({0, 1, 2, 3} - {best.shard}) if best.dp * best.cp > 1 else ():
-        yield f"shard {shard}", replace(best, shard=shard, shard_group=0)
-
-
 def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbor:
     if layout.replicas == 1:
         layout = replace(layout, codec="none", every=1, tau=0)
-    refusal = find_violated_rule(plan, layout)
-    if refusal:
-        return Neighbor(change, None, refusal)
+    violation = find_violated_rule(plan, layout)
+    if violation:
+        return Neighbor(change, None, violation)
     memory = peak_memory(plan.job, plan.cluster, layout)
-    have = plan.cluster.gpu.memory_bytes
-    if memory.high > have:
-        return Neighbor(
-            change, None, f"{memory.verdict(have)}: up to {format_bytes(memory.high)} of {format_bytes(have)}"
-        )
+    capacity = plan.cluster.gpu.memory_bytes
+    if memory.high > capacity:
+        needed = f"up to {format_bytes(memory.high)} of {format_bytes(capacity)}"
+        return Neighbor(change, None, f"{memory.verdict(capacity)}: {needed}")
     other = timed_plan(plan.job, plan.cluster, layout, memory)
     return Neighbor(change, other.step_s / plan.step_s - 1, _describe_slowdown(plan.time, other.time))
 
@@ -175,9 +167,9 @@ def find_violated_rule(plan: Plan, layout: Layout) -> str:
 
 def _describe_slowdown(best: StepTime, other: StepTime) -> str:
     """Describe the part of the step whose time increased most."""
-    grown = {word: getattr(other, name) - getattr(best, name) for name, word in PARTS.items()}
-    word = max(grown, key=lambda w: grown[w])
-    return f"{format_seconds(grown[word])} more for {word}" if grown[word] > 0 else "the same or less memory"
+    increase = {word: getattr(other, name) - getattr(best, name) for name, word in PARTS.items()}
+    word = max(increase, key=lambda w: increase[w])
+    return f"{format_seconds(increase[word])} more for {word}" if increase[word] > 0 else "the same or less memory"
 
 
 @dataclass(frozen=True)
@@ -204,9 +196,8 @@ def alternatives(best: Plan, space: Space) -> list[Alternative]:
         baseline = best
         if job.trainer is None:
             job, space = replace(job, trainer=TrainerSettings()), _space_without_recipe(job, space)
-            options.append(
-                _search_alternative("all hosts", job, cluster, space, "the best layout that `train` runs as predicted")
-            )
+            note = "the best layout that `train` runs as predicted"
+            options.append(_search_alternative("all hosts", job, cluster, space, note))
             baseline = options[0].plan
         options += _low_traffic_alternatives(job, cluster, space, baseline)
     for name, count in ((FASTEST_ALONE, 1), (WITHOUT_SLOWEST, cluster.host_count - 1)):
@@ -246,18 +237,18 @@ def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline
     assert job.trainer is not None
     pretrained = job.trainer.pretrained
     job = replace(job, trainer=replace(job.trainer, keeps_sync=False))
-    coded = replace(space, codecs=(SLOW_LINK_CODEC,), everys=(1,), tau=0)
-    local = replace(coded, everys=(EVERY,), tau=TAU)
+    compressed = replace(space, codecs=(SLOW_LINK_CODEC,), everys=(1,), tau=0)
+    local = replace(compressed, everys=(EVERY,), tau=TAU)
     rounds = f"averages the weights every {EVERY} steps, in 4 bits"
     counts = trainable_of(job)
-    groups = [[("4-bit gradients", job, coded, "lossy, with error feedback"), ("local steps", job, local, rounds)]]
+    groups = [[("4-bit gradients", job, compressed, "lossy, with error feedback"), ("local steps", job, local, rounds)]]
     if counts.embeddings and not job.compress_embeddings:
         everything = replace(job, compress_embeddings=True)
         groups[0].append(("local steps, 4-bit embeddings", everything, local, "also compresses embeddings and head"))
     if pretrained and not counts.lora_rank and not job.is_conv:
         lora = replace(job, trainable=lora_trainable(job.model, LORA_RANK))
         note = f"fine-tunes adapters of rank {LORA_RANK}"
-        groups.append([("LoRA", lora, coded, note), ("LoRA, local steps", lora, local, rounds)])
+        groups.append([("LoRA", lora, compressed, note), ("LoRA, local steps", lora, local, rounds)])
     for group in groups:
         to_beat = baseline.tokens_per_s if baseline else 0.0
         for name, changed, options, note in group:
@@ -273,10 +264,8 @@ def _search_alternative(
     name: str, job: Job, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()
 ) -> Alternative:
     """Search with the nearest global batch that the devices can share equally."""
-    if (
-        job.model.params() * (job.width + job.trained_share * job.state_bytes)
-        > cluster.devices * cluster.gpu.memory_bytes
-    ):
+    state_bytes = job.model.params() * (job.width + job.trained_share * job.state_bytes)
+    if state_bytes > cluster.devices * cluster.gpu.memory_bytes:
         return Alternative(name, None, "No plan fits in memory.")
     batch = max(1, round(job.global_batch / cluster.devices)) * cluster.devices
     if batch != job.global_batch:

@@ -120,24 +120,24 @@ def plan(
         answer = trainingkit.plan(model="llama3-70b", cluster="cluster.toml")
         print(answer.best.layout, answer.best.step_s)
     """
-    shape, where = find_model(model), find_cluster(cluster)
+    shape, cluster = find_model(model), find_cluster(cluster)
     if link is not None:
-        where = with_link(where, _link_gbit(link))
-    exact = match_choice(precision, PRECISIONS)
-    if exact not in (None, precision):
-        report_reading(precision, exact)
-    precision = exact or precision
-    if where.workers is not None:
-        precision = where.workers.precision  # CPU workers train in the precision at which they were measured
-    _check(precision, where, seq, global_batch, top)
+        cluster = with_link(cluster, _link_gbit(link))
+    canonical = match_choice(precision, PRECISIONS)
+    if canonical not in (None, precision):
+        report_reading(precision, canonical)
+    precision = canonical or precision
+    if cluster.workers is not None:
+        precision = cluster.workers.precision  # CPU workers train in the precision at which they were measured
+    _check(precision, cluster, seq, global_batch, top)
     _check_length(shape, seq)
     length = seq or (shape.seq if isinstance(shape, Transformer) else 1)
     software = (stack or Stack()).software(precision)
-    job = Job(shape, length, global_batch or default_batch(shape, length, where.devices), precision, software)
+    job = Job(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
     job, space = adapt(job) if adapt else job, space or Space()
     run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
-    answer = Answer(job, where, run_search(where)) if objective == "time" else _cheapest(job, where, run_search)
+    answer = Answer(job, cluster, run_search(cluster)) if objective == "time" else _cheapest(job, cluster, run_search)
     return replace(answer, space=space)
 
 
@@ -205,15 +205,15 @@ def _check(precision: str, cluster: Cluster, seq: int | None, batch: int | None,
 
 def _check_length(shape: Model, seq: int | None) -> None:
     """Reject a sequence length beyond the model's learned position embeddings."""
-    most = shape.positions if isinstance(shape, Transformer) else 0
-    if seq is None or not most or seq <= most:
+    positions = shape.positions if isinstance(shape, Transformer) else 0
+    if seq is None or not positions or seq <= positions:
         return
     raise ConfigError(
         "`--seq` exceeds the model's context length.",
         field="--seq",
         found=str(seq),
-        expected=f"at most {most}, the number of learned positions",
-        next_step=f"Use --seq {most}, or a configuration with more positions.",
+        expected=f"at most {positions}, the number of learned positions",
+        next_step=f"Use --seq {positions}, or a configuration with more positions.",
     )
 
 

@@ -17,24 +17,24 @@ def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     1 and 2 run as full sharding. The plan's own `[sync]`, which older plans lack, takes precedence over its layout.
     """
     layout, batch = table["layout"], table["job"]["global_batch"]
-    over = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
-    parts = max(1, round(batch / (layout["dp"] * layout["micro_batch"])))
-    staged, trained = layout["pp"] > 1, _trainer_schedule(layout)
+    shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
+    micro_batches = max(1, round(batch / (layout["dp"] * layout["micro_batch"])))
+    pipelined, schedule = layout["pp"] > 1, _trainer_schedule(layout)
     parallel = {
-        "replicate": layout["dp"] // over,
-        "shard": over,
+        "replicate": layout["dp"] // shards,
+        "shard": shards,
         "tensor": layout["tp"],
         "pipeline": layout["pp"],
         "expert": layout["ep"],
-        "schedule": trained.name if staged and trained else "1f1b",
-        "micro_batches": parts if staged else 1,
+        "schedule": schedule.name if pipelined and schedule else "1f1b",
+        "micro_batches": micro_batches if pipelined else 1,
         "recompute": layout["recompute"],
     }
     settings: dict[str, Any] = {
         "workers": layout["tp"] * layout["pp"] * layout["dp"] * layout["cp"],
         "parallel": parallel,
-        "batch": {"size": layout["micro_batch"] * (parts if staged else 1)},
-        "step": {"accumulate": 1 if staged else parts},
+        "batch": {"size": layout["micro_batch"] * (micro_batches if pipelined else 1)},
+        "step": {"accumulate": 1 if pipelined else micro_batches},
     }
     if layout["codec"] != "none" or layout["every"] > 1:
         codec = layout["codec"] if layout["codec"] != "none" else "all|fp32"
@@ -57,34 +57,29 @@ def obstacle(layout: Mapping[str, Any], samples: int | None = None) -> str | Non
 
 
 def _obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
-    over = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
+    shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
     if layout["cp"] > 1:
         yield "it uses context parallelism; use --fix cp=1"
     if layout["pp"] > 1:
         yield from _pipeline_obstacles(layout, samples)
-    if layout["ep"] > 1 and (layout["tp"] > 1 or over % layout["ep"]):
+    if layout["ep"] > 1 and (layout["tp"] > 1 or shards % layout["ep"]):
         yield "it uses expert parallelism without full sharding; use --fix shard=3,tp=1"
-    if layout["dp"] % over:
+    if layout["dp"] % shards:
         yield "its shard group size does not divide the data-parallel degree"
 
 
 def _pipeline_obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
-    trained = _trainer_schedule(layout)
-    if trained is None:
+    schedule = _trainer_schedule(layout)
+    if schedule is None:
         yield f"the trainer has no schedule {layout['schedule']!r}; use --fix schedule=1f1b"
         return
-    if layout["virtual"] != trained.chunks:
-        chunks = trained.chunks
-        yield (
-            f"the trainer's {trained.name!r} schedule has {chunks} chunks of layers per stage; use --fix "
-            f"virtual={chunks}"
-        )
-    parts = max(1, round(samples / (layout["dp"] * layout["micro_batch"]))) if samples else layout["pp"]
-    lacking = trained.lacking(layout["pp"], parts)
-    if lacking:
-        yield (
-            f"the {trained.name!r} schedule gets {parts} micro-batches but needs {lacking}; use a larger --global-batch"
-        )
+    if layout["virtual"] != schedule.chunks:
+        fix = f"--fix virtual={schedule.chunks}"
+        yield f"the trainer's {schedule.name!r} schedule has {schedule.chunks} chunks of layers per stage; use {fix}"
+    count = max(1, round(samples / (layout["dp"] * layout["micro_batch"]))) if samples else layout["pp"]
+    if needed := schedule.unmet_requirement(layout["pp"], count):
+        fix = "a larger --global-batch"
+        yield f"the {schedule.name!r} schedule gets {count} micro-batches but needs {needed}; use {fix}"
 
 
 def _trainer_schedule(layout: Mapping[str, Any]) -> TrainerSchedule | None:

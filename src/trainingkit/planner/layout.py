@@ -253,12 +253,12 @@ class Job:
         return 4 if self.software.fp32_grads or self.width == 4 else 2
 
     @property
-    def kept_grad_bytes(self) -> int:
+    def stored_grad_bytes(self) -> int:
         """Bytes per gradient element in memory, including any separate 16-bit copy."""
         return self.grad_bytes + (2 if self.software.double_grads and self.software.fp32_grads else 0)
 
     @property
-    def drops(self) -> bool:
+    def has_dropout(self) -> bool:
         """Whether dropout is modeled, which it is for older models on frameworks without fused attention."""
         return isinstance(self.model, Transformer) and self.model.dropout and not self.software.flash
 

@@ -100,9 +100,9 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
     resident = owned if layout.shard >= 3 else params
     trained = job.trained_share
     weights = resident * (trained * job.width + (1 - trained) * job.frozen_bytes)
-    grads = trained * (owned if layout.shard >= 2 else params) * job.kept_grad_bytes
-    own_copy = 4 if job.grad_bytes < 4 else 0
-    states = trained * owned * (job.state_bytes + own_copy)
+    grads = trained * (owned if layout.shard >= 2 else params) * job.stored_grad_bytes
+    fp32_gradient_bytes = 4 if job.grad_bytes < 4 else 0
+    states = trained * owned * (job.state_bytes + fp32_gradient_bytes)
     saved, working = _activations(job, layout, stage)
     logits = _logits(job, layout, stage)
     era = "classic" if job.software.double_grads else "plain" if job.software.wide_norms else "modern"
@@ -113,17 +113,15 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
     groups = sum(degree > 1 for degree in degrees)
     persistent = weights + grads + states
     temporary = saved + working + logits
+    exchange = trained * resident * _exchange_bytes(cluster, layout)
+    buffers = gathered + exchange + min(buckets, 2 * resident)
     return Memory(
         weights=weights,
         gradients=grads,
         states=states,
         activations=saved + working,
         logits=logits,
-        buffers=gathered
-        + trained * resident * _exchange_bytes(cluster, layout)
-        + min(buckets, 2 * resident)
-        + temporary_overhead * temporary
-        + persistent_overhead * persistent,
+        buffers=buffers + temporary_overhead * temporary + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
         bar=error_bar("memory", kind_of(job, layout)),
     )
@@ -151,15 +149,15 @@ def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     if not isinstance(model, Transformer):
         return float(model.params()), float(model.params()) / 50
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
-    layer, plain = layer_on_rank(model, layout), model.dense_layer_params / layout.tp
-    total = (layers - dense) * layer + dense * plain
+    layer, dense_layer = layer_on_rank(model, layout), model.dense_layer_params / layout.tp
+    total = (layers - dense) * layer + dense * dense_layer
     if stage == 0:
         total += (model.embedding_params + model.other_params) / layout.tp
     if stage == last_stage(layout):
-        shares = model.tied and model.classes is None and last_stage(layout) > 0
-        tied_copy = model.vocab * model.hidden if shares else 0
+        is_tied = model.tied and model.classes is None and last_stage(layout) > 0
+        tied_copy = model.vocab * model.hidden if is_tied else 0
         total += (model.head_params + tied_copy) / layout.tp
-    return total, max(layer, plain) if dense else layer
+    return total, max(layer, dense_layer) if dense else layer
 
 
 def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
@@ -167,16 +165,16 @@ def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     model = job.model
     if isinstance(model, ConvNet):
         return float(layout.micro_batch * model.activation_values * job.width), 0.0
-    one = layer_bytes(job, layout)
+    layer = layer_bytes(job, layout)
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     micros = layout.micro_batches(job.global_batch)
     in_flight = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
-    saved = in_flight * layers * one.saved
+    saved = in_flight * layers * layer.saved
     if dense:
-        saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - one.saved)
+        saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - layer.saved)
     if stage == 0:
-        saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
-    return saved, one.working
+        saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.has_dropout else 0)
+    return saved, layer.working
 
 
 def _logits(job: Job, layout: Layout, stage: int) -> float:
@@ -200,25 +198,24 @@ def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
     model = job.model
     assert isinstance(model, Transformer)
     tokens = layout.micro_batch * job.seq / layout.cp
-    whole = tokens * _replicated_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
+    sequence_shards = layout.tp if layout.sequence_parallel else 1
+    replicated = tokens * _replicated_bytes(job, model) / sequence_shards
     split = tokens * _split_bytes(job, model, dense) / layout.tp
     scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
-    wide = tokens * _fp32_norm_bytes(job, model) / (layout.tp if layout.sequence_parallel else 1)
-    full = whole + wide + split + scores
-    gathered = GATHERED * tokens * model.hidden * job.width if layout.sequence_parallel and layout.tp > 1 else 0.0
+    fp32_norms = tokens * _fp32_norm_bytes(job, model) / sequence_shards
+    full = replicated + fp32_norms + split + scores
+    gathered = GATHERED * tokens * model.hidden * job.width if sequence_shards > 1 else 0.0
     if layout.recompute == "full":
-        return LayerBytes(
-            tokens * job.width * model.hidden / (layout.tp if layout.sequence_parallel else 1), full + gathered
-        )
+        return LayerBytes(tokens * job.width * model.hidden / sequence_shards, full + gathered)
     if layout.recompute == "selective":
-        saved = SELECTIVE_SHARE * (full - wide) if job.software.flash else whole + split
+        saved = SELECTIVE_SHARE * (full - fp32_norms) if job.software.flash else replicated + split
         return LayerBytes(saved, full - saved + gathered)
     return LayerBytes(full, 0.1 * full + gathered)
 
 
 def _replicated_bytes(job: Job, model: Transformer) -> float:
     """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
-    return model.hidden * (4 * job.width + (2 if job.drops else 0))
+    return model.hidden * (4 * job.width + (2 if job.has_dropout else 0))
 
 
 def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
@@ -228,9 +225,9 @@ def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
 
 def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
     """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
-    wide, narrow = model.heads * model.head_size, model.kv_heads * model.head_size
-    eager = 0 if not job.software.wide_norms or not model.rms else wide + narrow + model.ffn // 2
-    used = model.experts_per_token if model.experts and not dense else 1
-    inside = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * used + model.shared_ffn)
-    sent = 2 * model.hidden * used if model.experts and not dense else 0
-    return job.width * (2 * wide + 2 * narrow + inside + sent + eager)
+    q_width, kv_width = model.heads * model.head_size, model.kv_heads * model.head_size
+    eager = 0 if not job.software.wide_norms or not model.rms else q_width + kv_width + model.ffn // 2
+    active_experts = model.experts_per_token if model.experts and not dense else 1
+    mlp = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * active_experts + model.shared_ffn)
+    sent = 2 * model.hidden * active_experts if model.experts and not dense else 0
+    return job.width * (2 * q_width + 2 * kv_width + mlp + sent + eager)

@@ -106,16 +106,14 @@ def runs_with_train(plan: Plan) -> bool:
 
 def train_sentence(plan: Plan) -> str:
     """Return a sentence that says whether `trainingkit train` can run the plan."""
-    why = obstacle(asdict(plan.layout), plan.job.global_batch)
-    if why is None:
-        layout, text = plan.layout, "`trainingkit train RECIPE --plan FILE` runs this layout."
-        differs = layout.shard in (1, 2) or (layout.pp > 1 and layout.dp > 1)
-        if differs and plan.cluster.host_count > 1 and not plan.job.trainer:
-            text += (
-                " It may send more between hosts than predicted here; pass the recipe as --model to account for that."
-            )
-        return text
-    return f"`trainingkit train` cannot run this layout: {why}."
+    reason = obstacle(asdict(plan.layout), plan.job.global_batch)
+    if reason is not None:
+        return f"`trainingkit train` cannot run this layout: {reason}."
+    layout, text = plan.layout, "`trainingkit train RECIPE --plan FILE` runs this layout."
+    differs = layout.shard in (1, 2) or (layout.pp > 1 and layout.dp > 1)
+    if differs and plan.cluster.host_count > 1 and not plan.job.trainer:
+        text += " It may send more between hosts than predicted here; pass the recipe as --model to account for that."
+    return text
 
 
 def answer_table(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> dict[str, Any]:
@@ -147,13 +145,13 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     if answer.cluster.workers is not None or len({host.gpu.name for host in answer.cluster.hosts}) > 1:
         return []
     tokens_per_s = _peak_tokens_per_s(answer.job, answer.cluster)
-    most = 3600 * HEADLINE_HOURS * tokens_per_s
+    headline_tokens = 3600 * HEADLINE_HOURS * tokens_per_s
     devices, gpu = answer.cluster.devices, answer.cluster.gpu
     unit = "images" if answer.job.is_conv else "tokens"
     precision = answer.job.precision
     text = [
         f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1e12:.0f} TFLOP/s), {devices:,} x "
-        f"{gpu.name} process {_abbreviate(most)} {unit} in {HEADLINE_HOURS:.0f} hours. "
+        f"{gpu.name} process {_abbreviate(headline_tokens)} {unit} in {HEADLINE_HOURS:.0f} hours. "
         "This is a hard upper limit.",
         f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
         "prediction exceeds this.",

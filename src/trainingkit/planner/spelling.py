@@ -15,22 +15,22 @@ _RUNS = re.compile(r"\d+(?:\.\d+)?|[a-z]+")
 def correct_spelling(name: str, valid: Iterable[str]) -> str | None:
     """Return the entry of `valid` that `name` is a misspelling of, or None."""
     typed = _RUNS.findall(name.lower())
-    for one in valid:
-        right = _RUNS.findall(one.lower())
-        if len(typed) == len(right) and all(_is_typo(a, b) for a, b in zip(typed, right, strict=True)):
-            return one
+    for candidate in valid:
+        correct = _RUNS.findall(candidate.lower())
+        if len(typed) == len(correct) and all(_is_typo(a, b) for a, b in zip(typed, correct, strict=True)):
+            return candidate
     return None
 
 
-def _is_typo(typed: str, right: str) -> bool:
-    if typed == right:
+def _is_typo(typed: str, correct: str) -> bool:
+    if typed == correct:
         return True
-    if right[0].isdigit():
-        return len(typed) == len(right) >= 3 and right[-1] == "0" and typed[:-1] == right[:-1]
-    swapped = len(right) >= 3 and typed[0] == right[0] and sorted(typed) == sorted(right)
-    return swapped or _collapse_repeats(typed) == _collapse_repeats(right)
+    if correct[0].isdigit():
+        return len(typed) == len(correct) >= 3 and correct[-1] == "0" and typed[:-1] == correct[:-1]
+    swapped = len(correct) >= 3 and typed[0] == correct[0] and sorted(typed) == sorted(correct)
+    return swapped or _collapse_repeats(typed) == _collapse_repeats(correct)
 
 
 def _collapse_repeats(letters: str) -> str:
-    """Collapse repeated letters."""
+    """Replace each run of one letter with that letter, as 'llama' with 'lama'."""
     return re.sub(r"(.)\1+", r"\1", letters)

@@ -24,6 +24,7 @@ from trainingkit.precision.policies import LossRatePolicy, MaxReduce, MeasuredPo
 from trainingkit.precision.section import PrecisionSection
 
 POLICY_FILE_VERSION = 1
+EXPECTED_FILE = "the precision.json of a run whose precision.compute was 'auto'"
 
 WITHOUT_BF16 = ["fp16", "fp32"]
 """The formats of GPUs such as the T4 and V100."""
@@ -31,42 +32,42 @@ WITHOUT_BF16 = ["fp16", "fp32"]
 
 def build_compute(
     section: PrecisionSection,
-    usual: str,
+    default: str,
     device: torch.device,
     model: nn.Module,
     *,
-    worst: MaxReduce,
+    max_reduce: MaxReduce,
     gather: Callable[[Any], list[Any]],
     resumed: bool = False,
 ) -> ComputePrecision:
     """Set up mixed precision for `model`. All ranks must call this together.
 
     Args:
-        usual: The default compute format.
+        default: The default compute format.
         gather: All-gathers one value per rank.
         resumed: Whether the formats will come from a snapshot, in which case the policy file may be missing.
 
     Raises:
         ConfigError: If the device lacks the requested format, or the policy file cannot be read.
     """
-    compute = partial(ComputePrecision, usual, device, model, weights=section.weights)
+    compute = partial(ComputePrecision, default, device, model, weights=section.weights)
     if section.compute == "loss-rate":
-        return compute(policy=LossRatePolicy(section.loss_rate, worst=worst))
+        return compute(policy=LossRatePolicy(section.loss_rate, max_reduce=max_reduce))
     if section.compute == "fp8":
         option = fp8_option(device, emulate=section.emulate)
-        own = {
+        overrides = {
             name: FormatOverride(layer, device)
             for name, layer in hidden_linear_layers(model).items()
             if option.is_faster(layer)
         }
-        for each in own.values():
+        for each in overrides.values():
             each.product = option.product
-        return compute(own=own)
+        return compute(overrides=overrides)
     if section.compute != "auto":
         return compute()
-    begin = _initial_formats(section.policy, gather, resumed=resumed) if section.policy is not None else {}
-    known = available_formats(device, usual, emulate=section.emulate, fp8=section.fp8)
-    formats = [option.format for option in known]
+    initial = _initial_formats(section.policy, gather, resumed=resumed) if section.policy is not None else {}
+    options = available_formats(device, default, emulate=section.emulate, fp8=section.fp8)
+    formats = [option.format for option in options]
     layers: dict[str, nn.Module] = dict(hidden_linear_layers(model))
     heads: dict[str, nn.Module] = {}
     if formats == WITHOUT_BF16 and section.fp16_base:
@@ -77,16 +78,18 @@ def build_compute(
         # Newer GPUs keep their default format. They run the policy without layers, to share the loss scale.
         offers = [offer for offer in offers if offer[0] == WITHOUT_BF16]
         if formats != WITHOUT_BF16:
-            known, layers, usual = [FormatOption(name) for name in WITHOUT_BF16], {}, "fp32"
-    if len(known) == 1 or any(rank_formats != offers[0][0] for rank_formats, _ in offers):
+            options, layers, default = [FormatOption(name) for name in WITHOUT_BF16], {}, "fp32"
+    if len(options) == 1 or any(rank_formats != offers[0][0] for rank_formats, _ in offers):
         return compute(peers_use_low_precision=any(rank_formats != ["fp32"] for rank_formats, _ in offers))
-    names = dict.fromkeys(name for _, rank_layers in offers for name in rank_layers)
-    own = {name: FormatOverride(layer, device) for name, layer in layers.items()}
-    policy = MeasuredPolicy(own, known, usual, worst=worst, least_db=section.least_db, names=list(names), begin=begin)
+    names = list(dict.fromkeys(name for _, rank_layers in offers for name in rank_layers))
+    overrides = {name: FormatOverride(layer, device) for name, layer in layers.items()}
+    policy = MeasuredPolicy(
+        overrides, options, default, max_reduce=max_reduce, least_db=section.least_db, names=names, initial=initial
+    )
     fixed = {name: FormatOverride(layer, device) for name, layer in heads.items()}
     for each in fixed.values():
         each.always_fp16 = True
-    return compute(own=own | fixed, policy=policy)
+    return compute(overrides=overrides | fixed, policy=policy)
 
 
 def _frozen_heads(model: Any) -> dict[str, nn.Module]:
@@ -114,9 +117,8 @@ def _initial_formats(path: Path, gather: Callable[[Any], list[Any]], *, resumed:
 
 def write_formats(path: Path, formats: Mapping[str, str]) -> None:
     """Write the formats by layer name."""
-    write_atomic(
-        path, json.dumps({"version": POLICY_FILE_VERSION, "formats": dict(sorted(formats.items()))}, indent=1) + "\n"
-    )
+    content = {"version": POLICY_FILE_VERSION, "formats": dict(sorted(formats.items()))}
+    write_atomic(path, json.dumps(content, indent=1) + "\n")
 
 
 def read_formats(path: Path) -> dict[str, str]:
@@ -125,14 +127,13 @@ def read_formats(path: Path) -> dict[str, str]:
     Raises:
         ConfigError: If the file is missing or is not a policy file.
     """
-    expected = "the precision.json of a run whose precision.compute was 'auto'"
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else f"invalid JSON: {error}"
-        raise _policy_file_error(f"{path} ({reason})", expected) from error
+        raise _policy_file_error(f"{path} ({reason})") from error
     if not isinstance(content, dict) or not isinstance(content.get("formats"), dict):
-        raise _policy_file_error(f"{path}, without formats", expected)
+        raise _policy_file_error(f"{path}, without formats")
     if content.get("version") != POLICY_FILE_VERSION:
         raise _policy_file_error(f"{path} of version {content.get('version')!r}", f"version {POLICY_FILE_VERSION}")
     wrong = next((f"{name} = {each!r}" for name, each in content["formats"].items() if each not in FORMATS), None)
@@ -141,7 +142,7 @@ def read_formats(path: Path) -> dict[str, str]:
     return content["formats"]
 
 
-def _policy_file_error(found: str, expected: str) -> ConfigError:
+def _policy_file_error(found: str, expected: str = EXPECTED_FILE) -> ConfigError:
     return ConfigError(
         "The precision policy file cannot be read.",
         field="precision.policy",

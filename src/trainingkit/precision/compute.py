@@ -34,10 +34,9 @@ def choose_compute(section: PrecisionSection, device: torch.device, *, cpu_has_b
     if section.compute == "loss-rate":
         return "bf16", "the initial format of precision.compute = 'loss-rate'"
     if device.type == "cuda":
-        fast = gpu_supports(device, torch.bfloat16)
-        return (
-            ("bf16", "this GPU supports bf16 natively") if fast else ("fp32", "this GPU does not support bf16 natively")
-        )
+        if gpu_supports(device, torch.bfloat16):
+            return "bf16", "this GPU supports bf16 natively"
+        return "fp32", "this GPU does not support bf16 natively"
     if cpu_has_bf16:
         return "bf16", "this CPU supports bf16 natively"
     return "fp32", "this CPU would only emulate bf16"
@@ -57,13 +56,13 @@ class ComputePrecision:
     Args:
         kind: The default format: "fp32", "bf16" or "fp16".
         model: The model whose modules can be pinned to fp32. May be None if only `forward` is used.
-        own: Per-module overrides, by module name.
+        overrides: Per-module overrides, by module name.
         policy: Changes formats during the run.
         peers_use_low_precision: Whether another rank uses reduced precision.
         weights: The value of `precision.weights`.
 
     Attributes:
-        runs_low: Whether any rank may use reduced precision in this run, so that a retry in fp32 can help.
+        uses_low_precision: Whether any rank may use reduced precision, so that a retry in fp32 can help.
     """
 
     def __init__(
@@ -72,20 +71,20 @@ class ComputePrecision:
         device: torch.device,
         model: nn.Module | None = None,
         *,
-        own: Mapping[str, FormatOverride] | None = None,
+        overrides: Mapping[str, FormatOverride] | None = None,
         policy: Policy | None = None,
         peers_use_low_precision: bool = False,
         weights: str | None = None,
     ) -> None:
         self.policy = policy
-        self.runs_low = peers_use_low_precision or kind != "fp32" or bool(own) or policy is not None
+        self.uses_low_precision = peers_use_low_precision or kind != "fp32" or bool(overrides) or policy is not None
         self._kind = kind
         self._device = device
         self._model = model
         sharded = model is not None and any(isinstance(module, FSDPModule) for module in model.modules())
         stores_bf16 = weights == "bf16" or has_bf16_base(model)
         self._upcast = stores_bf16 and kind == "fp32" and not sharded  # FSDP upcasts what it gathers
-        self._overrides = dict(own or {})
+        self._overrides = dict(overrides or {})
         self._pinned_names: set[str] = set()
         mixes_formats = weights == "bf16" and kind != "fp32" and self.needs_scaling
         self._token_owners = upcast_learned_tokens(model) if mixes_formats and model is not None else []
@@ -151,7 +150,7 @@ class ComputePrecision:
     def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
         """Apply and return the policy's format changes. Called on all ranks after every step."""
         format_changes = self.policy.after_step(loss, committed=committed) if self.policy is not None else []
-        self._kind = next((move.new for move in format_changes if not move.module), self._kind)
+        self._kind = next((change.new for change in format_changes if not change.module), self._kind)
         return format_changes
 
     def formats(self) -> dict[str, str]:

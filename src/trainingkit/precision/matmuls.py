@@ -54,8 +54,8 @@ class Format:
         if not math.isfinite(largest):
             return 0.0  # as on a GPU, NaN or Inf spoils the whole tensor and the step is skipped
         mantissa, exponent = math.frexp(largest)
-        top, highest = math.frexp(torch.finfo(self.dtype).max)
-        return math.ldexp(1.0, min(126, highest - exponent - (mantissa > top)))
+        max_mantissa, max_exponent = math.frexp(torch.finfo(self.dtype).max)
+        return math.ldexp(1.0, min(126, max_exponent - exponent - (mantissa > max_mantissa)))
 
 
 FORMATS = {
@@ -80,12 +80,12 @@ def fake_quantize(values: torch.Tensor, scale: float | torch.Tensor, dtype: torc
     if dtype.itemsize > 1:
         return scaled.to(dtype).float()
     info = torch.finfo(dtype)
-    fraction = round(-math.log2(info.eps))
-    least = math.frexp(info.tiny)[1] - 1 + 127
+    mantissa_bits = round(-math.log2(info.eps))
+    min_exponent = math.frexp(info.tiny)[1] - 1 + 127
     scaled.clamp_(-info.max, info.max)
     # Adding and subtracting a suitably large number rounds away the unwanted mantissa bits.
-    offset = scaled.view(torch.int32).bitwise_and(0x7F800000).clamp_(min=least << 23)
-    offset = offset.add_((23 - fraction << 23) + (1 << 22)).view(torch.float32)
+    offset = scaled.view(torch.int32).bitwise_and(0x7F800000).clamp_(min=min_exponent << 23)
+    offset = offset.add_((23 - mantissa_bits << 23) + (1 << 22)).view(torch.float32)
     return scaled.add_(offset).sub_(offset)
 
 
@@ -183,8 +183,8 @@ def abs_max(values: torch.Tensor) -> float:
     """Return the absolute maximum, or NaN if any value is NaN."""
     if values.numel() == 0:
         return 0.0
-    least, most = torch.aminmax(values.detach())
-    return max(-float(least), float(most))
+    minimum, maximum = torch.aminmax(values.detach())
+    return max(-float(minimum), float(maximum))
 
 
 def shared_graph_limit() -> AbstractContextManager[Any]:
@@ -264,26 +264,26 @@ class FormatOption:
     is_faster: Callable[[nn.Linear], bool] = lambda _: True
 
 
-def available_formats(device: torch.device, usual: str, *, emulate: bool, fp8: bool = False) -> list[FormatOption]:
+def available_formats(device: torch.device, default: str, *, emulate: bool, fp8: bool = False) -> list[FormatOption]:
     """Return the formats available to layers, cheapest first.
 
     Args:
-        usual: The model's default format, in which all layers start.
+        default: The model's default format, in which all layers start.
         emulate: Whether to offer unsupported formats through fake quantization.
         fp8: Whether the user enabled fp8.
 
     Raises:
         ConfigError: If fp8 is enabled and torchao is not installed.
     """
-    options = [FormatOption(usual)] if usual == "fp32" else [FormatOption(usual), FormatOption("fp32")]
+    options = [FormatOption(default)] if default == "fp32" else [FormatOption(default), FormatOption("fp32")]
     if emulate:
-        missing = [name for name in FORMATS if name not in ("fp16", "fp32", usual)]
+        missing = [name for name in FORMATS if name not in ("fp16", "fp32", default)]
         return [*(FormatOption(name, FakeQuantized(FORMATS[name])) for name in missing), *options]
     if device.type != "cuda":
         return options
-    if fp8 and usual == "bf16" and gpu_supports(device, torch.float8_e4m3fn):
+    if fp8 and default == "bf16" and gpu_supports(device, torch.float8_e4m3fn):
         return [FormatOption("fp8", TorchaoFloat8(), is_faster_in_float8), *options]
-    if usual == "fp32" and gpu_supports(device, torch.float16):
+    if default == "fp32" and gpu_supports(device, torch.float16):
         return [FormatOption("fp16", Autocast(device.type, torch.float16)), *options]
     return options
 

@@ -3,23 +3,22 @@
 The operands are the input x, the weight w and the output gradient g. For each, a `SAMPLE` x `SAMPLE` grid of values is
 kept, along with the absolute maximum that determines the scale. After the step, all layers are evaluated in one batch:
 
-    lost     Fraction of values that underflow to zero.
-    beyond   Fraction of values that overflow, or were already NaN or Inf.
-    snr_db   Signal-to-noise ratio of the median channel. A whole-tensor ratio would hide the case in which one
-             outlier sets the scale and all other values become noise.
-    gain     Norm of the weight gradient g^T x divided by the norm of its error. Below sqrt(3), low-precision
-             training stops making progress (B. Chmiel et al., "FP4 All the Way", 2025).
+    underflow  Fraction of values that underflow to zero.
+    overflow   Fraction of values that overflow, or were already NaN or Inf.
+    snr_db     Signal-to-noise ratio of the median channel. A whole-tensor ratio would hide the case in which one
+               outlier sets the scale and all other values become noise.
+    gain       Norm of the weight gradient g^T x divided by the norm of its error. Below sqrt(3), low-precision
+               training stops making progress (B. Chmiel et al., "FP4 All the Way", 2025).
 
 Each statistic is that of the worst operand on the worst rank.
 """
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 import torch
@@ -35,9 +34,9 @@ class RoundingStats(NamedTuple):
     """Rounding error statistics of one layer in one format. Larger is worse, so a max reduction combines them."""
 
     noise_db: float
-    lost: float
-    beyond: float
-    loss_of_gain: float
+    underflow: float
+    overflow: float
+    negative_gain: float
 
     @property
     def snr_db(self) -> float:
@@ -47,10 +46,10 @@ class RoundingStats(NamedTuple):
     @property
     def gain(self) -> float:
         """Norm of the weight gradient divided by the norm of its rounding error."""
-        return -self.loss_of_gain
+        return -self.negative_gain
 
     @property
-    def known(self) -> bool:
+    def is_measured(self) -> bool:
         """Whether the layer ran."""
         return self.noise_db != -math.inf
 
@@ -90,10 +89,10 @@ class OperandSamples:
         rows = values.detach().flatten(0, -2) if values.dim() > 1 else values.detach()[None]
         if rows.numel() == 0:
             return
-        places = (_sample_indices(size, rows.device) for size in rows.shape)
-        call.samples[name] = rows[torch.meshgrid(*places, indexing="ij")].float()
-        least, most = torch.aminmax(rows)
-        call.largest[name] = torch.maximum(-least, most).float()
+        indices = (_sample_indices(size, rows.device) for size in rows.shape)
+        call.samples[name] = rows[torch.meshgrid(*indices, indexing="ij")].float()
+        minimum, maximum = torch.aminmax(rows)
+        call.largest[name] = torch.maximum(-minimum, maximum).float()
 
     @torch.no_grad()
     def rounding_stats(self, layers: Sequence[nn.Module], formats: Iterable[Format]) -> list[list[RoundingStats]]:
@@ -110,8 +109,8 @@ class OperandSamples:
             rows = _rounding_stats(operands, largest, kind).tolist()
             for (number, _), row in zip(calls, rows, strict=True):
                 worst[number] = RoundingStats(*map(max, worst[number], row))
-            for each, figures in zip(by_layer, worst, strict=True):
-                each.append(figures)
+            for each, stats in zip(by_layer, worst, strict=True):
+                each.append(stats)
         return by_layer
 
 
@@ -122,7 +121,7 @@ def _rounding_stats(operands: dict[str, torch.Tensor], largest: dict[str, torch.
         operands: [calls, SAMPLE, SAMPLE] each.
         largest: [calls] each.
     """
-    figures: list[torch.Tensor] = []
+    stats: list[torch.Tensor] = []
     quantized: dict[str, torch.Tensor] = {}
     operands = {name: values.nan_to_num(0.0, 0.0, 0.0) for name, values in operands.items()}
     for name, values in operands.items():
@@ -132,19 +131,19 @@ def _rounding_stats(operands: dict[str, torch.Tensor], largest: dict[str, torch.
         if not kind.scaled and name == "g":  # simulate loss scaling
             scale = (1.0 / largest[name].nan_to_num(1.0).clamp(min=1e-30))[:, None, None]
         quantized[name] = fake_quantize(values, scale, kind.dtype) / scale
-        beyond = ~quantized[name].isfinite()
+        overflow = ~quantized[name].isfinite()
         quantized[name] = quantized[name].nan_to_num(0.0, 0.0, 0.0)
         counted = (values != 0).sum((1, 2)).clamp(min=1)
-        lost = ((quantized[name] == 0) & (values != 0)).sum((1, 2)) / counted
-        share = torch.where(finite, beyond.float().mean((1, 2)), 1.0)
+        underflow = ((quantized[name] == 0) & (values != 0)).sum((1, 2)) / counted
+        share = torch.where(finite, overflow.float().mean((1, 2)), 1.0)
         if not kind.scaled and name != "g":  # the sample may have missed an outlier
-            share = share.maximum((largest[name] > torch.finfo(kind.dtype).max) * 1.0 / beyond[0].numel())
-        figures.append(torch.stack([_noise_db(values, quantized[name]), lost, share]))
+            share = share.maximum((largest[name] > torch.finfo(kind.dtype).max) * 1.0 / overflow[0].numel())
+        stats.append(torch.stack([_noise_db(values, quantized[name]), underflow, share]))
     exact = operands["g"].mT @ operands["x"]
     error = (quantized["g"].mT @ quantized["x"] - exact).flatten(1).norm(dim=1)
     gain = exact.flatten(1).norm(dim=1) / error.clamp(min=1e-30)
     gain = torch.where(error > 0, gain, torch.full_like(gain, 1e9))
-    return torch.cat([torch.stack(figures).amax(0), -gain[None]]).t().double().cpu()
+    return torch.cat([torch.stack(stats).amax(0), -gain[None]]).t().double().cpu()
 
 
 def _noise_db(values: torch.Tensor, quantized: torch.Tensor) -> torch.Tensor:
@@ -154,7 +153,7 @@ def _noise_db(values: torch.Tensor, quantized: torch.Tensor) -> torch.Tensor:
     return 10 * ratio.nan_to_num(0.0).clamp(min=1e-20).log10()
 
 
-@functools.lru_cache(maxsize=256)
+@lru_cache(maxsize=256)
 def _sample_indices(size: int, device: torch.device) -> torch.Tensor:
     """Return `SAMPLE` evenly spaced indices below `size`, with repeats if `size` is smaller."""
     return (torch.arange(SAMPLE, device=device) * size).div(SAMPLE, rounding_mode="floor")

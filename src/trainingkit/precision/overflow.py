@@ -23,20 +23,20 @@ class OverflowSearch:
     """A context that records which modules exceed a format's range in the forward and backward pass.
 
     Args:
-        most: The largest finite value of the model's default format.
+        limit: The largest finite value of the model's default format.
 
     Attributes:
-        values: Modules with an input or output above `most`, in forward order.
-        gradients: Modules with a gradient above `most`, in backward order.
+        values: Modules with an input or output above `limit`, in forward order.
+        gradients: Modules with a gradient above `limit`, in backward order.
         largest: The largest gradient of any module.
     """
 
-    def __init__(self, model: nn.Module, most: float) -> None:
+    def __init__(self, model: nn.Module, limit: float) -> None:
         self.values: dict[str, float] = {}
         self.gradients: dict[str, float] = {}
         self.largest = 0.0
         self._model = model
-        self._limit = most
+        self._limit = limit
         self._handles: list[Any] = []
 
     def __enter__(self) -> OverflowSearch:
@@ -74,8 +74,8 @@ def _float_tensors(values: Any) -> Iterator[torch.Tensor]:
     return (value for value in tree_leaves(values) if isinstance(value, torch.Tensor) and value.is_floating_point())
 
 
-def _record_overflow(peaks: dict[str, float], name: str, peak: float, most: float) -> None:
-    if peak > most:
+def _record_overflow(peaks: dict[str, float], name: str, peak: float, limit: float) -> None:
+    if peak > limit:
         peaks[name] = max(peak, peaks.get(name, 0.0))
 
 

@@ -32,7 +32,7 @@ class FormatOverride:
     Attributes:
         module: The wrapped module.
         pinned: Whether the module is pinned to fp32, which overrides everything else.
-        high: Whether the policy chose fp32.
+        high: Whether the policy chose fp32 for this module.
         always_fp16: Whether the module runs under fp16 autocast without being measured, and returns fp16.
         product: The implementation of a linear layer, or None to follow the surrounding autocast context.
         watcher: Observes calls made with gradients enabled.
@@ -56,17 +56,17 @@ class FormatOverride:
         else:
             unwrap_forward(self.module, Slot.PRECISION)
 
-    def __call__(self, forward: Forward, /, *args: Any, **named: Any) -> Any:
+    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run `forward` in the module's format."""
         if self.pinned:
-            return self._in_fp32(forward, args, named)
+            return self._in_fp32(forward, args, kwargs)
         if self.always_fp16:
             with torch.autocast(self._device.type, dtype=torch.float16):
-                return forward(*args, **named)
-        if named or isinstance(self.module.weight, DTensor):
-            return forward(*args, **named)
+                return forward(*args, **kwargs)
+        if kwargs or isinstance(self.module.weight, DTensor):
+            return forward(*args, **kwargs)
         if self.high:
-            output = self._in_fp32(forward, args, named)
+            output = self._in_fp32(forward, args, kwargs)
         else:
             output = forward(*args) if self.product is None else self.product(self.module, *args)
         if self.watcher is not None and torch.is_grad_enabled():
@@ -78,10 +78,10 @@ class FormatOverride:
         self._attached = False
         unwrap_forward(self.module, Slot.PRECISION)
 
-    def _in_fp32(self, forward: Forward, args: Any, named: Any) -> Any:
-        args, named = tree_map_only(torch.Tensor, _in_fp32, (args, named))
+    def _in_fp32(self, forward: Forward, args: Any, kwargs: Any) -> Any:
+        args, kwargs = tree_map_only(torch.Tensor, _in_fp32, (args, kwargs))
         with torch.autocast(self._device.type, enabled=False), weights_in_fp32(self.module):
-            return forward(*args, **named)
+            return forward(*args, **kwargs)
 
     def __getstate__(self) -> dict[str, Any]:
         return self.__dict__ | {"watcher": None}
@@ -148,9 +148,9 @@ def upcast_learned_tokens(model: nn.Module) -> list[nn.Module]:
     return modules
 
 
-def _with_own_weights_in_fp32(module: nn.Module, forward: Forward, /, *args: Any, **named: Any) -> Any:
+def _with_own_weights_in_fp32(module: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     with weights_in_fp32(module, skip=module.children()):
-        return forward(*args, **named)
+        return forward(*args, **kwargs)
 
 
 def _in_fp32(tensor: torch.Tensor) -> torch.Tensor:

@@ -106,18 +106,18 @@ class LayerFormatState:
     clean: dict[str, int] = field(default_factory=dict)
 
     def record_measurement(
-        self, figures: Mapping[str, RoundingStats], formats: Sequence[str], least_db: float
+        self, stats: Mapping[str, RoundingStats], formats: Sequence[str], least_db: float
     ) -> str | None:
         """Record one measurement, and return the reason if it changed the layer's format.
 
         Args:
-            figures: Statistics by format. Formats without an entry count as accurate enough.
+            stats: Statistics by format. Formats without an entry count as accurate enough.
             formats: The available formats, cheapest first.
             least_db: Minimum signal-to-noise ratio of a format.
         """
-        if not all(each.known for each in figures.values()):
+        if not all(each.is_measured for each in stats.values()):
             return None
-        problems = {name: rejection_reason(figures[name], least_db) if name in figures else None for name in formats}
+        problems = {name: rejection_reason(stats[name], least_db) if name in stats else None for name in formats}
         place, reason = formats.index(self.format), problems[self.format]
         more_precise = formats[place + 1 :]
         if reason is not None and more_precise:
@@ -131,23 +131,23 @@ class LayerFormatState:
         if ready is None:
             return None
         self.format, self.clean = ready, {}
-        return f"signal to noise of {figures[ready].snr_db:.1f} dB, and {self.wait} consecutive measurements passed"
+        return f"signal to noise of {stats[ready].snr_db:.1f} dB, and {self.wait} consecutive measurements passed"
 
     def state(self) -> list[Any]:
         """Return the state as JSON-serializable values."""
         return [self.format, self.wait, self.clean]
 
 
-def rejection_reason(figures: RoundingStats, least_db: float) -> str | None:
+def rejection_reason(stats: RoundingStats, least_db: float) -> str | None:
     """Return why a format with these statistics is too inaccurate, or None if it is acceptable."""
-    if figures.beyond > MAX_OVERFLOW:
+    if stats.overflow > MAX_OVERFLOW:
         return "an operand overflows the format, or contains NaN or Inf"
-    if figures.snr_db < least_db:
-        return f"signal to noise of {figures.snr_db:.1f} dB, below {least_db:g}"
-    if figures.lost > MAX_UNDERFLOW:
-        return f"{figures.lost:.0%} of the values underflow to zero"
-    if figures.gain < MIN_GAIN:
-        return f"the rounding error is {1 / max(figures.gain, 1e-09):.1f} times the weight gradient"
+    if stats.snr_db < least_db:
+        return f"signal to noise of {stats.snr_db:.1f} dB, below {least_db:g}"
+    if stats.underflow > MAX_UNDERFLOW:
+        return f"{stats.underflow:.0%} of the values underflow to zero"
+    if stats.gain < MIN_GAIN:
+        return f"the rounding error is {1 / max(stats.gain, 1e-09):.1f} times the weight gradient"
     return None
 
 
@@ -182,13 +182,13 @@ class MeasuredPolicy:
     """Chooses the format of each layer from its measured rounding errors.
 
     Args:
-        layers: This rank's layers by name. They start in the format `usual`.
+        layers: This rank's layers by name. They start in `default_format`.
         options: The available formats, cheapest first.
         names: The layer names of all ranks, if ranks hold different layers.
         least_db: Minimum signal-to-noise ratio of a format.
-        begin: Initial formats by layer name.
-        due: Returns whether a given step is measured.
-        sampling: Creates the operand sampler for a measured step.
+        initial: Initial formats by layer name.
+        is_measured: Returns whether a given step is measured.
+        make_sampler: Creates the operand sampler for a measured step.
     """
 
     kind: ClassVar[str] = "auto"
@@ -197,27 +197,27 @@ class MeasuredPolicy:
         self,
         layers: Mapping[str, FormatOverride],
         options: Sequence[FormatOption],
-        usual: str,
+        default_format: str,
         *,
-        worst: MaxReduce,
+        max_reduce: MaxReduce,
         least_db: float,
         names: Sequence[str] = (),
-        begin: Mapping[str, str] | None = None,
-        due: Callable[[int], bool] = is_measured_step,
-        sampling: Callable[[], OperandSamples] = OperandSamples,
+        initial: Mapping[str, str] | None = None,
+        is_measured: Callable[[int], bool] = is_measured_step,
+        make_sampler: Callable[[], OperandSamples] = OperandSamples,
     ) -> None:
         self._layers = layers
         self._options = {option.format: option for option in options}
-        self._default_format = usual
-        self._due = due
-        self._sampling = sampling
-        self._max_reduce = worst
+        self._default_format = default_format
+        self._is_measured = is_measured
+        self._make_sampler = make_sampler
+        self._max_reduce = max_reduce
         self._least_db = least_db
         self._names = list(names) or list(layers)
-        self._states = {name: LayerFormatState(usual) for name in self._names}
+        self._states = {name: LayerFormatState(default_format) for name in self._names}
         self._steps = 0
         self._samples: OperandSamples | None = None
-        for name, chosen in (begin or {}).items():
+        for name, chosen in (initial or {}).items():
             if name in self._states and self._is_faster(name, chosen):
                 self._states[name].format = nearest_format(chosen, list(self._options))
         self._apply_formats()
@@ -261,10 +261,10 @@ class MeasuredPolicy:
 
     def _choose_formats(self, samples: OperandSamples, *, committed: bool) -> list[FormatChange]:
         measured = [name for name in self._options if name != "fp32"]
-        own = samples.rounding_stats(
+        layer_stats = samples.rounding_stats(
             [each.module for each in self._layers.values()], [FORMATS[name] for name in measured]
         )
-        by_name = dict(zip(self._layers, own, strict=True))
+        by_name = dict(zip(self._layers, layer_stats, strict=True))
         local_stats = [
             (by_name[name][place] if self._is_faster(name, kind) else NO_SPEEDUP) if name in by_name else UNKNOWN
             for name in self._names
@@ -295,7 +295,7 @@ class MeasuredPolicy:
             layer.product = self._options[chosen].product
             layer.high = chosen == "fp32" != self._default_format
         self._step_started = False
-        self._watch(self._sampling() if self._names and self._due(self._steps + 1) else None)
+        self._watch(self._make_sampler() if self._names and self._is_measured(self._steps + 1) else None)
 
     def _watch(self, samples: OperandSamples | None) -> None:
         self._samples = samples
@@ -303,10 +303,10 @@ class MeasuredPolicy:
             layer.watcher = samples.watch if samples is not None else None
 
 
-def nearest_format(name: str, known: Sequence[str]) -> str:
+def nearest_format(name: str, available: Sequence[str]) -> str:
     """Return `name` if it is available, or else the next more precise format."""
     order = list(FORMATS)
-    return next((each for each in known if order.index(each) >= order.index(name)), known[-1])
+    return next((each for each in available if order.index(each) >= order.index(name)), available[-1])
 
 
 class LossRatePolicy:
@@ -319,12 +319,12 @@ class LossRatePolicy:
     kind: ClassVar[str] = "loss-rate"
     may_use_fp16 = True
 
-    def __init__(self, threshold: float, *, worst: MaxReduce) -> None:
+    def __init__(self, threshold: float, *, max_reduce: MaxReduce) -> None:
         self._threshold = threshold
-        self._max_reduce = worst
+        self._max_reduce = max_reduce
         self._steps = 0
         self._smoothed = math.nan
-        self._before = math.nan
+        self._previous_loss = math.nan
         self.format = "bf16"
 
     def formats(self) -> dict[str, str]:
@@ -343,7 +343,7 @@ class LossRatePolicy:
         if self._steps % LOSS_WINDOW:
             return []
         now = self._max_reduce([self._smoothed if math.isfinite(self._smoothed) else math.inf])[0]
-        before, self._before = self._before, now
+        before, self._previous_loss = self._previous_loss, now
         if not (math.isfinite(before) and math.isfinite(now) and before):
             return []
         change, old = abs(now - before) / abs(before), self.format
@@ -356,7 +356,7 @@ class LossRatePolicy:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as JSON-serializable values."""
-        known = {"smoothed": self._smoothed, "before": self._before}
+        known = {"smoothed": self._smoothed, "before": self._previous_loss}
         finite = {name: value for name, value in known.items() if math.isfinite(value)}
         return {"kind": self.kind, "steps": self._steps, "format": self.format, **finite}
 
@@ -364,4 +364,4 @@ class LossRatePolicy:
         """Restore the saved state."""
         self._steps, self.format = int(state_dict["steps"]), str(state_dict["format"])
         self._smoothed = float(state_dict.get("smoothed", math.nan))
-        self._before = float(state_dict.get("before", math.nan))
+        self._previous_loss = float(state_dict.get("before", math.nan))

@@ -61,9 +61,9 @@ def cast_weights(model: nn.Module, weights: str | None) -> None:
     Vectors stay in fp32, because norms and biases are small and sensitive to rounding.
     """
     for parameter in model.parameters() if weights is not None else ():
-        small = weights == "bf16" and parameter.dim() > 1
+        to_bf16 = weights == "bf16" and parameter.dim() > 1
         if parameter.is_floating_point():
-            parameter.data = parameter.data.to(torch.bfloat16 if small else torch.float32)
+            parameter.data = parameter.data.to(torch.bfloat16 if to_bf16 else torch.float32)
 
 
 class OptimizerStepper:
@@ -220,12 +220,12 @@ def _chunks(parameters: Iterable[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
 
 def _sample_indices(parameters: list[nn.Parameter]) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
     """Yield each parameter with evenly spaced element indices."""
-    each = max(1, ELEMENTS // max(1, len(parameters)))
+    per_parameter = max(1, ELEMENTS // max(1, len(parameters)))
     for parameter in parameters:
-        stride = max(1, parameter.numel() // each)
-        yield parameter, torch.arange(0, parameter.numel(), stride, device=parameter.device)[:each]
+        stride = max(1, parameter.numel() // per_parameter)
+        yield parameter, torch.arange(0, parameter.numel(), stride, device=parameter.device)[:per_parameter]
 
 
-def _take_elements(values: torch.Tensor | None, places: torch.Tensor) -> torch.Tensor:
+def _take_elements(values: torch.Tensor | None, indices: torch.Tensor) -> torch.Tensor:
     assert values is not None
-    return values.detach().reshape(-1)[places] if values.is_contiguous() else values.detach().take(places)
+    return values.detach().reshape(-1)[indices] if values.is_contiguous() else values.detach().take(indices)

@@ -81,11 +81,8 @@ def _rank_card(run: RunData, comparison: summary.Comparison) -> Card:
     slow = slow_machine(ranks) or slow_stage(run.starts, ranks)
     more = (*text, *([] if slow is None else [slow.text]))
     world_size = run.last_start.world_size if run.last_start else 1
-    return Card(
-        "Which rank was slowest?",
-        sentences.rank_figure(comparison, world_size),
-        (sentences.rank_sentence(comparison, world_size), *more),
-    )
+    figure = sentences.rank_figure(comparison, world_size)
+    return Card("Which rank was slowest?", figure, (sentences.rank_sentence(comparison, world_size), *more))
 
 
 def _run_card(run: RunData, table: StepTable) -> Card:
@@ -110,12 +107,12 @@ def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) 
         return Card(question, "not known yet", ("No step has been reported by all ranks.",))
     seconds = float(np.diff(table.elapsed_s, prepend=0.0)[complete].sum())
     cost = price_per_hour * seconds / 3600
-    sentences = (
+    text = (
         f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {_money(cost)}, "
         f"for {format_count(trained)} {unit} that count in the loss.",
         "Start-up, pauses between restarts and steps lost to a failure are not included.",
     )
-    return Card(question, _money(cost / trained * 1e6), sentences, unit=f"per million {unit}")
+    return Card(question, _money(cost / trained * 1e6), text, unit=f"per million {unit}")
 
 
 def state_card(run: RunData, table: StepTable) -> Card:
@@ -124,19 +121,18 @@ def state_card(run: RunData, table: StepTable) -> Card:
     if start is None:
         return Card(question, "starting", ("No worker has reported yet.",))
     announced = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
-    names = (
-        announced[-1] if announced and isinstance(announced[-1], list) else []
-    )  # other disks' records arrive only later
+    # The records of hosts with their own disks arrive only later.
+    names = announced[-1] if announced and isinstance(announced[-1], list) else []
     hosts = sorted({*map(str, names), *(each.host for each in run.starts if each.attempt == start.attempt)})
     levels = [event.text for event in run.events if event.event == "rung" and event.attempt == start.attempt]
     level = levels[-1] if levels else f"Codec: {start.sync.get('name', 'none')}."
-    sentences = (f"Hosts: {', '.join(hosts)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
+    text = (f"Hosts: {', '.join(hosts)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
     if not _recorded_by_all_ranks(run, table)[-2:-1].all():  # ranks write the newest step at slightly different times
-        sentences += (
+        text += (
             "Loss and throughput of the latest steps cover only the ranks that share this disk. "
             "The other hosts' records arrive with each snapshot.",
         )
-    return Card(question, plural(start.world_size, "worker"), sentences)
+    return Card(question, plural(start.world_size, "worker"), text)
 
 
 def _recorded_by_all_ranks(run: RunData, table: StepTable) -> NDArray[np.bool_]:

@@ -25,8 +25,6 @@ from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.steptable import StepTable
 
-ONE_STEP = "One step"
-
 
 def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None) -> Path:
     """Write the report to `output`, by default `report.html` in the run folder, and return its path.
@@ -83,7 +81,9 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         cards.append(state_card(run, table))
     if price_per_hour is not None:
         cards.append(cost_card(run, table, price_per_hour, _throughput_unit(run)))
-    return template("page.html").render(
+    return render_template(
+        "page.html",
+        plots,
         live=live,
         name=run.name,
         status=end.status,
@@ -100,16 +100,21 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         tables=tables_of(run),
         glossary=sentences.GLOSSARY,
         trainingkit_version=start.versions.get("trainingkit", "") if start else "",
-        css=Markup(asset("page.css")),
-        script=Markup(asset("page.js") + (asset("live.js") if live else "")),
-        plotly="" if live else plotly(),
-        figures_json=Markup(script_json([drawing(plot) for plot in plots if plot.data])),
     )
 
 
-def drawing(plot: Figure) -> dict[str, Any]:
-    """Return the data that the report's script needs to draw a figure."""
-    return {"name": plot.name, "height": plot.height, "data": plot.data, "layout": plot.layout}
+def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **values: Any) -> str:
+    """Fill a template with `values`, and inline the styles, the scripts and the data of its figures."""
+    drawn = [plot for plot in plots if plot.data]
+    data = [{"name": plot.name, "height": plot.height, "data": plot.data, "layout": plot.layout} for plot in drawn]
+    return template(file).render(
+        live=live,
+        css=Markup(asset("page.css")),
+        script=Markup(asset("page.js") + (asset("live.js") if live else "")),
+        plotly="" if live else plotly(),
+        figures_json=Markup(script_json(data)),
+        **values,
+    )
 
 
 def plots_of(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
@@ -144,7 +149,7 @@ def sections_of(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
         ("Speed and network", [throughput, sent]),
         ("Time", [phases]),
         ("Ranks", [ranks]),
-        (ONE_STEP, one_step),
+        ("One step", one_step),
     ]
     return [(heading, members) for heading, members in sections if members]
 

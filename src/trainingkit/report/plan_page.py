@@ -9,27 +9,19 @@ from __future__ import annotations
 import datetime
 from typing import Any
 
-from markupsafe import Markup
-
 from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster.spec import describe_hosts
 from trainingkit.planner.memory import stage_memory
 from trainingkit.planner.output import limits, train_sentence
-from trainingkit.planner.schedule import simulate
+from trainingkit.planner.schedule import Event, simulate
 from trainingkit.planner.search import Plan
 from trainingkit.planner.search.ranking import sharded_costs
+from trainingkit.report import plan_tables
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure, axes, label, numbers
-from trainingkit.report.page import asset, drawing, plotly, script_json, template
-from trainingkit.report.plan_tables import (
-    alternatives_table,
-    failures_table,
-    memory_table,
-    neighbors_table,
-    plans_table,
-)
+from trainingkit.report.page import render_template
 
 WORK_COLORS = {"F": "#56b4e9", "B": "#0072b2", "W": "#009e73"}
 WORK_NAMES = {"F": "forward", "B": "backward", "W": "backward, weights"}
@@ -56,11 +48,14 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
     """Return the plan's report as HTML that loads no external resources."""
     plan = answer.best
     plots = [timeline(plan), memory_by_stage(plan), parts_of_plans(answer.plans)]
-    optional = [alternatives_table(answer)] if answer.alternatives() else []
-    optional += [] if mtbf_s is None else [failures_table(answer, mtbf_s)]
+    tables = [plan_tables.plans_table(answer, target_tokens)]
+    tables += [plan_tables.alternatives_table(answer)] if answer.alternatives() else []
+    tables += [] if mtbf_s is None else [plan_tables.failures_table(answer, mtbf_s)]
     cluster = answer.cluster
     devices = describe_hosts(cluster) if cluster.hosts else f"{cluster.devices:,} x {cluster.gpu.name}"
-    return template("figures.html").render(
+    return render_template(
+        "figures.html",
+        plots,
         kind="plan",
         pictures="Charts",
         name=f"{answer.job.model.name} on {devices}",
@@ -71,12 +66,8 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
         cards=cards_of(answer, target_tokens),
         warnings=[*limits(answer, target_tokens), train_sentence(plan), *answer.reasons()[1:]],
         plots=plots,
-        tables=[plans_table(answer, target_tokens), *optional, neighbors_table(answer), memory_table(plan)],
+        tables=[*tables, plan_tables.neighbors_table(answer), plan_tables.memory_table(plan)],
         trainingkit_version=describe_versions()["trainingkit"],
-        css=Markup(asset("page.css")),
-        script=Markup(asset("page.js")),
-        plotly=plotly(),
-        figures_json=Markup(script_json([drawing(plot) for plot in plots if plot.data])),
     )
 
 
@@ -129,18 +120,17 @@ def timeline(plan: Plan) -> Figure:
     events = [e for e in simulate(layout.schedule, costs, micros) if e.stage < MAX_STAGES]
     data = []
     for kind, name in WORK_NAMES.items():
-        of_kind = [e for e in events if e.work.kind == kind]
-        if of_kind:
+        if of_kind := [e for e in events if e.work.kind == kind]:
             data.append(_bars(kind, name, of_kind))
     plot_layout = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
     plot_layout["yaxis"] |= {"autorange": "reversed", "dtick": 1}
-    few = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
-    cut = "" if layout.pp <= MAX_STAGES else f" Only {MAX_STAGES} of {layout.pp} stages are drawn."
-    caption = f"Each bar is one micro-batch in one chunk of layers; gaps are idle time.{few}{cut}"
+    micros_note = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
+    stages_note = "" if layout.pp <= MAX_STAGES else f" Only {MAX_STAGES} of {layout.pp} stages are drawn."
+    caption = f"Each bar is one micro-batch in one chunk of layers; gaps are idle time.{micros_note}{stages_note}"
     return Figure("timeline", title, caption, data, plot_layout, height=min(620, 120 + 34 * min(layout.pp, MAX_STAGES)))
 
 
-def _bars(kind: str, name: str, events: list[Any]) -> dict[str, Any]:
+def _bars(kind: str, name: str, events: list[Event]) -> dict[str, Any]:
     return {
         "type": "bar",
         "orientation": "h",

@@ -10,21 +10,26 @@ from trainingkit.planner.layout import stack_table
 from trainingkit.planner.search import Plan
 from trainingkit.report.tables import Table
 
+NOTE = (
+    "tp, pp, dp: tensor, pipeline, data parallelism; +sp: sequence parallel; shard: ZeRO stage. Ranges cover nine in "
+    "ten published GPU runs of the same kind. Memory is tight if the estimate fits but its upper bound does not."
+)
+
 
 def plans_table(answer: Answer, target_tokens: float | None) -> Table:
     """List the plans, best first."""
     job, cluster = answer.job, answer.cluster
     columns = ["#", "tp", "pp", "dp", "micro", "schedule", "recompute", "shard", "step", "of peak", "memory per rank"]
-    more = [name for name in ("cp", "ep") if any(getattr(plan.layout, name) > 1 for plan in answer.plans)]
-    columns[4:4] = more
-    swapped = [
+    degrees = [name for name in ("cp", "ep") if any(getattr(plan.layout, name) > 1 for plan in answer.plans)]
+    columns[4:4] = degrees
+    sync = [
         name for name in ("codec", "every") if any(getattr(p.layout, name) not in ("none", 1) for p in answer.plans)
     ]
-    columns += swapped
+    columns += sync
     columns += ["days"] if target_tokens else []
     priced = target_tokens and cluster.price_per_gpu_hour is not None
     columns += ["cost"] if priced else []
-    rows = tuple(_row(place, plan, more, swapped, target_tokens) for place, plan in enumerate(answer.plans, start=1))
+    rows = tuple(_row(place, plan, degrees, sync, target_tokens) for place, plan in enumerate(answer.plans, start=1))
     unit = "images" if job.is_conv else f"samples of {job.seq:,} tokens"
     title = (
         f"{job.model.name} ({format_count(job.model.params())} parameters) on {describe_hosts(cluster)}, "
@@ -33,12 +38,6 @@ def plans_table(answer: Answer, target_tokens: float | None) -> Table:
     title += f", LoRA rank {job.lora_rank}" if job.lora_rank else ""
     title += f", {cluster.far_gbit * cluster.per_node:.4g} Gbit/s per host" if cluster.host_count > 1 else ""
     return Table(title, tuple(columns), rows, f"{NOTE} {_stack_note(answer.best)}".strip())
-
-
-NOTE = (
-    "tp, pp, dp: tensor, pipeline, data parallelism; +sp: sequence parallel; shard: ZeRO stage. Ranges cover nine in "
-    "ten published GPU runs of the same kind. Memory is tight if the estimate fits but its upper bound does not."
-)
 
 
 def failures_table(answer: Answer, mtbf_s: float) -> Table:
@@ -59,9 +58,8 @@ def failures_table(answer: Answer, mtbf_s: float) -> Table:
         )
         for each in answer.failures(mtbf_s)
     )
-    return Table(
-        f"Failure model for plan 1, if each host fails every {_format_interval(mtbf_s)}", columns, rows, MODEL_NOTE
-    )
+    title = f"Failure model for plan 1, if each host fails every {_format_interval(mtbf_s)}"
+    return Table(title, columns, rows, MODEL_NOTE)
 
 
 def _format_interval(seconds: float) -> str:
@@ -81,17 +79,17 @@ def _stack_note(plan: Plan) -> str:
     return f"Assumed software: {' '.join(options).replace('_', '-')}."
 
 
-def _row(place: int, plan: Plan, more: list[str], swapped: list[str], target_tokens: float | None) -> tuple[str, ...]:
+def _row(place: int, plan: Plan, degrees: list[str], sync: list[str], target_tokens: float | None) -> tuple[str, ...]:
     layout = plan.layout
     low, high = plan.bar_s
     schedule = "-" if layout.pp == 1 else layout.schedule + (f" x{layout.virtual}" if layout.virtual > 1 else "")
     cells = [str(place), f"{layout.tp}{'+sp' if layout.sequence_parallel else ''}", str(layout.pp), str(layout.dp)]
-    cells += [str(getattr(layout, name)) for name in more]
+    cells += [str(getattr(layout, name)) for name in degrees]
     cells += [str(layout.micro_batch), schedule, layout.recompute, _shard(plan)]
     cells.append(f"{format_seconds(plan.step_s)} ({format_seconds(low)} to {format_seconds(high)})")
     cells.append(f"{plan.mfu:.1%}")
     cells.append(f"{format_bytes(plan.memory.total)} (to {format_bytes(plan.memory.high)}): {plan.verdict}")
-    cells += [str(getattr(layout, name)) for name in swapped]
+    cells += [str(getattr(layout, name)) for name in sync]
     if target_tokens:
         cells.append(f"{plan.days_to(target_tokens):.3g}")
         price = plan.price_to(target_tokens)

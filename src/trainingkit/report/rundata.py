@@ -59,8 +59,7 @@ class RunData:
     @property
     def last_start(self) -> StartRecord | None:
         """The start record of the latest attempt's lowest rank."""
-        last = [s for s in self.starts if s.attempt == self.starts[-1].attempt]
-        return last[0] if last else None
+        return next((start for start in self.starts if start.attempt == self.starts[-1].attempt), None)
 
     @property
     def member_changes(self) -> list[EventRecord]:
@@ -84,7 +83,7 @@ def read_run(run: RunFolder) -> RunData:
     outcomes = outcome.read(run)
     ranks = tuple(_rank_data(rank, rows, first_steps, outcomes) for rank, rows in sorted(by_rank.items()))
     recipe = _read_recipe(run, warnings)
-    choices = _read_decisions(run, warnings)
+    decision_rows = _read_decisions(run, warnings)
     warnings += _missing_rank_warnings(starts, by_rank)
     return RunData(
         name=run.root.name,
@@ -93,7 +92,7 @@ def read_run(run: RunFolder) -> RunData:
         ranks=ranks,
         evals=_latest_evals(_of_type(EvalRecord, records), first_steps),
         events=_distinct_events(_of_type(EventRecord, records)),
-        decisions=choices,
+        decisions=decision_rows,
         outcomes=outcomes,
         repeated_steps=_count_repeated_steps(by_rank, ranks),
         timelines=_read_timelines(run, warnings),
@@ -109,13 +108,13 @@ def _read_metrics(run: RunFolder) -> tuple[dict[int, list[Record]], list[str]]:
         match = _RANK_FILE.fullmatch(path.name)
         if match is None:
             continue
-        records, bad = read_records(path)
+        records, unreadable = read_records(path)
         valid_records = [record for record in records if _has_valid_types(record)]
-        bad += len(records) - len(valid_records)
-        if bad:
-            lines = "1 line" if bad == 1 else f"{bad} lines"
+        unreadable += len(records) - len(valid_records)
+        if unreadable:
+            lines = "1 line" if unreadable == 1 else f"{unreadable} lines"
             warnings.append(
-                f"metrics/{path.name}: {lines} could not be read and {'is' if bad == 1 else 'are'} left out."
+                f"metrics/{path.name}: {lines} could not be read and {'is' if unreadable == 1 else 'are'} left out."
             )
         by_rank[int(match[1])] = valid_records
     if not by_rank:
@@ -202,9 +201,9 @@ def _read_decisions(run: RunFolder, warnings: list[str]) -> tuple[dict[str, Any]
         return ()
     rows = [row for row in decisions.read(run.decisions) if isinstance(row, dict)]
     lines = run.decisions.read_text(encoding="utf-8", errors="replace").splitlines()
-    bad = sum(1 for line in lines if line.strip()) - len(rows)
-    if bad > 0:
-        warnings.append(f"decisions.jsonl: {bad} line(s) could not be read and are left out.")
+    unreadable = sum(1 for line in lines if line.strip()) - len(rows)
+    if unreadable > 0:
+        warnings.append(f"decisions.jsonl: {unreadable} line(s) could not be read and are left out.")
     return tuple(rows)
 
 

@@ -11,13 +11,7 @@ from trainingkit.report.tables import Table
 
 def score_tables(score: Score, *, rows: bool) -> list[Table]:
     """Return the tables of sources, kinds, sweeps, exclusions and checks, and optionally of every row."""
-    tables = [
-        sources_table(score),
-        kinds_table(score),
-        sweeps_table(score),
-        excluded_table(score),
-        summary_table(score),
-    ]
+    tables = [build(score) for build in (sources_table, kinds_table, sweeps_table, excluded_table, summary_table)]
     return [rows_table(score), *tables] if rows else tables
 
 

@@ -194,14 +194,14 @@ def ending_sentence(end: Ending, attempts: int, last_step: int, early: str = "")
         "running": f"It is still running; step {last_step} was the latest when this report was generated.",
         "unknown": f"No rank recorded an outcome: the run is still active, or was killed after step {last_step}.",
     }
-    again = f" It took {attempts} attempts." if attempts > 1 else ""
-    return texts[end.status] + (f" It stopped early: {early}" if early else "") + again
+    attempts_text = f" It took {attempts} attempts." if attempts > 1 else ""
+    return texts[end.status] + (f" It stopped early: {early}" if early else "") + attempts_text
 
 
 def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
     """Count how often workers left and joined without a restart, or return nothing if they never did."""
-    left, came = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
-    counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", came)) if count]
+    left, joined = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
+    counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", joined)) if count]
     return [f"Workers {join_words(counts)} without a restart."] if counts else []
 
 

@@ -33,8 +33,8 @@ class SlowMachine:
         step_s: The current step time.
         balanced_s: The step time if work were assigned in proportion to speed.
         better_s: Like `balanced_s`, but with this machine replaced by one of the other ranks' median speed.
-        same: The unit of work to name in the message, such as "samples".
-        shares: The rebalancing to suggest in the message.
+        work_unit: The unit of work to name in the message, such as "samples".
+        rebalancing: The rebalancing to suggest in the message.
     """
 
     rank: int
@@ -44,18 +44,18 @@ class SlowMachine:
     step_s: float
     balanced_s: float
     better_s: float
-    same: str = "samples"
-    shares: str = "batch sizes proportional to speed"
+    work_unit: str = "samples"
+    rebalancing: str = "batch sizes proportional to speed"
 
     @property
     def text(self) -> str:
         """The finding and the estimated gains, as text for the report."""
         who = f"rank {self.rank} on {self.host}" if self.host else f"rank {self.rank}"
-        now_s, slowdown = self.step_s, f"{self.times:.1f}x the time of the others, most of it in {self.phase}"
-        lines = [f"The machine of {who} holds the others back: for the same {self.same} it needs {slowdown}."]
+        now_s, excess = self.step_s, f"{self.times:.1f}x the time of the others, most of it in {self.phase}"
+        lines = [f"The machine of {who} holds the others back: for the same {self.work_unit} it needs {excess}."]
         if now_s > MIN_SPEED_RATIO * self.balanced_s:
             gain = f"{format_seconds(self.balanced_s)} instead of {format_seconds(now_s)}"
-            lines.append(f'With {self.shares} (balance = "auto") a step would take about {gain}.')
+            lines.append(f'With {self.rebalancing} (balance = "auto") a step would take about {gain}.')
             now_s = self.balanced_s
         gain = now_s / self.better_s
         lines.append(
@@ -119,30 +119,30 @@ def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> Slow
     if len(ranks) < 2 or len(stages) != len(ranks) or min(map(len, steps)) < MIN_STEPS:
         return None
     places = [stages[rank.rank].pop("place") for rank in ranks]
-    cut = StagePartition.from_table(stages[ranks[0].rank])
+    partition = StagePartition.from_table(stages[ranks[0].rank])
     phase_seconds = [_median_seconds(each, STAGE_PHASES) for each in steps]
-    if not (cut.known and all(sum(seconds) > 0 for seconds in phase_seconds)):
+    if not (partition.known and all(sum(seconds) > 0 for seconds in phase_seconds)):
         return None
-    speeds = cut.speeds([sum(seconds) for seconds in phase_seconds], places)
+    speeds = partition.speeds([sum(seconds) for seconds in phase_seconds], places)
     slowest = min(range(len(ranks)), key=speeds.__getitem__)
     typical = statistics.median(speed for index, speed in enumerate(speeds) if index != slowest)
     if typical < MIN_SPEED_RATIO * speeds[slowest]:
         return None
     better = [typical if index == slowest else speed for index, speed in enumerate(speeds)]
-    now, then = slowest_speed_per_stage(speeds, places), slowest_speed_per_stage(better, places)
-    best = cut.with_speeds(now)
+    current_speeds, better_speeds = slowest_speed_per_stage(speeds, places), slowest_speed_per_stage(better, places)
+    best = partition.with_speeds(current_speeds)
     step_s = statistics.median(step.step_s for step in steps[slowest])
-    rest_s = max(0.0, step_s - cut.step_s(now))
+    rest_s = max(0.0, step_s - partition.step_s(current_speeds))
     return SlowMachine(
         ranks[slowest].rank,
         ranks[slowest].host,
         STAGE_PHASES[phase_seconds[slowest].index(max(phase_seconds[slowest]))],
         typical / speeds[slowest],
         step_s,
-        rest_s + best.step_s(now),
-        rest_s + cut.with_speeds(then).step_s(then),
-        same="blocks",
-        shares=f"{best} blocks per stage instead of {cut}",
+        rest_s + best.step_s(current_speeds),
+        rest_s + partition.with_speeds(better_speeds).step_s(better_speeds),
+        work_unit="blocks",
+        rebalancing=f"{best} blocks per stage instead of {partition}",
     )
 
 

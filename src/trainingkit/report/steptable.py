@@ -72,19 +72,19 @@ def complete_phases(record: StepRecord) -> dict[str, float]:
 def build(ranks: Sequence[RankData]) -> StepTable:
     """Merge the ranks' steps. A step that only some ranks have is averaged over those."""
     rows = [record for rank in ranks for record in rank.steps]
-    step, where = np.unique(np.array([r.step for r in rows], dtype=np.int64), return_inverse=True)
-    count = np.bincount(where, minlength=len(step)).astype(np.float64)
+    step, index = np.unique(np.array([r.step for r in rows], dtype=np.int64), return_inverse=True)
+    count = np.bincount(index, minlength=len(step)).astype(np.float64)
 
     def total(values: Sequence[float] | Floats) -> Floats:
-        return np.bincount(where, weights=np.asarray(values, dtype=np.float64), minlength=len(step)).astype(np.float64)
+        return np.bincount(index, weights=np.asarray(values, dtype=np.float64), minlength=len(step)).astype(np.float64)
 
     tokens = np.array([r.tokens for r in rows], dtype=np.float64)
     loss = np.array([r.loss if isinstance(r.loss, (int, float)) else np.nan for r in rows], dtype=np.float64)
-    weight = np.where(total(tokens)[where] > 0, tokens, 1.0) if rows else tokens
+    weight = np.where(total(tokens)[index] > 0, tokens, 1.0) if rows else tokens
     slowest = np.zeros(len(step))
-    np.maximum.at(slowest, where, np.array([r.step_s for r in rows], dtype=np.float64))
+    np.maximum.at(slowest, index, np.array([r.step_s for r in rows], dtype=np.float64))
     attempt = np.zeros(len(step), dtype=np.int64)
-    np.maximum.at(attempt, where, np.array([r.attempt for r in rows], dtype=np.int64))
+    np.maximum.at(attempt, index, np.array([r.attempt for r in rows], dtype=np.int64))
     phases = [complete_phases(r) for r in rows]
     step_s = total([r.step_s for r in rows]) / count
     time_s = total([r.time_s for r in rows]) / count
@@ -135,37 +135,37 @@ def _means(
     return {name: total([table.get(name, 0.0) for table in tables]) / count for name in phase_names(tables)}
 
 
-def bin_edges(length: int, most: int) -> NDArray[np.int64]:
-    """Return the [bins + 1] boundaries of at most `most` nearly equal bins over `length` rows."""
+def bin_edges(length: int, max_bins: int) -> NDArray[np.int64]:
+    """Return the [bins + 1] boundaries of at most `max_bins` nearly equal bins over `length` rows."""
     if length == 0:
         return np.zeros(1, dtype=np.int64)
-    size = -(-length // most)
+    size = -(-length // max_bins)
     return np.append(np.arange(0, length, size, dtype=np.int64), length)
 
 
-def bin_mean(values: Floats, borders: NDArray[np.int64]) -> Floats:
+def bin_mean(values: Floats, edges: NDArray[np.int64]) -> Floats:
     """Return the mean of each bin's finite values, or NaN for a bin without any."""
-    if len(borders) < 2:
+    if len(edges) < 2:
         return np.zeros(0)
     finite = np.isfinite(values)
-    total = np.add.reduceat(np.where(finite, values, 0.0), borders[:-1])
-    count = np.add.reduceat(finite.astype(np.float64), borders[:-1])
+    total = np.add.reduceat(np.where(finite, values, 0.0), edges[:-1])
+    count = np.add.reduceat(finite.astype(np.float64), edges[:-1])
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 
-def keep_extremes(values: Floats, most: int = MAX_POINTS) -> NDArray[np.int64]:
-    """Return up to `most` ascending row indices: all if they fit, otherwise each bin's minimum and maximum.
+def keep_extremes(values: Floats, max_rows: int = MAX_POINTS) -> NDArray[np.int64]:
+    """Return up to `max_rows` ascending row indices: all if they fit, otherwise each bin's minimum and maximum.
 
     A bin without finite values keeps its first row, so that the gap stays visible.
     """
-    if len(values) <= most:
+    if len(values) <= max_rows:
         return np.arange(len(values))
-    borders = bin_edges(len(values), most // 2)
+    edges = bin_edges(len(values), max_rows // 2)
     low = np.where(np.isfinite(values), values, np.inf)
     high = np.where(np.isfinite(values), values, -np.inf)
     rows = [
         start + pick
-        for start, end in pairwise(borders.tolist())
+        for start, end in pairwise(edges.tolist())
         for pick in (int(np.argmin(low[start:end])), int(np.argmax(high[start:end])))
     ]
     return np.unique(np.array(rows, dtype=np.int64))
@@ -179,5 +179,5 @@ def smooth(values: Floats, window: int) -> Floats:
     rows = np.arange(len(values))
     begin = np.maximum(rows - window // 2, 0)
     end = np.minimum(rows + window // 2 + 1, len(values))
-    seen = count[end] - count[begin]
-    return np.where(seen > 0, (total[end] - total[begin]) / np.maximum(seen, 1), np.nan)
+    in_window = count[end] - count[begin]
+    return np.where(in_window > 0, (total[end] - total[begin]) / np.maximum(in_window, 1), np.nan)

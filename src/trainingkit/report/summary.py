@@ -73,7 +73,6 @@ class TimeShares:
     total_s: float
     steps_s: float
     evaluation_s: float
-    tokens_per_s: float
 
 
 @dataclass(frozen=True)
@@ -105,6 +104,7 @@ class Comparison:
         ratio: The slowest rank's time divided by the median of the others.
         spread: The slowest rank's time divided by the fastest rank's, minus 1.
         others_stall_s: The other ranks' mean stall per step.
+        earlier_ranks: The ranks that ran only in earlier attempts, and are not compared.
     """
 
     ranks: tuple[RankMeans, ...]
@@ -112,7 +112,7 @@ class Comparison:
     ratio: float
     spread: float
     others_stall_s: float
-    left_out: tuple[int, ...]
+    earlier_ranks: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -171,16 +171,14 @@ def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
     if steps_s <= 0:
         return None
     sums = {name: float(seconds.sum()) for name, seconds in table.phases.items()}
-    whole = sum(sums.values()) or 1.0
-    shares = {name: value / whole for name, value in sorted(sums.items(), key=lambda pair: -pair[1]) if value > 0}
-    total_s = float(table.elapsed_s[-1])
+    total = sum(sums.values()) or 1.0
+    shares = {name: value / total for name, value in sorted(sums.items(), key=lambda pair: -pair[1]) if value > 0}
     return TimeShares(
         step_s=steps_s / len(table),
         shares=shares,
-        total_s=total_s,
+        total_s=float(table.elapsed_s[-1]),
         steps_s=steps_s,
         evaluation_s=sum(e.seconds for e in run.evals if is_between(table, e)),
-        tokens_per_s=float(table.tokens.sum()) / max(total_s, 1e-12),
     )
 
 
@@ -195,22 +193,22 @@ def compare(run: RunData) -> Comparison:
     """Compare the ranks of the latest attempt over the steps that all of them ran."""
     start = run.last_start
     chosen = [r for r in run.ranks if r.steps and (start is None or r.rank < start.world_size)]
-    left_out = tuple(r.rank for r in run.ranks if r.steps and r not in chosen)
+    earlier_ranks = tuple(r.rank for r in run.ranks if r.steps and r not in chosen)
     shared = set.intersection(*({s.step for s in r.steps} for r in chosen)) if chosen else set()
     ranks = tuple(_rank_means(r, shared or {s.step for s in r.steps}) for r in chosen)
     if len(ranks) < 2:
-        return Comparison(ranks, None, 1.0, 0.0, 0.0, left_out)
+        return Comparison(ranks, None, 1.0, 0.0, 0.0, earlier_ranks)
     slowest = max(ranks, key=lambda r: r.own_s)
     others = [r for r in ranks if r is not slowest]
-    usual, least = statistics.median(r.own_s for r in others), min(r.own_s for r in others)
-    spread = slowest.own_s / least - 1 if least > 0 else 0.0
+    typical_s, fastest_s = statistics.median(r.own_s for r in others), min(r.own_s for r in others)
+    spread = slowest.own_s / fastest_s - 1 if fastest_s > 0 else 0.0
     return Comparison(
         ranks=ranks,
         slowest=slowest if spread > BALANCE_TOLERANCE else None,
-        ratio=slowest.own_s / usual if usual > 0 else 1.0,
+        ratio=slowest.own_s / typical_s if typical_s > 0 else 1.0,
         spread=spread,
         others_stall_s=statistics.fmean(r.stall_s for r in others),
-        left_out=left_out,
+        earlier_ranks=earlier_ranks,
     )
 
 
@@ -236,11 +234,11 @@ def ending(run: RunData) -> Ending:
     missing = [rank for rank in range(world_size) if rank not in run.outcomes]
     explained = any(o.status == "failed" and not o.secondary for o in run.outcomes.values())
     if run.outcomes and (explained or not missing):
-        judged = verdict(run.outcomes, world_size, {})
-        return Ending(judged.status, judged.message)
+        result = verdict(run.outcomes, world_size, {})
+        return Ending(result.status, result.message)
     if run.running:
         return Ending("running", "")
     if run.outcomes or run.running is False:
-        judged = verdict(run.outcomes, world_size, dict.fromkeys(missing, NO_OUTCOME_REASON))
-        return Ending(judged.status, judged.message)
+        result = verdict(run.outcomes, world_size, dict.fromkeys(missing, NO_OUTCOME_REASON))
+        return Ending(result.status, result.message)
     return Ending("unknown", "")

@@ -48,7 +48,7 @@ def facts(title: str, values: Mapping[str, Any], empty: str) -> Table:
 
 def machine_table(run: RunData) -> Table:
     """Describe the hosts of the latest attempt, one per column."""
-    last = [s for s in run.starts if s.attempt == run.starts[-1].attempt] if run.starts else []
+    last = [s for s in run.starts if s.attempt == run.starts[-1].attempt]
     hosts: dict[str, list[StartRecord]] = {}
     for start in last:
         hosts.setdefault(str(start.host), []).append(start)
@@ -98,9 +98,8 @@ def decisions_table(run: RunData) -> Table:
         for d in run.decisions
         if not str(d.get("choice", "")).startswith((FORMAT_OF, TUNED))  # these have their own tables
     )
-    return _truncated_table(
-        "Decisions", ("step", "choice", "value", "reason"), rows, "No automatic choice was recorded."
-    )
+    columns = ("step", "choice", "value", "reason")
+    return _truncated_table("Decisions", columns, rows, "No automatic choice was recorded.")
 
 
 def tuning_table(rows: Iterable[Mapping[str, Any]]) -> Table | None:
@@ -134,10 +133,10 @@ def formats_table(run: RunData) -> Table | None:
     layers = {name.removeprefix(FORMAT_OF): d for name, d in last.items() if name.startswith(FORMAT_OF)}
     if not layers:
         return None
-    usual = last.get("compute type", {})
+    default = last.get("compute type", {})
     rows = [
         (name, value_text("", d.get("value")), str(d.get("step", "")), str(d.get("reason", "")))
-        for name, d in [*layers.items(), ("everything else", {"step": 0, **usual})]
+        for name, d in [*layers.items(), ("everything else", {"step": 0, **default})]
     ]
     return _truncated_table("Number formats", ("layer", "format", "since step", "why"), rows, "")
 
@@ -164,8 +163,8 @@ def _metric(value: Any) -> str:
 
 
 def _truncated_table(title: str, columns: tuple[str, ...], rows: Iterable[tuple[str, ...]], empty: str) -> Table:
-    every = tuple(rows)
-    note = empty if not every else ""
-    if len(every) > MAX_ROWS:
-        note = f"The last {MAX_ROWS} of {len(every)} are shown; the run folder holds all."
-    return Table(title, columns, every[-MAX_ROWS:], note)
+    all_rows = tuple(rows)
+    note = empty if not all_rows else ""
+    if len(all_rows) > MAX_ROWS:
+        note = f"The last {MAX_ROWS} of {len(all_rows)} are shown; the run folder holds all."
+    return Table(title, columns, all_rows[-MAX_ROWS:], note)

@@ -25,9 +25,9 @@ jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""
 
 
-def lanes(count: int, least: int = 1) -> int:
-    """Return the smallest power of two that is at least `count` and `least`."""
-    return 1 << (max(count, least) - 1).bit_length()
+def lanes(count: int, minimum: int = 1) -> int:
+    """Return the smallest power of two that is at least `count` and `minimum`."""
+    return 1 << (max(count, minimum) - 1).bit_length()
 
 
 def launch(

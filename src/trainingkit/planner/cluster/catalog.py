@@ -131,9 +131,9 @@ def find_gpu(name: str) -> Gpu | None:
 
 
 def _find_nearest_gpu(parsed: ParsedName) -> Gpu | None:
-    fits = [(difference, place, entry.gpu) for place, entry in enumerate(_entries().values())
-            if (difference := entry.distance(parsed)) is not None]  # fmt: skip
-    return min(fits, key=lambda fit: fit[:2])[2] if fits else None
+    distances = {entry.gpu: entry.distance(parsed) for entry in _entries().values()}
+    matches = {gpu: distance for gpu, distance in distances.items() if distance is not None}
+    return min(matches, key=matches.__getitem__, default=None)
 
 
 def _unknown_gpu_error(name: str, field: str) -> ConfigError:
@@ -174,8 +174,8 @@ def parse_gpu_name(name: str) -> ParsedName:
 
 def _words(name: str) -> list[str]:
     text = unicodedata.normalize("NFKC", name).lower()
-    for pattern, written in _SPELLINGS:
-        text = re.sub(pattern, written, text)
+    for pattern, replacement in _SPELLINGS:
+        text = re.sub(pattern, replacement, text)
     return [word for word in re.split(r"[^a-z0-9.]+", text) if word]
 
 
@@ -190,12 +190,12 @@ def _entries() -> dict[str, CatalogEntry]:
 
 def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Fill an entry's missing values from the entry that it inherits from."""
-    relative = table.get(values.pop("like", ""), {})
-    inherited = {key: value for key, value in relative.items() if key not in ("also", "clouds", "sizes")}
-    if "peak" in values and relative and "achievable" not in values:
-        share = {key: relative["achievable"][key] / peak for key, peak in relative["peak"].items()}
-        usual = share.get("bf16", share.get("fp16", share["fp32"]))
-        values["achievable"] = {key: peak * share.get(key, usual) for key, peak in values["peak"].items()}
+    parent = table.get(values.pop("like", ""), {})
+    inherited = {key: value for key, value in parent.items() if key not in ("also", "clouds", "sizes")}
+    if "peak" in values and parent and "achievable" not in values:
+        share = {key: parent["achievable"][key] / peak for key, peak in parent["peak"].items()}
+        default_share = share.get("bf16", share.get("fp16", share["fp32"]))
+        values["achievable"] = {key: peak * share.get(key, default_share) for key, peak in values["peak"].items()}
     return inherited | values
 
 
@@ -203,7 +203,7 @@ def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
     gpu = {key: value for key, value in values.items() if key not in NAMED_BY or key == "also"}
     families = values["family"]
     return CatalogEntry(
-        gpu=check(Gpu, _floats({"name": name, **gpu})),
+        gpu=check(Gpu, {"name": name, **gpu}),
         families=frozenset(families) | {family.removeprefix("rtx").removeprefix("gtx") for family in families},
         arch=values["arch"],
         form=values.get("form", ""),
@@ -211,7 +211,3 @@ def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
         names=tuple(each.lower() for each in (name, *values.get("also", ()))),
         clouds=tuple(values.get("clouds", ())),
     )
-
-
-def _floats(values: dict[str, object]) -> dict[str, object]:
-    return {k: {n: float(v) for n, v in x.items()} if isinstance(x, dict) else x for k, x in values.items()}

@@ -48,7 +48,7 @@ _CURRENCY = re.compile(r"[$\u20ac\u00a3]|\b(?:usd|eur|gbp)\b|/\s*h(?:our|r)?\b|p
 
 Reader = Callable[[str, str], float]
 
-EXAMPLE = 'gpu = "h100"\nnodes = 16\nper_node = 8\nnode_gbit = 3200'
+EXAMPLE = 'gpu = "h100"; nodes = 16; per_node = 8; node_gbit = 3200'
 MAX_LISTED_HOSTS = 256
 
 SHORTHAND_FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
@@ -71,6 +71,10 @@ def _rate(scale: float) -> Reader:
     return lambda text, field: parse_rate(text, field=field) / scale
 
 
+def _microseconds(text: str, field: str) -> float:
+    return 1e6 * parse_seconds(text, field=field)
+
+
 def _price(text: str, field: str) -> float:
     return parse_count(_CURRENCY.sub(" ", text), field=field)
 
@@ -81,9 +85,7 @@ READERS: dict[str, Reader] = {
     "near_gbps": _rate(8e9),
     "memory_gbps": _rate(8e9),
     "memory_gib": lambda text, field: parse_device_gib(text, field=field),
-    "latency_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
-    "near_latency_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
-    "host_us": lambda text, field: 1e6 * parse_seconds(text, field=field),
+    **dict.fromkeys(("latency_us", "near_latency_us", "host_us"), _microseconds),
     "price_per_gpu_hour": _price,
     **dict.fromkeys(("nodes", "per_node", "island", "units"), lambda text, field: parse_count(text, field=field)),
 }
@@ -123,9 +125,7 @@ def load_cluster(path: Path) -> Cluster:
     Raises:
         ConfigError: If the file is unreadable, a field is missing or invalid, or a GPU is unknown.
     """
-    remedy = "Create a cluster file with `trainingkit probe`, or write one. Four lines are enough: " + "; ".join(
-        EXAMPLE.splitlines()
-    )
+    remedy = f"Create a cluster file with `trainingkit probe`, or write one. Four lines are enough: {EXAMPLE}"
     table = toml.load(path, field="--cluster", remedy=remedy)
     hosts = table.get("hosts")
     by_hand = not isinstance(hosts, list) or any(isinstance(each, dict) and "gpu" in each for each in (table, *hosts))
@@ -139,33 +139,32 @@ def cluster_of(table: Mapping[str, Any]) -> Cluster:
         ConfigError: If a field is missing or invalid, or a GPU is unknown.
     """
     if isinstance(table.get("hosts"), list):
-        return _listed_cluster(
-            table["hosts"], plain_values({k: v for k, v in table.items() if k != "hosts"}, "cluster")
-        )
+        common = {key: value for key, value in table.items() if key != "hosts"}
+        return _listed_cluster(table["hosts"], plain_values(common, "cluster"))
     values = {
         k: float(v) if k.endswith(("gbit", "_us", "hour")) and isinstance(v, int) else v
         for k, v in plain_values(table, "cluster").items()
     }
     if "gpu" not in values:
         _validate(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelled key is the likely cause
-    written = _validate(ClusterFile, values, "cluster")
-    gpu = _with_overrides(gpu_named(written.gpu, field="cluster.gpu"), written.device)
-    far = written.node_gbit / written.per_node if written.node_gbit is not None else gpu.far_gbit
+    settings = _validate(ClusterFile, values, "cluster")
+    gpu = _with_overrides(gpu_named(settings.gpu, field="cluster.gpu"), settings.device)
+    far = settings.node_gbit / settings.per_node if settings.node_gbit is not None else gpu.far_gbit
     return Cluster(
         gpu=gpu,
-        nodes=written.nodes,
-        per_node=written.per_node,
-        island=written.island or gpu.island_size(written.per_node),
+        nodes=settings.nodes,
+        per_node=settings.per_node,
+        island=settings.island or gpu.island_size(settings.per_node),
         far_gbit=far,
-        far_latency_us=written.latency_us,
-        price_per_gpu_hour=written.price_per_gpu_hour,
+        far_latency_us=settings.latency_us,
+        price_per_gpu_hour=settings.price_per_gpu_hour,
     )
 
 
 def _listed_cluster(entries: list[Any], common: Mapping[str, Any]) -> Cluster:
     """Build a cluster from `[[hosts]]` tables. Top-level keys are their defaults."""
-    tables = all(isinstance(entry, Mapping) for entry in entries)
-    if not tables or not 0 < len(entries) <= MAX_LISTED_HOSTS or common.keys() & {"nodes", "island"}:
+    are_tables = all(isinstance(entry, Mapping) for entry in entries)
+    if not are_tables or not 0 < len(entries) <= MAX_LISTED_HOSTS or common.keys() & {"nodes", "island"}:
         raise ConfigError(
             "The list of hosts is invalid.",
             field="cluster.hosts",
@@ -177,11 +176,11 @@ def _listed_cluster(entries: list[Any], common: Mapping[str, Any]) -> Cluster:
     hosts = []
     for index, entry in enumerate(entries):
         field = f"cluster.hosts[{index}]"
-        written = _validate(HostEntry, defaults | plain_values(entry, field), field)
-        changes = written.device | ({"memory_gib": written.memory_gib} if written.memory_gib else {})
-        gpu = _with_overrides(gpu_named(written.gpu, field=f"{field}.gpu"), changes)
-        name = written.name or f"host {index} ({gpu.name})"
-        hosts.append(Host(name=name, gpu=gpu, devices=written.per_node, gbit=written.node_gbit, speed=written.speed))
+        settings = _validate(HostEntry, defaults | plain_values(entry, field), field)
+        changes = settings.device | ({"memory_gib": settings.memory_gib} if settings.memory_gib else {})
+        gpu = _with_overrides(gpu_named(settings.gpu, field=f"{field}.gpu"), changes)
+        name = settings.name or f"host {index} ({gpu.name})"
+        hosts.append(Host(name=name, gpu=gpu, devices=settings.per_node, gbit=settings.node_gbit, speed=settings.speed))
     rest = {key: value for key, value in common.items() if key not in defaults}
     return with_hosts(cluster_of({**rest, "gpu": hosts[0].gpu.name, "per_node": 1, "island": 1}), hosts)
 
@@ -226,10 +225,10 @@ def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
 def _value(key: str, value: Any, field: str) -> Any:
     if isinstance(value, str) and key in READERS:
         number = parse_number(value)
-        read = float(number) if number is not None else READERS[key](value, field)
+        parsed = float(number) if number is not None else READERS[key](value, field)
         if number is None:
-            report_reading(f'{key} = "{value}"', f"{read:g}")
-        return int(read) if read == int(read) and key in ("nodes", "per_node", "island", "units") else read
+            report_reading(f'{key} = "{value}"', f"{parsed:g}")
+        return int(parsed) if parsed == int(parsed) and key in ("nodes", "per_node", "island", "units") else parsed
     if isinstance(value, Mapping) and key in ("peak", "achievable"):
         return {_precision(name, field): _teraflops(rate, f"{field}.{name}") for name, rate in value.items()}
     return value
@@ -271,17 +270,17 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
     try:
         names = [host["name"] for host in hosts]
         ranks = max(names.count(name) for name in names)
-        peak, least = (
+        peak, achievable = (
             {kind: pick(host[f"gemm_{kind}_gflops"] for host in hosts) / 1e3 for kind in ("bf16", "fp32")}
             for pick in (max, min)
         )
         memory = min(host["ram_bytes"] for host in hosts) / 2**30 / ranks
-        copy = min(host["copy_gb_per_s"] for host in hosts)
+        copy_gbps = min(host["copy_gb_per_s"] for host in hosts)
         near, far = _links(table.get("links", []), names)
         cores = max(1, min(int(host.get("threads", 1)) for host in hosts))
-        shared = max(1.0, *(ranks * cores / host.get("cores", ranks * cores) for host in hosts))
+        workers_per_core = max(1.0, *(ranks * cores / host.get("cores", ranks * cores) for host in hosts))
         training = table.get("training")
-        workers = workers_of(training, table.get("collectives", []), shared) if training else None
+        workers = workers_of(training, table.get("collectives", []), workers_per_core) if training else None
     except (LookupError, TypeError, ValueError) as error:
         raise ConfigError(
             "The probed cluster file lacks measurements that the planner needs.",
@@ -293,9 +292,9 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
     gpu = Gpu(
         name="measured host",
         memory_gib=memory,
-        memory_gbps=copy,
-        peak={kind: rate / shared for kind, rate in {**peak, "fp16": peak["bf16"]}.items()},
-        achievable={kind: rate / shared for kind, rate in {**least, "fp16": least["bf16"]}.items()},
+        memory_gbps=copy_gbps,
+        peak={kind: rate / workers_per_core for kind, rate in {**peak, "fp16": peak["bf16"]}.items()},
+        achievable={kind: rate / workers_per_core for kind, rate in {**achievable, "fp16": achievable["bf16"]}.items()},
         units=cores,
         near_gbps=near[0],
         near_latency_us=near[1],
@@ -366,8 +365,8 @@ def from_shorthand(text: str) -> Cluster | None:
     if total > DEFAULT_PER_HOST and total % DEFAULT_PER_HOST:
         return None
     hosts = (total // DEFAULT_PER_HOST, DEFAULT_PER_HOST) if total > DEFAULT_PER_HOST else (1, total)
-    nodes, each = (int(sizes["nodes"]), int(sizes["each"])) if "nodes" in sizes else hosts
-    cluster = cluster_of({"gpu": match["gpu"], "nodes": nodes, "per_node": each})
+    nodes, per_node = (int(sizes["nodes"]), int(sizes["each"])) if "nodes" in sizes else hosts
+    cluster = cluster_of({"gpu": match["gpu"], "nodes": nodes, "per_node": per_node})
     if "nodes" not in sizes:
-        report_reading(text, f"{cluster.gpu.name}:{nodes}x{each}")
+        report_reading(text, f"{cluster.gpu.name}:{nodes}x{per_node}")
     return cluster

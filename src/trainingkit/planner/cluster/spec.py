@@ -22,6 +22,7 @@ BOARD_GPUS = 8
 """GPUs on one server board. A catalog entry with a larger island is a rack, such as the GB200 NVL72."""
 
 WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
+"""The precision that is used instead if a GPU lacks one."""
 
 ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
 """The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
@@ -52,7 +53,7 @@ class Gpu(Section):
     flash: bool = Field(default=True, description="whether its software stack has fused attention by default")
 
     @model_validator(mode="after")
-    def _within_the_data_sheet(self) -> Gpu:
+    def _check_achievable_rates(self) -> Gpu:
         for precision, rate in self.achievable.items():
             if precision in self.peak and rate > self.peak[precision]:
                 raise ValueError(f"achievable.{precision} at most peak.{precision}, which is {self.peak[precision]:g}")
@@ -106,14 +107,16 @@ class Workers(Section):
         return hash((self.flops, self.start_s, self.update_s, self.alone))
 
     def rate(self, width: float) -> float:
-        """Return the FLOP/s for transformer blocks of the given width."""
-        return self._interpolate(self.flops, width)
+        """Return the FLOP/s for blocks of this width, interpolated in its logarithm within the measured range."""
+        low, high = math.log(self.widths[0]), math.log(self.widths[-1])
+        fraction = min(1.0, max(0.0, (math.log(max(1.0, width)) - low) / (high - low)))
+        return self.flops[0] + fraction * (self.flops[-1] - self.flops[0])
 
     def start(self, width: float) -> float:
         """Return the fixed overhead of a block's forward and backward pass, in seconds. It grows with the weights."""
         low, high = self.widths[0] ** 2, self.widths[-1] ** 2
-        place = min(1.0, max(0.0, (width**2 - low) / (high - low)))
-        return self.start_s[0] + place * (self.start_s[-1] - self.start_s[0])
+        fraction = min(1.0, max(0.0, (width**2 - low) / (high - low)))
+        return self.start_s[0] + fraction * (self.start_s[-1] - self.start_s[0])
 
     def move(self, kind: str, n_bytes: float, ranks: int) -> float:
         """Return the seconds needed to communicate `n_bytes` among `ranks` ranks.
@@ -123,16 +126,10 @@ class Workers(Section):
         """
         if ranks == 1 or "reduce" not in self.messages:
             return 0.0
-        times = 1.0 if kind in self.messages else ALL_REDUCE_EQUIVALENTS[kind]
-        one, each = (times * figure for figure in self.messages.get(kind, self.messages["reduce"]))
+        factor = 1.0 if kind in self.messages else ALL_REDUCE_EQUIVALENTS[kind]
+        call_s, byte_s = (factor * figure for figure in self.messages.get(kind, self.messages["reduce"]))
         ring_factor = 1.0 if kind == "send" else (1 - 1 / ranks) / (1 - 1 / self.ranks)
-        return one + each * n_bytes * ring_factor
-
-    def _interpolate(self, values: Sequence[float], width: float) -> float:
-        """Interpolate in the logarithm of the width, clamped to the measured range."""
-        low, high = math.log(self.widths[0]), math.log(self.widths[-1])
-        place = min(1.0, max(0.0, (math.log(max(1.0, width)) - low) / (high - low)))
-        return values[0] + place * (values[-1] - values[0])
+        return call_s + byte_s * n_bytes * ring_factor
 
 
 def typical_workers(precision: str) -> Workers:
@@ -219,7 +216,7 @@ class Cluster(Section):
     workers: Workers | None = Field(default=None, description="measurements of CPU workers; unset for GPUs")
     far_share: float = Field(default=FAR_SHARE, gt=0, le=1, description="share of `far_gbit` that collectives reach")
     speed: float = Field(default=1.0, gt=0, description="compute speed relative to the cost model's for `gpu`")
-    hosts: tuple[Host, ...] = Field(default=(), description="the hosts in rank order; set by `hosts.with_hosts`")
+    hosts: tuple[Host, ...] = Field(default=(), description="the hosts in rank order; set by `with_hosts`")
     calibration: Calibration = Field(default=Calibration(), description="constants fitted to a run")
 
     def __hash__(self) -> int:

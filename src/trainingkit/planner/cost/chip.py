@@ -78,6 +78,7 @@ def chip_of(job: Job, gpu: Gpu, *, attention: bool = False) -> Chip:
 
 @lru_cache(maxsize=1000)
 def _chip(rate: float, units: int, memory: float, scalar: float) -> Chip:
+    """Reuse equal chips, so that the cache of `gemm_seconds` can compare them by identity."""
     return Chip(rate, units, memory, scalar)
 
 
@@ -92,11 +93,11 @@ def gemm_seconds(chip: Chip, m: int, n: int, k: int, batch: int = 1, width: int 
             inner = math.ceil(k / split)
             if split > 1 and inner < 512:
                 break
-            one = 2.0 * rows * columns * inner / (unit_rate * share) + TILE_START_S
-            merge = (split - 1) * m * n * batch * 8.0 / chip.memory if split > 1 else 0.0
-            best = min(best, math.ceil(tiles * split / chip.units) * one + merge)
-    moved = batch * (width * (m * k + k * n) + 2.0 * m * n)
-    return max(best, moved / chip.memory) + KERNEL_START_S
+            wave_s = 2.0 * rows * columns * inner / (unit_rate * share) + TILE_START_S
+            merge_s = (split - 1) * m * n * batch * 8.0 / chip.memory if split > 1 else 0.0
+            best = min(best, math.ceil(tiles * split / chip.units) * wave_s + merge_s)
+    n_bytes = batch * (width * (m * k + k * n) + 2.0 * m * n)
+    return max(best, n_bytes / chip.memory) + KERNEL_START_S
 
 
 def aligned_rate(chip: Chip, n: int, k: int) -> float:

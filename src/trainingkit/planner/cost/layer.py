@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import NamedTuple
 
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.chip import FP8_COSTS, Chip, chip_of, gemm_seconds, stream_seconds
@@ -52,31 +53,19 @@ KERNELS_PER_CONV = 5
 class LayerTime:
     """The seconds that one layer takes per micro-batch. `wgrad_s` is the weight-gradient part of `backward_s`.
 
-    The `exchange_*` fields are the tensor-, expert- and context-parallel collectives that do not overlap with compute.
-    They are not included in `forward_s` and `backward_s`. `recompute_s` is the recomputation time.
+    `exchange_s` is the time of the tensor-, expert- and context-parallel collectives that do not overlap with compute.
+    It adds to both `forward_s` and `backward_s`. Recomputation adds `recompute_s` and `exchange_recompute_s`.
     """
 
     forward_s: float
     backward_s: float
     wgrad_s: float
     recompute_s: float
-    exchange_forward_s: float
-    exchange_backward_s: float
+    exchange_s: float
     exchange_recompute_s: float
 
-    @property
-    def whole_forward_s(self) -> float:
-        """The forward time including communication."""
-        return self.forward_s + self.exchange_forward_s
 
-    @property
-    def whole_backward_s(self) -> float:
-        """The backward time including recomputation and communication."""
-        return self.backward_s + self.recompute_s + self.exchange_backward_s + self.exchange_recompute_s
-
-
-@dataclass(frozen=True)
-class Shape:
+class LayerSettings(NamedTuple):
     """The layout settings that affect a layer's time, which is cached by them."""
 
     tp: int
@@ -89,51 +78,50 @@ class Shape:
 
 def layer_time(job: Job, cluster: Cluster, layout: Layout, *, dense: bool = False) -> LayerTime:
     """Estimate the time of one layer. `dense` selects a layer without experts."""
-    shape = Shape(layout.tp, layout.cp, layout.ep, layout.micro_batch, layout.recompute, layout.sequence_parallel)
-    return _layer_time(job, cluster, shape, dense)
+    values = layout.tp, layout.cp, layout.ep, layout.micro_batch, layout.recompute, layout.sequence_parallel
+    return _layer_time(job, cluster, LayerSettings(*values), dense)
 
 
 @lru_cache(maxsize=50_000)
-def _layer_time(job: Job, cluster: Cluster, shape: Shape, dense: bool) -> LayerTime:
+def _layer_time(job: Job, cluster: Cluster, layout: LayerSettings, dense: bool) -> LayerTime:
     model = job.model
     assert isinstance(model, Transformer)
-    wide, narrow = chip_of(job, cluster.gpu), chip_of(job, cluster.gpu, attention=True)
-    tokens = shape.micro_batch * job.seq // shape.cp
-    matmuls = _matmuls(job, model, shape, tokens, dense)
+    linear_chip, attention_chip = chip_of(job, cluster.gpu), chip_of(job, cluster.gpu, attention=True)
+    tokens = layout.micro_batch * job.seq // layout.cp
+    matmuls = _matmuls(job, model, layout, tokens, dense)
     width = 1 if job.precision == "fp8" else 2
-    linear_f = sum(count * gemm_seconds(wide, m, n, k, b, width) for m, n, k, b, count in matmuls)
-    dgrad = sum(count * gemm_seconds(wide, m, k, n, b, width) for m, n, k, b, count in matmuls)
-    wgrad = sum(count * gemm_seconds(wide, k, n, m, b, width) for m, n, k, b, count in matmuls)
-    attention_f, attention_b = _attention(job, model, shape, narrow)
-    stream_f = _elementwise_seconds(job, model, shape, tokens, narrow, dense)
+    linear_f = sum(count * gemm_seconds(linear_chip, m, n, k, b, width) for m, n, k, b, count in matmuls)
+    dgrad = sum(count * gemm_seconds(linear_chip, m, k, n, b, width) for m, n, k, b, count in matmuls)
+    wgrad = sum(count * gemm_seconds(linear_chip, k, n, m, b, width) for m, n, k, b, count in matmuls)
+    attention_f, attention_b = _attention(job, model, layout, attention_chip)
+    stream_f = _elementwise_seconds(job, model, layout, tokens, attention_chip, dense)
     stream_b = BACKWARD_STREAM * stream_f
     forward, backward = linear_f + attention_f + stream_f, dgrad + wgrad + attention_b + stream_b
-    exchange_f, exchange_b = _exposed_collectives(job, model, shape, tokens, cluster, dense)
-    recompute, exchange_recompute = _recompute_seconds(job, shape, (linear_f, attention_f, stream_f), exchange_f)
+    exchange_s = _exposed_collectives(job, model, layout, tokens, cluster, dense)
+    recompute, exchange_recompute = _recompute_seconds(job, layout, (linear_f, attention_f, stream_f), exchange_s)
     fused, host_s = job.software.fused, job.software.host_us * 1e-6
-    extra = 4 if shape.tp > 1 else 0
-    extra += EXPERT_KERNELS if model.experts and not dense else 0
-    host_f = (FORWARD_KERNELS[fused] + extra) * host_s
-    host_b = (BACKWARD_KERNELS[fused] + extra) * host_s * BACKWARD_HOST
+    extra_kernels = 4 if layout.tp > 1 else 0
+    extra_kernels += EXPERT_KERNELS if model.experts and not dense else 0
+    host_f = (FORWARD_KERNELS[fused] + extra_kernels) * host_s
+    host_b = (BACKWARD_KERNELS[fused] + extra_kernels) * host_s * BACKWARD_HOST
     return LayerTime(
-        forward_s=max(forward, host_f - exchange_f),
-        backward_s=max(backward, host_b - exchange_b) + job.software.layer_wait_s,
+        forward_s=max(forward, host_f - exchange_s),
+        backward_s=max(backward, host_b - exchange_s) + job.software.layer_wait_s,
         wgrad_s=wgrad,
         recompute_s=max(recompute, host_f - exchange_recompute) if recompute else 0.0,
-        exchange_forward_s=exchange_f,
-        exchange_backward_s=exchange_b,
+        exchange_s=exchange_s,
         exchange_recompute_s=exchange_recompute,
     )
 
 
-def _matmuls(job: Job, model: Transformer, shape: Shape, tokens: int, dense: bool) -> list[Matmul]:
+def _matmuls(job: Job, model: Transformer, layout: LayerSettings, tokens: int, dense: bool) -> list[Matmul]:
     """List the layer's matmuls on one rank as (m, n, k, batch, count)."""
-    h, tp = model.hidden, shape.tp
+    h, tp = model.hidden, layout.tp
     q, kv = model.heads * model.head_size // tp, max(model.head_size, model.kv_heads * model.head_size // tp)
     matmuls: list[Matmul] = []
     if model.kv_rank:
-        low = model.q_rank + model.kv_rank + model.rope_dim
-        matmuls += [(tokens, low, h, 1, 1), (tokens, q + model.heads * model.rope_dim // tp, model.q_rank or h, 1, 1)]
+        matmuls += [(tokens, model.q_rank + model.kv_rank + model.rope_dim, h, 1, 1)]
+        matmuls += [(tokens, q + model.heads * model.rope_dim // tp, model.q_rank or h, 1, 1)]
         matmuls += [(tokens, 2 * q, model.kv_rank, 1, 1)]
     else:
         matmuls.append((tokens, q + 2 * kv, h, 1, 1))
@@ -142,92 +130,94 @@ def _matmuls(job: Job, model: Transformer, shape: Shape, tokens: int, dense: boo
     if not model.experts or dense:
         ffn = (model.dense_ffn if dense and model.dense_ffn else model.ffn) // tp
         return [*matmuls, (tokens, matrices * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
-    local = max(1, model.experts // shape.ep)
-    rows = max(1, tokens * model.experts_per_token // local)
+    local_experts = max(1, model.experts // layout.ep)
+    rows = max(1, tokens * model.experts_per_token // local_experts)
     inner = max(1, model.ffn // tp)
-    slower = 1 / EXPERT_SHARE
+    slowdown = 1 / EXPERT_SHARE
     matmuls.append((tokens, model.experts, h, 1, 1))
-    matmuls += [(rows, matrices * inner, h, local, slower), (rows, h, inner, local, slower)]
+    matmuls += [(rows, matrices * inner, h, local_experts, slowdown), (rows, h, inner, local_experts, slowdown)]
     if model.shared_ffn:
-        wide = model.shared_ffn // tp
-        matmuls += [(tokens, matrices * wide, h, 1, 1), (tokens, h, wide, 1, 1)]
+        shared_width = model.shared_ffn // tp
+        matmuls += [(tokens, matrices * shared_width, h, 1, 1), (tokens, h, shared_width, 1, 1)]
     return matmuls
 
 
-def _attention(job: Job, model: Transformer, shape: Shape, chip: Chip) -> tuple[float, float]:
+def _attention(job: Job, model: Transformer, layout: LayerSettings, chip: Chip) -> tuple[float, float]:
     """Estimate the forward and backward time of the attention scores, softmax and weighted sum."""
-    heads, size, seq = max(1, model.heads // shape.tp), model.head_size, job.seq
-    rows, b = seq // shape.cp, shape.micro_batch
+    heads, size, seq = max(1, model.heads // layout.tp), model.head_size, job.seq
+    rows, b = seq // layout.cp, layout.micro_batch
     if job.software.flash:
         flops = 4.0 * b * heads * rows * seq * size * (0.5 if model.causal else 1.0)
         ragged = 1 + 256 / seq
-        small = 1.0 if size >= 128 else 0.85 if size >= 64 else 0.6
-        rate = chip.rate * small * job.software.attention_share
+        head_size_share = 1.0 if size >= 128 else 0.85 if size >= 64 else 0.6
+        rate = chip.rate * head_size_share * job.software.attention_share
         return flops * ragged / (rate * FLASH_FORWARD), 2.5 * flops * ragged / (rate * FLASH_BACKWARD)
     scores = gemm_seconds(chip, rows, seq, size, b * heads)
-    mix = gemm_seconds(chip, rows, size, seq, b * heads)
+    weighted_sum = gemm_seconds(chip, rows, size, seq, b * heads)
     score_bytes = b * heads * rows * float(seq)
-    softmax = stream_seconds(chip, score_bytes * (9.0 if job.drops else 4.0) * _unfused_factor(job), 2)
-    back_products = 2 * (scores + mix)
-    return scores + mix + softmax, back_products + softmax * 1.3
+    softmax = stream_seconds(chip, score_bytes * (9.0 if job.has_dropout else 4.0) * _unfused_factor(job), 2)
+    backward_matmuls = 2 * (scores + weighted_sum)
+    return scores + weighted_sum + softmax, backward_matmuls + softmax * 1.3
 
 
 def _unfused_factor(job: Job) -> float:
     return 1.0 if job.software.fused else EAGER_BYTES
 
 
-def _elementwise_seconds(job: Job, model: Transformer, shape: Shape, tokens: int, chip: Chip, dense: bool) -> float:
+def _elementwise_seconds(
+    job: Job, model: Transformer, layout: LayerSettings, tokens: int, chip: Chip, dense: bool
+) -> float:
     """Estimate the forward time of norms, residuals, activations, rotary embeddings, casts and token routing."""
-    whole = model.hidden * tokens / (shape.tp if shape.sequence_parallel else 1)
-    split = tokens / shape.tp
+    hidden_values = model.hidden * tokens / (layout.tp if layout.sequence_parallel else 1)
+    split_tokens = tokens / layout.tp
     width = job.width
-    n_bytes = whole * (10 * width + (2 if job.drops else 0))
+    n_bytes = hidden_values * (10 * width + (2 if job.has_dropout else 0))
     matrices = 3 if model.gated else 2
-    used = model.experts_per_token if model.experts and not dense else 1
-    ffn = model.dense_ffn if dense and model.dense_ffn else model.ffn * used + model.shared_ffn
-    n_bytes += split * ffn * matrices * width
-    n_bytes += split * (model.heads + 2 * model.kv_heads) * model.head_size * (2 * width if model.rms else width)
+    active_experts = model.experts_per_token if model.experts and not dense else 1
+    ffn = model.dense_ffn if dense and model.dense_ffn else model.ffn * active_experts + model.shared_ffn
+    n_bytes += split_tokens * ffn * matrices * width
+    n_bytes += split_tokens * (model.heads + 2 * model.kv_heads) * model.head_size * (2 * width if model.rms else width)
     if job.precision == "fp8":
-        casts = whole * 8 + split * (ffn + model.heads * model.head_size) * 4
+        casts = hidden_values * 8 + split_tokens * (ffn + model.heads * model.head_size) * 4
         n_bytes += casts * FP8_COSTS[job.software.fp8_scaling].cast_traffic
     if model.experts and not dense:
-        n_bytes += tokens * model.hidden * model.experts_per_token * EXPERT_PASSES * width / shape.tp
+        n_bytes += tokens * model.hidden * model.experts_per_token * EXPERT_PASSES * width / layout.tp
     return stream_seconds(chip, n_bytes * _unfused_factor(job), 8 if job.software.fused else 16)
 
 
 def _exposed_collectives(
-    job: Job, model: Transformer, shape: Shape, tokens: int, cluster: Cluster, dense: bool
-) -> tuple[float, float]:
-    """Estimate the time of collectives that do not overlap with compute, in forward and in backward."""
+    job: Job, model: Transformer, layout: LayerSettings, tokens: int, cluster: Cluster, dense: bool
+) -> float:
+    """Estimate the time of collectives that do not overlap with compute, which is equal in forward and backward."""
     total = 0.0
-    if shape.tp > 1:
-        group = group_of(cluster, shape.tp, 1)
-        one = reduce_seconds(cluster, group, tokens * model.hidden * job.width)
-        total += 2 * one * (1 - job.software.tp_overlap * (1 if shape.sequence_parallel else 0))
-    if model.experts and not dense and shape.ep > 1:
-        group = group_of(cluster, shape.ep, shape.tp)
+    if layout.tp > 1:
+        group = group_of(cluster, layout.tp, 1)
+        reduce_s = reduce_seconds(cluster, group, tokens * model.hidden * job.width)
+        total += 2 * reduce_s * (1 - job.software.tp_overlap * (1 if layout.sequence_parallel else 0))
+    if model.experts and not dense and layout.ep > 1:
+        group = group_of(cluster, layout.ep, layout.tp)
         copies = group.islands * (1 - (1 - 1 / group.islands) ** model.experts_per_token)
         copies = min(copies, model.expert_islands or copies)
         width = 1.5 if job.precision == "fp8" else float(job.width)
-        sent = tokens * model.hidden * width / shape.tp
-        whole = exchange_seconds(cluster, group, sent * copies, sent * model.experts_per_token)
-        total += 2 * whole * (1 - job.software.expert_overlap)
-    if shape.cp > 1:
-        keys = 2 * shape.micro_batch * job.seq // shape.cp * model.kv_heads * model.head_size // shape.tp * job.width
-        far = shape.cp * shape.tp > cluster.island
-        total += 0.3 * (shape.cp - 1) * send_seconds(cluster, keys, far=far)
-    return total, total
+        sent = tokens * model.hidden * width / layout.tp
+        all_to_all_s = exchange_seconds(cluster, group, sent * copies, sent * model.experts_per_token)
+        total += 2 * all_to_all_s * (1 - job.software.expert_overlap)
+    if layout.cp > 1:
+        keys = 2 * layout.micro_batch * job.seq // layout.cp * model.kv_heads * model.head_size // layout.tp * job.width
+        far = layout.cp * layout.tp > cluster.island
+        total += 0.3 * (layout.cp - 1) * send_seconds(cluster, keys, far=far)
+    return total
 
 
 def _recompute_seconds(
-    job: Job, shape: Shape, parts: tuple[float, float, float], exchange_f: float
+    job: Job, layout: LayerSettings, parts: tuple[float, float, float], exchange_s: float
 ) -> tuple[float, float]:
     """Estimate the compute and communication time that activation checkpointing adds."""
     linear, attention, stream = parts
-    if shape.recompute == "full":
-        return linear + attention + stream, exchange_f
-    if shape.recompute == "selective":
-        return (0.5 * linear + stream, 0.5 * exchange_f) if job.software.flash else (attention, 0.0)
+    if layout.recompute == "full":
+        return linear + attention + stream, exchange_s
+    if layout.recompute == "selective":
+        return (0.5 * linear + stream, 0.5 * exchange_s) if job.software.flash else (attention, 0.0)
     return 0.0, 0.0
 
 

@@ -11,17 +11,10 @@ from dataclasses import replace
 from functools import lru_cache
 
 from trainingkit.planner.cluster.spec import Cluster, Workers
+from trainingkit.planner.cost import network
 from trainingkit.planner.cost import workers as cost_workers
 from trainingkit.planner.cost.chip import chip_of, gemm_seconds, stream_seconds
 from trainingkit.planner.cost.layer import LayerTime, conv_time, layer_time
-from trainingkit.planner.cost.network import (
-    boundary_bytes,
-    group_of,
-    pipeline_islands,
-    reduce_seconds,
-    send_seconds,
-    stage_stride,
-)
 from trainingkit.planner.cost.update import trained_params
 from trainingkit.planner.layout import Job, Layout
 from trainingkit.planner.models import Transformer
@@ -35,8 +28,8 @@ ADAPTER_SHARE = 0.15
 def assign_layers(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[tuple[int, ...], ...]:
     """Return layer counts by stage and chunk. With `folded`, the second chunk runs back from the last stage."""
     pieces = stages * chunks
-    base, more = divmod(layers, pieces)
-    middle = sorted(range(pieces), key=lambda piece: (abs(2 * piece - pieces + 1), piece))[:more]
+    base, remainder = divmod(layers, pieces)
+    middle = sorted(range(pieces), key=lambda piece: (abs(2 * piece - pieces + 1), piece))[:remainder]
     counts = [base + (piece in middle) for piece in range(pieces)]
     if folded:
         return tuple((counts[stage], counts[pieces - 1 - stage]) for stage in range(stages))
@@ -79,10 +72,6 @@ def last_stage(layout: Layout) -> int:
 
 def head_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:
     """Estimate the forward and backward time of the head and the loss."""
-    model = job.model
-    assert isinstance(model, Transformer)
-    if model.family == "vit":
-        return 0.0, 0.0
     return _head(job, cluster, layout.tp, layout.cp, layout.micro_batch)
 
 
@@ -90,16 +79,18 @@ def head_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, flo
 def _head(job: Job, cluster: Cluster, tp: int, cp: int, micro_batch: int) -> tuple[float, float]:
     model, chip = job.model, chip_of(job, cluster.gpu, attention=True)
     assert isinstance(model, Transformer)
+    if model.family == "vit":
+        return 0.0, 0.0
     tokens, rows = micro_batch * job.seq // cp, max(1, model.padded_vocab // tp)
     share = 0.15 if model.family == "encoder" else 1.0
     tokens = max(1, int(tokens * share))
-    product = gemm_seconds(chip, tokens, rows, model.hidden)
+    matmul = gemm_seconds(chip, tokens, rows, model.hidden)
     software = job.software
     fused = software.fused and software.flash if software.fused_loss is None else software.fused_loss
     passes = 10.0 if fused else 20.0
     loss = stream_seconds(chip, passes * tokens * rows, 4)
-    sent = reduce_seconds(cluster, group_of(cluster, tp, 1), tokens * model.hidden * job.width)
-    return product + loss + sent, (1 + job.trained_share) * product + loss + sent
+    sent = network.reduce_seconds(cluster, network.group_of(cluster, tp, 1), tokens * model.hidden * job.width)
+    return matmul + loss + sent, (1 + job.trained_share) * matmul + loss + sent
 
 
 def embedding_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
@@ -107,7 +98,7 @@ def embedding_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
     model = job.model
     assert isinstance(model, Transformer)
     n_bytes = 4.0 * job.width * layout.micro_batch * job.seq // layout.cp * model.hidden
-    sent = reduce_seconds(cluster, group_of(cluster, layout.tp, 1), n_bytes / 4)
+    sent = network.reduce_seconds(cluster, network.group_of(cluster, layout.tp, 1), n_bytes / 4)
     return stream_seconds(chip_of(job, cluster.gpu, attention=True), n_bytes, 3) + sent
 
 
@@ -115,15 +106,15 @@ def send_time(job: Job, cluster: Cluster, layout: Layout) -> float:
     """Estimate the time of one message between adjacent stages."""
     if layout.pp == 1:
         return 0.0
-    n_bytes, islands = boundary_bytes(job, layout), pipeline_islands(job, cluster, layout)
-    mostly_far = islands > 1 and not job.trainer and stage_stride(job, layout) >= cluster.island // 2
+    n_bytes, islands = network.boundary_bytes(job, layout), network.pipeline_islands(job, cluster, layout)
+    mostly_far = islands > 1 and not job.trainer and network.stage_stride(job, layout) >= cluster.island // 2
     far_share = 1.0 if mostly_far else (islands - 1) / (layout.pp - 1)  # the schedule takes one mean time for all hops
-    sent = far_share * send_seconds(cluster, n_bytes, far=True)
+    sent = far_share * network.send_seconds(cluster, n_bytes, far=True)
     if cluster.workers is not None:
         return sent + cost_workers.send_seconds(job, cluster.workers, layout)
-    sent += (1 - far_share) * send_seconds(cluster, n_bytes, far=False)
+    sent += (1 - far_share) * network.send_seconds(cluster, n_bytes, far=False)
     if layout.tp > 1 and job.software.scatter_sends and not layout.sequence_parallel:
-        sent += 0.5 * reduce_seconds(cluster, group_of(cluster, layout.tp, 1), n_bytes * layout.tp)
+        sent += 0.5 * network.reduce_seconds(cluster, network.group_of(cluster, layout.tp, 1), n_bytes * layout.tp)
     return sent
 
 
@@ -147,7 +138,7 @@ def blocked_seconds(job: Job, cluster: Cluster, layout: Layout, micros: int) -> 
 
     It pairs each send with a receive and waits for both, so no transfer overlaps with compute.
     """
-    if not job.trainer or layout.schedule != "1f1b" or pipeline_islands(job, cluster, layout) == 1:
+    if not job.trainer or layout.schedule != "1f1b" or network.pipeline_islands(job, cluster, layout) == 1:
         return 0.0
     return (micros + 2 * layout.pp - 3) * send_time(job, cluster, layout)
 
@@ -190,9 +181,9 @@ def _nominal_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     accumulate_s = accumulate_seconds(job, cluster, layout)
     edges = embedding_seconds(job, cluster, layout), *head_seconds(job, cluster, layout)
     layers = layer_counts(job, layout)
-    more = {"F": (blocking_s,), "B": (blocking_s, accumulate_s / layout.virtual), "W": ()}
+    extra_s = {"F": (blocking_s,), "B": (blocking_s, accumulate_s / layout.virtual), "W": ()}
     forward, backward, weight = (
-        _table(job, layout, layers, (times, dense), edges, kind, splits, more[kind]) for kind in "FBW"
+        _table(job, layout, layers, (times, dense), edges, kind, splits, extra_s[kind]) for kind in "FBW"
     )
     return PipeCosts(forward, backward, weight, 0.0 if blocking_s else send)
 
@@ -204,9 +195,9 @@ def _worker_costs(job: Job, workers: Workers, layout: Layout, send_s: float) -> 
     splits = SCHEDULES.get(layout.schedule).splits
     layers, last = layer_counts(job, layout), last_stage(layout)
 
-    def table(one: float, head: float, call: float = 0.0) -> tuple[tuple[float, ...], ...]:
-        rows = [[count * one + call for count in line] for line in layers]
-        rows[last][-1] += head
+    def table(layer_s: float, head_s: float, call_s: float = 0.0) -> tuple[tuple[float, ...], ...]:
+        rows = [[count * layer_s + call_s for count in line] for line in layers]
+        rows[last][-1] += head_s
         return tuple(tuple(line) for line in rows)
 
     weight = table(backward / 2, head_b / 2) if splits else table(0.0, 0.0)
@@ -222,7 +213,7 @@ def _table(
     edges: tuple[float, float, float],
     kind: str,
     splits: bool,
-    more: Sequence[float],
+    extra_s: Sequence[float],
 ) -> tuple[tuple[float, ...], ...]:
     """Return the time of one kind of pass by stage and chunk. Identical stages share a row.
 
@@ -230,30 +221,30 @@ def _table(
         layers: Layer counts by stage and chunk.
         times: The times of a regular layer and of a dense layer.
         edges: The times of the embedding and of the head's forward and backward passes.
-        more: Seconds to add to each chunk.
+        extra_s: Seconds to add to each chunk.
     """
     if kind == "W" and not splits:
         return tuple((0.0,) * len(line) for line in layers)
     model = job.model
     assert isinstance(model, Transformer)
-    one, dense = (_pass_seconds(time, kind, splits) for time in times)
-    start, head_f, head_b = edges
-    kinds, places = _distinct_stages(
+    layer_s, dense_s = (_pass_seconds(time, kind, splits) for time in times)
+    embedding_s, head_f, head_b = edges
+    distinct, indices = _distinct_stages(
         layers, dense_layer_counts(job, layout) if model.dense_layers else None, last_stage(layout)
     )
     rows = []
-    for counts, plain, first, last in kinds:
-        row = [count * one for count in counts]
-        if plain is not None:
-            row = [seconds + count * (dense - one) for seconds, count in zip(row, plain, strict=True)]
+    for counts, dense_counts, first, last in distinct:
+        row = [count * layer_s for count in counts]
+        if dense_counts is not None:
+            row = [seconds + count * (dense_s - layer_s) for seconds, count in zip(row, dense_counts, strict=True)]
         if first:
-            row[0] += {"F": start, "B": 2 * start, "W": 0.0}[kind]
+            row[0] += {"F": embedding_s, "B": 2 * embedding_s, "W": 0.0}[kind]
         if last:
             row[-1] += {"F": head_f, "B": head_b, "W": 0.0}[kind]
-        for seconds in more:
+        for seconds in extra_s:
             row = [x + seconds for x in row]
         rows.append(tuple(row))
-    return tuple(map(rows.__getitem__, places))
+    return tuple(map(rows.__getitem__, indices))
 
 
 _Counts = tuple[int, ...]
@@ -273,6 +264,7 @@ def _distinct_stages(
 
 def _pass_seconds(time: LayerTime, kind: str, splits: bool) -> float:
     if kind == "F":
-        return time.whole_forward_s
+        return time.forward_s + time.exchange_s
     weight = time.wgrad_s if splits else 0.0
-    return weight if kind == "W" else time.whole_backward_s - weight
+    backward = time.backward_s + time.recompute_s + time.exchange_s + time.exchange_recompute_s
+    return weight if kind == "W" else backward - weight

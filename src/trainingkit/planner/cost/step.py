@@ -66,14 +66,14 @@ def assemble(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts, pipe_
     link_s, devices = link_busy_seconds(job, cluster, layout, micros), layout.devices
     blocked_s = blocked_seconds(job, cluster, layout, micros)
     pipe_s = max(pipe_s + blocked_s, link_s)
-    moved = exchange(job, cluster, layout, costs.last_backward_s, busy)
-    exposed_s = max(moved.exposed_s, link_s + moved.whole_s - pipe_s)
+    replicas = exchange(job, cluster, layout, costs.last_backward_s, busy)
+    exposed_s = max(replicas.exposed_s, link_s + replicas.total_s - pipe_s)
     straggle = 0.0
     if devices > 1:  # the expected maximum of n normal deviates is about sqrt(2 ln n)
         slowest_share = DEVICE_SPREAD * math.sqrt(2 * math.log(devices))
         straggle = slowest_share * pipe_s + cluster.calibration.sync_s / layout.every
     sending_s = max(blocked_s, link_s - busy)
-    return StepTime(busy, pipe_s - busy - sending_s, exposed_s + sending_s, moved.update_s, straggle)
+    return StepTime(busy, pipe_s - busy - sending_s, exposed_s + sending_s, replicas.update_s, straggle)
 
 
 def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
@@ -87,14 +87,14 @@ def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) 
         if replica_group(cluster, layout, layout.shard_over).islands > 1:
             wire_f, wire_b = sharded_seconds(job, cluster, layout)
             comm_f, comm_b = comm_f + wire_f, comm_b + wire_b
-    first = 1.0 / max(1, job.model.layers) if isinstance(job.model, Transformer) else 0.1
-    alone = FLAT_ALONE if job.software.flat_gathers else first
+    first_layer_share = 1.0 / max(1, job.model.layers) if isinstance(job.model, Transformer) else 0.1
+    exposed_share = FLAT_ALONE if job.software.flat_gathers else first_layer_share
 
     def combined(work_s: float, exchange_s: float) -> float:
         if cluster.workers is not None:  # nothing overlaps on a CPU
             return work_s + exchange_s
         shorter_s = min(work_s, exchange_s)
-        return max(work_s + SHARED_SLOWDOWN * shorter_s, exchange_s) + alone * shorter_s
+        return max(work_s + SHARED_SLOWDOWN * shorter_s, exchange_s) + exposed_share * shorter_s
 
     forward = tuple(tuple(combined(x, comm_f / layout.virtual) for x in line) for line in costs.forward_s)
     backward = tuple(tuple(combined(x, comm_b / layout.virtual) for x in line) for line in costs.backward_s)

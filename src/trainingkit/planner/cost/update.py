@@ -39,7 +39,7 @@ MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
 class Exchange:
     """The total exchange time, its part that does not overlap with compute, and the update time."""
 
-    whole_s: float
+    total_s: float
     exposed_s: float
     update_s: float
 
@@ -104,44 +104,44 @@ def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float,
     sent = params * bytes_per_parameter(job, layout)
     rounds = layout.micro_batches(job.global_batch) if layout.shard == 2 else 1
     update = optimizer_seconds(job, cluster, layout, params) + cluster.calibration.host_s
-    whole = _collective_seconds(job, cluster, layout, params, sent, rounds)
-    whole *= cluster.calibration.stretch if layout.codec != "none" else 1.0
+    total = _collective_seconds(job, cluster, layout, params, sent, rounds)
+    total *= cluster.calibration.stretch if layout.codec != "none" else 1.0
     parts = layout.shard_over if layout.shard >= 3 else 1
     device_s = codec_seconds(cluster, layout, params / parts)
     if cluster.workers is not None:
         device_s += exchange_seconds(cluster.workers, layout, sent / parts) / layout.every
-        whole = whole if cluster.nodes > 1 else 0.0
+        total = total if cluster.nodes > 1 else 0.0
     if layout.every > 1:
-        hidden = min(whole, layout.tau * (pipe_s + update))
+        hidden = min(total, layout.tau * (pipe_s + update))
     elif job.trainer:
-        hidden = _trainer_overlap_seconds(job, layout, params, whole, last_backward_s)
+        hidden = _trainer_overlap_seconds(job, layout, params, total, last_backward_s)
     else:
-        hidden = min(whole * 0.95, OVERLAP_SHARE * last_backward_s * rounds) if job.software.overlap else 0.0
-    exposed = (whole - hidden + SHARED_SLOWDOWN * hidden) / layout.every + device_s
+        hidden = min(total * 0.95, OVERLAP_SHARE * last_backward_s * rounds) if job.software.overlap else 0.0
+    exposed = (total - hidden + SHARED_SLOWDOWN * hidden) / layout.every + device_s
     tied = tied_seconds(job, cluster, layout)
-    return Exchange(whole / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
+    return Exchange(total / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
 
 
-def _trainer_overlap_seconds(job: Job, layout: Layout, params: float, whole_s: float, backward_s: float) -> float:
+def _trainer_overlap_seconds(job: Job, layout: Layout, params: float, total_s: float, backward_s: float) -> float:
     """Estimate the overlap of bucketed gradients with backward. The last bucket and the embedding cannot overlap."""
     if layout.pp > 1 or layout.tp > 1:
         return 0.0
     bucket = min(1.0, max(1 / BUCKETS, MIN_BUCKET_BYTES / (4 * params)))
     first = bucket / 2 if layout.codec == "none" else bucket  # an uncompressed exchange was measured to start earlier
-    return min(whole_s * (1 - max(bucket, input_embedding_share(job, layout))), backward_s * (1 - first))
+    return min(total_s * (1 - max(bucket, input_embedding_share(job, layout))), backward_s * (1 - first))
 
 
 def _collective_seconds(job: Job, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int) -> float:
     """Estimate one exchange of `sent` bytes. Sharded gradients are reduce-scattered `rounds` times."""
     if layout.shard in (0, 3):  # hybrid sharding still all-reduces each shard across the replicas
-        over = layout.shard_over
-        group = group_of(cluster, layout.replicas, layout.tp * over * (layout.pp if job.trainer else 1))
+        shards = layout.shard_over
+        group = group_of(cluster, layout.replicas, layout.tp * shards * (layout.pp if job.trainer else 1))
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
             # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
             return reduce_seconds(
-                cluster, Group(group.islands, 1), sent / over / (group.near if job.trainer.islands else 1)
+                cluster, Group(group.islands, 1), sent / shards / (group.near if job.trainer.islands else 1)
             )
-        return reduce_seconds(cluster, group, sent / over)
+        return reduce_seconds(cluster, group, sent / shards)
     group = replica_group(cluster, layout)
     if layout.shard_over >= group.size:
         return rounds * gather_seconds(cluster, group, sent) + gather_seconds(cluster, group, params * job.width)
@@ -151,16 +151,14 @@ def _collective_seconds(job: Job, cluster: Cluster, layout: Layout, params: floa
 
 def sharded_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:
     """Estimate FSDP's communication time per micro-batch in forward and in backward."""
-    if layout.shard < 3:
-        return 0.0, 0.0
     group = replica_group(cluster, layout, layout.shard_over)
     params = stage_params(job, layout)
     width = 1 if job.precision == "fp8" and job.software.fp8_scaling in ("delayed", "tensorwise") else job.width
     layers = job.model.layers / layout.pp if isinstance(job.model, Transformer) else 10.0
     if job.software.flat_gathers:
         flat = Group(group.size, 1)
-        down, up = (0.5 * reduce_seconds(cluster, flat, params * each) for each in (width, job.grad_bytes))
-        return down, down + up
+        gather, scatter = (0.5 * reduce_seconds(cluster, flat, params * each) for each in (width, job.grad_bytes))
+        return gather, gather + scatter
     parts = [(group, params)]
     if layout.ep > 1 and isinstance(job.model, Transformer):
         experts = (layers - job.model.dense_layers / layout.pp) * experts_on_rank(job.model, layout)
@@ -202,9 +200,9 @@ def codec_seconds(cluster: Cluster, layout: Layout, parameters: float) -> float:
     """Estimate the mean time per step that a rank spends on encoding and decoding its parameters."""
     if layout.codec == "none" and layout.every == 1:
         return 0.0
-    each = CPU_CODEC_S if cluster.workers is not None else GPU_CODEC_BYTES / (cluster.gpu.memory_gbps * 1e9)
+    parameter_s = CPU_CODEC_S if cluster.workers is not None else GPU_CODEC_BYTES / (cluster.gpu.memory_gbps * 1e9)
     rounds = ROUND_FACTOR / layout.every if layout.every > 1 else 1.0
-    return parameters * each * rounds * cluster.calibration.codec
+    return parameters * parameter_s * rounds * cluster.calibration.codec
 
 
 @lru_cache(maxsize=100)

@@ -26,15 +26,15 @@ def layer_seconds(job: Job, workers: Workers, layout: Layout) -> tuple[float, fl
     assert isinstance(model, Transformer)
     tokens = layout.micro_batch * job.seq // layout.cp
     width = model.hidden / layout.tp**0.5
-    whole = workers.start(width) + 3 * model.layer_flops(tokens, job.seq) / layout.tp / workers.rate(width)
-    forward, backward = whole / 3, whole * (1 + job.trained_share) / 3
+    total = workers.start(width) + 3 * model.layer_flops(tokens, job.seq) / layout.tp / workers.rate(width)
+    forward, backward = total / 3, total * (1 + job.trained_share) / 3
     if job.lora_rank:
-        adapters = ADAPTER_STARTS * workers.start_s[0] + whole * min(1.0, ADAPTER_WIDTH / width)
+        adapters = ADAPTER_STARTS * workers.start_s[0] + total * min(1.0, ADAPTER_WIDTH / width)
         forward, backward = forward + adapters / 3, backward + 2 * adapters / 3
     backward += forward * {"none": 0.0, "selective": SELECTIVE, "full": 1.0}[layout.recompute]
-    split = workers.move("split", 4 * tokens * model.hidden, layout.tp)
-    again = split / 3 if layout.recompute == "full" else 0.0
-    return forward + split / 3, backward + 2 * split / 3 + again
+    tensor_parallel_s = workers.move("split", 4 * tokens * model.hidden, layout.tp)
+    recompute_s = tensor_parallel_s / 3 if layout.recompute == "full" else 0.0
+    return forward + tensor_parallel_s / 3, backward + 2 * tensor_parallel_s / 3 + recompute_s
 
 
 def head_seconds(job: Job, workers: Workers, layout: Layout) -> tuple[float, float]:
@@ -56,8 +56,8 @@ def send_seconds(job: Job, workers: Workers, layout: Layout) -> float:
 def sharded_seconds(job: Job, workers: Workers, layout: Layout, parameters: float) -> tuple[float, float]:
     """Estimate FSDP's communication time in forward and in backward."""
     blocks = 1 + (job.model.layers // layout.pp if isinstance(job.model, Transformer) else 1)
-    whole = blocks * workers.move("shard", 4 * parameters / blocks, layout.shard_over)
-    return whole / 3, 2 * whole / 3
+    total = blocks * workers.move("shard", 4 * parameters / blocks, layout.shard_over)
+    return total / 3, 2 * total / 3
 
 
 def exchange_seconds(workers: Workers, layout: Layout, n_bytes: float) -> float:

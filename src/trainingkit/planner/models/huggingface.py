@@ -123,29 +123,29 @@ def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_sizes(config: Mapping[str, Any]) -> None:
     """Raise ModelError if a size is not an integer in range, or is inconsistent with another size."""
-    for names, least in ((SIZE_KEYS, 1), (COUNT_KEYS, 0)):
+    for names, minimum in ((SIZE_KEYS, 1), (COUNT_KEYS, 0)):
         for name in names:
             value = config.get(name)
-            if value is not None and not (type(value) is int and least <= value <= MAX_SIZE):
-                _refuse(name, repr(value), f"a whole number from {least} to {MAX_SIZE:,}")
+            if value is not None and not (type(value) is int and minimum <= value <= MAX_SIZE):
+                raise _size_error(name, repr(value), f"a whole number from {minimum} to {MAX_SIZE:,}")
     for name in LIST_KEYS:
         value = config.get(name)
         if value is not None and not (isinstance(value, list) and all(type(one) is int and one >= 0 for one in value)):
-            _refuse(name, repr(value), "a list of whole numbers")
+            raise _size_error(name, repr(value), "a list of whole numbers")
     experts = next((config[name] for name in EXPERT_KEYS if config.get(name)), 0)
     active = config.get("num_experts_per_tok") or 0
     if experts and not 1 <= active <= experts:
-        _refuse("num_experts_per_tok", str(active or "nothing"), f"1 to {experts}, the number of experts")
+        raise _size_error("num_experts_per_tok", str(active or "nothing"), f"1 to {experts}, the number of experts")
 
 
 def check_groups(heads: int, groups: int) -> None:
     """Raise ModelError if the number of key/value heads does not divide the number of attention heads."""
     if heads % groups:
-        _refuse("num_key_value_heads", str(groups), f"a divisor of the {heads} attention heads")
+        raise _size_error("num_key_value_heads", str(groups), f"a divisor of the {heads} attention heads")
 
 
-def _refuse(name: str, found: str, expected: str) -> None:
-    raise ModelError(
+def _size_error(name: str, found: str, expected: str) -> ModelError:
+    return ModelError(
         "A size in the configuration cannot be used.",
         field=f"model.{name}",
         found=found,
@@ -242,20 +242,20 @@ def decoder_head(shape: Transformer, c: Config) -> Transformer:
 def encoder_head(shape: Transformer, c: Config) -> Transformer:
     """Add the head that the config names to a bare encoder shape."""
     head, hidden, labels = head_of(c) or "MaskedLM", shape.hidden, labels_of(c)
-    square = hidden * hidden + hidden
-    bare = c["model_type"] == "distilbert"
-    words = square + 2 * hidden + shape.vocab * (1 if shape.tied or bare else 2)
+    dense_layer = hidden * hidden + hidden
+    is_distilbert = c["model_type"] == "distilbert"
+    lm_head = dense_layer + 2 * hidden + shape.vocab * (1 if shape.tied or is_distilbert else 2)
     if head in LM_HEADS:
-        return replace(shape, other_params=shape.other_params + words)
+        return replace(shape, other_params=shape.other_params + lm_head)
     if head == "PreTraining":
-        return replace(shape, other_params=shape.other_params + words + square + 2 * hidden + 2)
+        return replace(shape, other_params=shape.other_params + lm_head + dense_layer + 2 * hidden + 2)
     sizes = {
-        "Model": (0, 0 if bare else square),
-        "SequenceClassification": (labels, square + hidden * labels + labels),
+        "Model": (0, 0 if is_distilbert else dense_layer),
+        "SequenceClassification": (labels, dense_layer + hidden * labels + labels),
         "TokenClassification": (labels, hidden * labels + labels),
         "QuestionAnswering": (labels, hidden * labels + labels),
-        "MultipleChoice": (1, square + hidden + 1),
-        "NextSentencePrediction": (2, square + 2 * hidden + 2),
+        "MultipleChoice": (1, dense_layer + hidden + 1),
+        "NextSentencePrediction": (2, dense_layer + 2 * hidden + 2),
     }
     return _with_head(shape, c, head, sizes)
 

@@ -91,8 +91,8 @@ def _from_file(path: Path) -> Transformer | ConvNet:
 def _unknown_model_error(text: str) -> ModelError:
     close, hub = correct_spelling(text, preset_names()), _strip_hub_url(text)
     folder = hub.rpartition("/")[2]
-    where = hub if "/" in hub else f"ORGANIZATION/{hub}"
-    fetch = f"Fetch its config.json: hf download {where} config.json --local-dir {folder}; then use --model {folder}."
+    repo = hub if "/" in hub else f"ORGANIZATION/{hub}"
+    fetch = f"Fetch its config.json: hf download {repo} config.json --local-dir {folder}; then use --model {folder}."
     return ModelError(
         f"There is no model called {text!r}.",
         field="--model",

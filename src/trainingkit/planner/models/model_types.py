@@ -63,8 +63,7 @@ def qwen2(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen3")
 def qwen3(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 config, which has QK norms."""
-    norms = head_norms(c, 128)
-    return _llama_like(name, c, kv_heads=32, head_dim=128, layer_other=norms)
+    return _llama_like(name, c, kv_heads=32, head_dim=128, layer_other=head_norms(c, 128))
 
 
 @MODEL_TYPES.register("gemma")
@@ -82,8 +81,7 @@ def gemma2(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("gemma3_text")
 def gemma3(name: str, c: Config) -> Transformer:
     """Read the text model of a Gemma 3 config, which adds QK norms to Gemma 2."""
-    norms = head_norms(c, 256)
-    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4, layer_other=norms)
+    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4, layer_other=head_norms(c, 256))
 
 
 @MODEL_TYPES.register("olmo2")
@@ -134,9 +132,9 @@ def with_experts(
     )
 
 
-def experts_of(c: Config, usual: int) -> int:
+def experts_of(c: Config, default: int) -> int:
     """Return the number of experts per layer, whichever key the config uses for it."""
-    return next((c[name] for name in EXPERT_KEYS if c.get(name) is not None), usual)
+    return next((c[name] for name in EXPERT_KEYS if c.get(name) is not None), default)
 
 
 @MODEL_TYPES.register("mixtral")
@@ -271,8 +269,8 @@ def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
     heads, hidden = c["num_attention_heads"], c["hidden_size"]
     biases = queries + rank + rope + hidden if c.get("attention_bias") else 0
     wider = (values - size) * heads * (rank + hidden)
-    usual = {**c, "head_dim": size, "num_key_value_heads": heads}
-    plain = gated_decoder(name, usual, mlp_bias=mlp_bias, layer_other=biases + wider)
+    config = {**c, "head_dim": size, "num_key_value_heads": heads}
+    plain = gated_decoder(name, config, mlp_bias=mlp_bias, layer_other=biases + wider)
     return replace(plain, q_rank=queries, kv_rank=rank, rope_dim=rope, expert_islands=c.get("topk_group") or 0)
 
 
@@ -315,12 +313,14 @@ def gpt_neox(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("opt")
 def opt(name: str, c: Config) -> Transformer:
     """Read an OPT config. OPT-350M has a separate embedding width and no final norm."""
-    hidden, narrow, vocab = c["hidden_size"], c.get("word_embed_proj_dim") or c["hidden_size"], c["vocab_size"]
+    hidden, embedding_width, vocab = c["hidden_size"], c.get("word_embed_proj_dim") or c["hidden_size"], c["vocab_size"]
     bias, tied = bool(c.get("enable_bias", True)), bool(c.get("tie_word_embeddings", True))
     ffn, layers = c["ffn_dim"], c["num_hidden_layers"]
-    scaled = c.get("layer_norm_elementwise_affine", True)
-    last = c.get("do_layer_norm_before", True) and not c.get("_remove_final_layer_norm")
-    projections = (narrow - hidden) * vocab * (1 if tied else 2) + 2 * hidden * narrow if narrow != hidden else 0
+    affine_norms = c.get("layer_norm_elementwise_affine", True)
+    final_norm = c.get("do_layer_norm_before", True) and not c.get("_remove_final_layer_norm")
+    projections = 0
+    if embedding_width != hidden:
+        projections = (embedding_width - hidden) * vocab * (1 if tied else 2) + 2 * hidden * embedding_width
     return _classic(
         name,
         c,
@@ -331,9 +331,9 @@ def opt(name: str, c: Config) -> Transformer:
         seq=c["max_position_embeddings"],
         positions=c["max_position_embeddings"] + 2,
         dropout=True,
-        final_norm=bool(last),
-        layer_other=(0 if bias else -5 * hidden - ffn) + (0 if scaled else -4 * hidden),
-        other_params=projections + (0 if scaled or not last else -2 * hidden),
+        final_norm=bool(final_norm),
+        layer_other=(0 if bias else -5 * hidden - ffn) + (0 if affine_norms else -4 * hidden),
+        other_params=projections + (0 if affine_norms or not final_norm else -2 * hidden),
     )
 
 
@@ -459,8 +459,8 @@ def resnet(name: str, c: Config) -> ConvNet:
         raise _unknown_resnet(
             "depths", list(depths), "bottleneck blocks, " + ", ".join(str(list(b)) for b in DEPTHS.values())
         )
-    usual = {"embedding_size": 64, "hidden_sizes": [width * EXPANSION for width in STAGE_WIDTHS], "num_channels": 3}
-    for key, value in usual.items():
+    standard = {"embedding_size": 64, "hidden_sizes": [width * EXPANSION for width in STAGE_WIDTHS], "num_channels": 3}
+    for key, value in standard.items():
         if c.get(key, value) != value:
             raise _unknown_resnet(key, c[key], str(value))
     return ConvNet(name=name, depth=layers, classes=0 if head_of(c) == "Model" else labels_of(c))

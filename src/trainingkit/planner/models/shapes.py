@@ -97,16 +97,16 @@ class Transformer:
     @property
     def attention_params(self) -> int:
         """Parameters of one layer's attention."""
-        h, wide, narrow = self.hidden, self.heads * self.head_size, self.kv_heads * self.head_size
+        h, q_width, kv_width = self.hidden, self.heads * self.head_size, self.kv_heads * self.head_size
         if self.kv_rank:
             return self._latent_params()
-        bias_in = (wide + 2 * narrow) if self.bias or self.qkv_bias else 0
-        return h * (wide + 2 * narrow) + wide * h + bias_in + (h if self.bias else 0)
+        bias_in = (q_width + 2 * kv_width) if self.bias or self.qkv_bias else 0
+        return h * (q_width + 2 * kv_width) + q_width * h + bias_in + (h if self.bias else 0)
 
     def _latent_params(self) -> int:
         h, heads, size = self.hidden, self.heads, self.head_size
-        wide = heads * (size + self.rope_dim)
-        queries = h * self.q_rank + self.q_rank * wide + self.q_rank if self.q_rank else h * wide
+        q_width = heads * (size + self.rope_dim)
+        queries = h * self.q_rank + self.q_rank * q_width + self.q_rank if self.q_rank else h * q_width
         keys = h * (self.kv_rank + self.rope_dim) + self.kv_rank * heads * 2 * size + self.kv_rank
         return queries + keys + heads * size * h
 
@@ -169,8 +169,8 @@ class Transformer:
         return 2.0 * tokens * (self._layer_matrix_params(dense=dense) + 2 * seq * self.heads * self.head_size)
 
     def _layer_matrix_params(self, *, dense: bool = False) -> int:
-        h, wide, narrow = self.hidden, self.heads * self.head_size, self.kv_heads * self.head_size
-        attention = self._latent_params() if self.kv_rank else h * (2 * wide + 2 * narrow)
+        h, q_width, kv_width = self.hidden, self.heads * self.head_size, self.kv_heads * self.head_size
+        attention = self._latent_params() if self.kv_rank else h * (2 * q_width + 2 * kv_width)
         used = self.experts_per_token if self.experts else 1
         ffn = self.dense_ffn if dense else used * self.ffn + self.shared_ffn
         return attention + (3 if self.gated else 2) * h * ffn

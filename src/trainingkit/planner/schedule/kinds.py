@@ -47,16 +47,16 @@ class OneForwardOneBackward(_SingleChunk):
     of p-i micro-batches.
     """
 
-    trained = TrainerSchedule("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
+    trained = TrainerSchedule("1f1b", "Schedule1F1B", unmet_requirement=_require_full_pipeline)
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, steady state and cool-down."""
         m = shape.micros
-        warm = min(m, shape.stages - stage - 1)
-        passes = [Work("F", micro, 0) for micro in range(warm)]
-        for micro in range(warm, m):
-            passes += [Work("F", micro, 0), Work("B", micro - warm, 0)]
-        return passes + [Work("B", micro, 0) for micro in range(m - warm, m)]
+        warmup = min(m, shape.stages - stage - 1)
+        passes = [Work("F", micro, 0) for micro in range(warmup)]
+        for micro in range(warmup, m):
+            passes += [Work("F", micro, 0), Work("B", micro - warmup, 0)]
+        return passes + [Work("B", micro, 0) for micro in range(m - warmup, m)]
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of micro-batches in flight: one for this and each later stage."""
@@ -77,16 +77,18 @@ class Interleaved:
     splits = False
     folded = False
     needs_chunks = True
-    trained = TrainerSchedule("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_whole_rounds)
+    trained = TrainerSchedule(
+        "interleaved", "ScheduleInterleaved1F1B", chunks=2, unmet_requirement=_require_whole_rounds
+    )
 
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""
         total = shape.micros * shape.chunks
-        warm = self._warmup_passes(shape, stage)
-        passes = [self._pass_at(shape, "F", place) for place in range(warm)]
-        for place in range(warm, total):
-            passes += [self._pass_at(shape, "F", place), self._pass_at(shape, "B", place - warm)]
-        return passes + [self._pass_at(shape, "B", place) for place in range(total - warm, total)]
+        warmup = self._warmup_passes(shape, stage)
+        passes = [self._pass_at(shape, "F", index) for index in range(warmup)]
+        for index in range(warmup, total):
+            passes += [self._pass_at(shape, "F", index), self._pass_at(shape, "B", index - warmup)]
+        return passes + [self._pass_at(shape, "B", index) for index in range(total - warmup, total)]
 
     def held(self, shape: Shape, stage: int) -> float:
         """Return the peak number of chunks in flight, divided by the chunks per stage."""
@@ -101,9 +103,9 @@ class Interleaved:
         p, v, m = shape.stages, shape.chunks, shape.micros
         return m * v if m == p else min(m * v, 2 * (p - stage - 1) + (v - 1) * p)
 
-    def _pass_at(self, shape: Shape, kind: str, place: int) -> Work:
+    def _pass_at(self, shape: Shape, kind: str, index: int) -> Work:
         p, v = shape.stages, shape.chunks
-        group, within = divmod(place, p * v)
+        group, within = divmod(index, p * v)
         chunk, offset = divmod(within, p)
         return Work(kind, group * p + offset, chunk if kind == "F" else v - 1 - chunk)
 
@@ -120,12 +122,12 @@ class ZeroBubbleH1(_SingleChunk):
     def order(self, shape: Shape, stage: int) -> list[Work]:
         """Return the 1F1B order, with weight gradients delayed by `stage` micro-batches."""
         m = shape.micros
-        warm = min(m, shape.stages - stage - 1)
-        passes = [Work("F", micro, 0) for micro in range(warm)]
+        warmup = min(m, shape.stages - stage - 1)
+        passes = [Work("F", micro, 0) for micro in range(warmup)]
         done = 0
         for micro in range(m):
-            if micro + warm < m:
-                passes.append(Work("F", micro + warm, 0))
+            if micro + warmup < m:
+                passes.append(Work("F", micro + warmup, 0))
             passes.append(Work("B", micro, 0))
             if micro >= stage:
                 passes.append(Work("W", done, 0))
@@ -182,23 +184,23 @@ def _orders(shape: Shape) -> tuple[tuple[Work, ...], ...]:
     stages = [_Stage() for _ in range(p)]
     ended: set[tuple[int, Work]] = set()
     while any(len(stage.order) < 6 * m for stage in stages):
-        taken = [(place, work) for place in range(p) if (work := _next_pass(shape, place, stages[place], ended))]
-        assert taken, "the greedy order waits for itself"
-        for place, work in taken:
-            _record_pass(stages[place], work)
-            ended.add((place, work))
+        started = [(index, work) for index in range(p) if (work := _next_pass(shape, index, stages[index], ended))]
+        assert started, "the greedy order waits for itself"
+        for index, work in started:
+            _record_pass(stages[index], work)
+            ended.add((index, work))
     return tuple(tuple(stage.order) for stage in stages)
 
 
-def _next_pass(shape: Shape, place: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
+def _next_pass(shape: Shape, index: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
     """Return the pass that a stage runs in this tick, or None if it is idle."""
     full = stage.live >= 2 * shape.stages - 1
     for kind, chunk in (("B", 0), ("B", 1), ("F", 1), ("F", 0)):
         work = Work(kind, stage.done[kind, chunk], chunk)
         if work.micro == shape.micros or (kind == "F" and chunk == 0 and full):
             continue
-        need = folded_dependency(shape, place, work)
-        if need is None or need in ended:
+        dependency = folded_dependency(shape, index, work)
+        if dependency is None or dependency in ended:
             return stage.weights[0] if kind == "F" and full and stage.weights else work
     return stage.weights[0] if stage.weights else None
 

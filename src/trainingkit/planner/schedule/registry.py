@@ -34,13 +34,13 @@ class TrainerSchedule:
         name: The schedule's name in recipes.
         pytorch: The class name in `torch.distributed.pipelining.schedules`.
         chunks: The number of stages per rank.
-        lacking: Takes the stage and micro-batch counts, and describes an unmet requirement of PyTorch, if any.
+        unmet_requirement: Given the stage and micro-batch counts, returns what PyTorch needs instead, or None.
     """
 
     name: str
     pytorch: str
     chunks: int = 1
-    lacking: Callable[[int, int], str | None] = lambda _stages, _micros: None
+    unmet_requirement: Callable[[int, int], str | None] = lambda _stages, _micros: None
 
 
 class Schedule(Protocol):
@@ -103,10 +103,10 @@ def folded_dependency(shape: Shape, stage: int, work: Work) -> tuple[int, Work] 
     last = shape.stages - 1
     if kind == "W":
         return stage, Work("B", micro, chunk)
-    forth = (kind == "F") == (chunk == 0)
-    begins = stage == 0 if forth else stage == last
-    if not begins:
-        return stage - 1 if forth else stage + 1, work
+    toward_last = (kind == "F") == (chunk == 0)
+    is_first = stage == 0 if toward_last else stage == last
+    if not is_first:
+        return stage - 1 if toward_last else stage + 1, work
     before = {("F", 0): None, ("F", 1): Work("F", micro, 0), ("B", 1): Work("F", micro, 1)}
     previous = before.get((kind, chunk), Work("B", micro, 1))
     return None if previous is None else (stage, previous)

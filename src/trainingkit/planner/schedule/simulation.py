@@ -107,9 +107,9 @@ def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Return the seconds that `micros` micro-batches take under `schedule`."""
     if costs.stages == 1:
         return micros * costs.busy_s(0)
-    closed = _closed_form(schedule, costs, micros)
-    if closed is not None:
-        return closed
+    equal_stages = len(set(costs.forward_s)) == 1 and len(set(costs.backward_s)) == 1
+    if schedule in ("1f1b", "gpipe") and equal_stages and not costs.send_s:
+        return (micros + costs.stages - 1) * costs.busy_s(0)  # the closed form, (m + p - 1)(F + B)
     groups = STEADY_STATE_GROUPS[min(2, costs.chunks)]
     return _extrapolate(lambda count: _simulated_makespan(schedule, costs, count), costs.stages, groups, micros)
 
@@ -121,14 +121,6 @@ def _extrapolate(seconds: Callable[[int], float], stages: int, groups: int, micr
         return seconds(micros)
     one, two = seconds(few), seconds(few + stages)
     return two + (micros - few - stages) / stages * (two - one)
-
-
-def _closed_form(schedule: str, costs: PipeCosts, micros: int) -> float | None:
-    """Return (m + p - 1)(F + B) for 1F1B or GPipe with equal stages and no transfer time, otherwise None."""
-    alike = len(set(costs.forward_s)) == 1 and len(set(costs.backward_s)) == 1
-    if schedule not in ("1f1b", "gpipe") or not alike or costs.send_s:
-        return None
-    return (micros + costs.stages - 1) * costs.busy_s(0)
 
 
 def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
@@ -165,9 +157,9 @@ def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float)
         for stage, order in enumerate(waiting):
             if stage in remaining or not order:
                 continue
-            kind, slot, where, need, other = order[-1]
-            ready = ended.get((where, need, other), float("inf")) if where >= 0 else 0.0
-            ready += costs.send_s if where not in (stage, -1) else 0.0
+            kind, slot, source_stage, source_kind, source_slot = order[-1]
+            ready = ended.get((source_stage, source_kind, source_slot), float("inf")) if source_stage >= 0 else 0.0
+            ready += costs.send_s if source_stage not in (stage, -1) else 0.0
             if ready <= clock:
                 remaining[stage] = seconds[kind][stage][slot % costs.chunks]
             elif ready < float("inf"):
@@ -195,12 +187,12 @@ def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
 
 
 def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
-    need = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
+    dependency = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
     own = KINDS.index(work.kind), work.micro * shape.chunks + work.chunk
-    if need is None:
+    if dependency is None:
         return (*own, -1, 0, 0)
-    where, other = need
-    return (*own, where, KINDS.index(other.kind), other.micro * shape.chunks + other.chunk)
+    source_stage, source = dependency
+    return (*own, source_stage, KINDS.index(source.kind), source.micro * shape.chunks + source.chunk)
 
 
 def start_times(
@@ -218,23 +210,23 @@ def start_times(
     times: list[list[float]] = [[] for _ in orders]
     clocks, waiting = [0.0] * len(orders), list(range(len(orders)))
     while waiting:
-        moved = False
+        progressed = False
         for stage in waiting:
-            order, begun, own, clock = orders[stage], times[stage], ends[stage], clocks[stage]
-            while len(begun) < len(order):
-                kind, slot, where, need, other = order[len(begun)]
+            order, starts, own, clock = orders[stage], times[stage], ends[stage], clocks[stage]
+            while len(starts) < len(order):
+                kind, slot, source_stage, source_kind, source_slot = order[len(starts)]
                 start = clock
-                if where >= 0:
-                    ready = ends[where][need][other]
+                if source_stage >= 0:
+                    ready = ends[source_stage][source_kind][source_slot]
                     if ready < 0:
                         break
-                    ready += send_s if where != stage else 0.0
+                    ready += send_s if source_stage != stage else 0.0
                     start = max(clock, ready)
-                begun.append(start)
+                starts.append(start)
                 clock = start + seconds[kind][stage][slot % chunks]
                 own[kind][slot] = clock
-                moved = True
+                progressed = True
             clocks[stage] = clock
         waiting = [stage for stage in waiting if len(times[stage]) < len(orders[stage])]
-        assert moved, f"schedule {schedule} waits for itself"
+        assert progressed, f"schedule {schedule} waits for itself"
     return times

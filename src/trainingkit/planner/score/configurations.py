@@ -19,15 +19,8 @@ from trainingkit.planner.layout import Job, Layout, Recompute, Software
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import ConvNet, Model, Transformer
 from trainingkit.planner.models.lookup import preset
+from trainingkit.planner.score import software
 from trainingkit.planner.score.rows import UNREADABLE, Row
-from trainingkit.planner.score.software import (
-    PRECISIONS,
-    invalid_feature,
-    is_classic,
-    precision_of,
-    shard_of,
-    softwares_of,
-)
 
 SCHEDULE_NAMES = {"": "1f1b", "none": "1f1b", "1f1b": "1f1b", "interleaved-1f1b": "interleaved", "dualpipe": "zb-h1"}
 SCHEDULE_NAMES |= {"zero-bubble": "zb-h1", "zero-bubble-1p (zbb)": "zb-h1", "zb-v": "zb-v"}
@@ -62,9 +55,8 @@ class WeightedConfiguration:
 
 def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
     """Return all plausible configurations of a row, or the reason why it cannot be predicted."""
-    refusal = exclusion_reason(row)
-    if refusal:
-        return refusal
+    if reason := exclusion_reason(row):
+        return reason
     model = model_of(row)
     if isinstance(model, str):
         return model
@@ -73,8 +65,6 @@ def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
     except ConfigError:
         return f"device not in the catalogue: {row.text('gpu')}"
     candidates = list(_configurations(row, model, gpu))
-    if not candidates:
-        return "no valid layout matches the row"
     fitting = [
         each
         for each in candidates
@@ -87,15 +77,15 @@ def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
 
 def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfiguration]:
     choices = product(
-        softwares_of(row, gpu),
+        software.softwares_of(row, gpu),
         _networks(row, gpu),
         _recomputes(row, gpu),
         _micro_batch_sizes(row),
         _virtual_stage_counts(row),
     )
-    for (sw, w1), (gbit, w2), (recompute, w3), (micro, w4), (virtual, w5) in choices:
-        layout = _layout(row, sw, recompute, micro, virtual)
-        job = Job(model, _length(row, model), row.whole("global_batch") or 1, precision_of(row), sw)
+    for (profile, w1), (gbit, w2), (recompute, w3), (micro, w4), (virtual, w5) in choices:
+        layout = _layout(row, profile, recompute, micro, virtual)
+        job = Job(model, _length(row, model), row.whole("global_batch") or 1, software.precision_of(row), profile)
         yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
 
 
@@ -120,7 +110,7 @@ def _recomputes(row: Row, gpu: Gpu) -> list[tuple[Recompute, float]]:
     text = row.text("recompute").rstrip("?")
     if text in ("none", "selective", "full"):
         return [(text, 1.0)]
-    if is_classic(row, gpu):
+    if software.is_classic(row, gpu):
         return [("full", 0.9), ("none", 0.1)]
     return [("none", 0.9), ("selective", 0.08), ("full", 0.02)]
 
@@ -147,10 +137,10 @@ def _virtual_stage_counts(row: Row) -> list[tuple[int, float]]:
     return [(v, 1.0 / len(fits)) for v in fits]
 
 
-def _layout(row: Row, software: Software, recompute: Recompute, micro: int, virtual: int) -> Layout:
+def _layout(row: Row, profile: Software, recompute: Recompute, micro: int, virtual: int) -> Layout:
     tp, pp, cp, ep = (row.whole(column) or 1 for column in ("tp", "pp", "cp", "ep"))
     dp = replicas(row)
-    shard, group = shard_of(row)
+    shard, group = software.shard_of(row)
     schedule = SCHEDULE_NAMES.get(row.text("schedule").lower().rstrip("?"), "1f1b")
     batch = row.whole("global_batch") or 1
     micros = max(1, round(batch / (dp * micro)))
@@ -170,7 +160,7 @@ def _layout(row: Row, software: Software, recompute: Recompute, micro: int, virt
         recompute=recompute,
         shard=shard,
         shard_group=group,
-        sequence_parallel=tp > 1 and software.sequence_parallel,
+        sequence_parallel=tp > 1 and profile.sequence_parallel,
     )
 
 
@@ -187,7 +177,7 @@ def exclusion_reason(row: Row) -> str:
         row.text(UNREADABLE)
         or _invalid_number(row)
         or _unsupported_setting(row)
-        or invalid_feature(row)
+        or software.invalid_feature(row)
         or _missing_value(row)
         or _contradiction(row)
     )
@@ -215,7 +205,7 @@ def _unsupported_setting(row: Row) -> str:
     if "offload" in row.text("zero_or_fsdp"):
         return "CPU offloading is not modelled"
     precision = row.text("precision").lower().removeprefix("mx")
-    if precision and not precision.startswith(PRECISIONS):
+    if precision and not precision.startswith(software.PRECISIONS):
         return f"precision {row.text('precision')} is not known"
     if row.text("recompute").rstrip("?") not in RECOMPUTES:
         return f"recompute {row.text('recompute')} is not known"
@@ -241,7 +231,7 @@ def _exceeds_peak_flops(row: Row) -> bool:
     """Return whether the row implies more than the GPU's peak FLOP/s, which means that one of its values is wrong."""
     rate = row.number("tflops_6nd")
     try:
-        return rate is not None and rate * 1e12 > gpu_named(row.text("gpu")).peak_rate(precision_of(row))
+        return rate is not None and rate * 1e12 > gpu_named(row.text("gpu")).peak_rate(software.precision_of(row))
     except ConfigError:
         return False
 
@@ -249,9 +239,9 @@ def _exceeds_peak_flops(row: Row) -> bool:
 def model_of(row: Row) -> Model | str:
     """Return the row's model shape, or the reason why it cannot be determined."""
     name = row.text("model").lower()
-    for known, meant in CONV_PRESETS.items():
+    for known, preset_name in CONV_PRESETS.items():
         if name.startswith(known):
-            shape = preset(meant)
+            shape = preset(preset_name)
             assert isinstance(shape, ConvNet)
             return shape
     sizes = {column: row.whole(column) for column in ("layers", "hidden", "ffn_hidden", "heads")}
@@ -298,17 +288,16 @@ def _vision_model(row: Row) -> Transformer:
 
 def _expert_model(row: Row) -> Transformer:
     """Infer the total and active experts from the total and active parameter counts."""
-    latent = (
-        {"q_rank": 1536, "kv_rank": 512, "rope_dim": 64, "head_dim": 128, "expert_islands": 4}
-        if not row.whole("kv_heads")
-        else {}
-    )
-    head = {"head_dim": 128} if row.text("model").lower().startswith("qwen") else latent
-    core = _transformer(row, gated=True, rms=True, **head)
+    attention = {"q_rank": 1536, "kv_rank": 512, "rope_dim": 64, "head_dim": 128, "expert_islands": 4}  # DeepSeek's
+    if row.text("model").lower().startswith("qwen"):
+        attention = {"head_dim": 128}
+    elif row.whole("kv_heads"):
+        attention = {}
+    core = _transformer(row, gated=True, rms=True, **attention)
     expert = core.layers * core.mlp_params(core.ffn)
     rest = core.params() - expert
     total, active = (1e9 * (row.number(column) or 0.0) for column in ("params_b", "params_active_b"))
     count = max(2, round((total - rest) / expert))
     used = max(1, round((active - rest) / expert))
-    even = min((8, 16, 32, 64, 128, 256, 512), key=lambda n: abs(n - count))
-    return replace(core, experts=even, experts_per_token=min(used, even))
+    power_of_two = min((8, 16, 32, 64, 128, 256, 512), key=lambda n: abs(n - count))
+    return replace(core, experts=power_of_two, experts_per_token=min(used, power_of_two))

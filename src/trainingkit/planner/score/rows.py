@@ -200,8 +200,11 @@ def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[
             best = max(best, (recognized, -place, separator), key=lambda x: x[:2])
     _, start, separator = best
     table = list(csv.reader(io.StringIO("".join(lines[-start:]), newline=""), delimiter=separator))
-    headers = read_headers(table[0]) if table else []
-    report_headers(table[0] if table else [])
+    titles = table[0] if table else []
+    headers = read_headers(titles)
+    for title, (column, unit) in zip(titles, headers, strict=True):
+        if column in MEANINGS and plain_header(title) != column:
+            report_reading(title.strip(), f"{column}, in {unit}" if unit else column)
     rows = [
         {column: _with_unit(cell, unit) for (column, unit), cell in zip(headers, line, strict=False)}
         for line in table[1:]
@@ -234,13 +237,6 @@ def read_headers(headers: Sequence[str]) -> list[tuple[str, str]]:
     return columns
 
 
-def report_headers(headers: Sequence[str]) -> None:
-    """Tell the user which headers were read as aliases."""
-    for header, (column, unit) in zip(headers, read_headers(headers), strict=True):
-        if column in MEANINGS and plain_header(header) != column:
-            report_reading(header.strip(), f"{column}, in {unit}" if unit else column)
-
-
 def _meaning(header: str) -> tuple[str, str]:
     plain = plain_header(header)
     if plain in MEANINGS:
@@ -269,9 +265,9 @@ def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
     for column in ("sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"):
         if column in plain and plain[column].lower() in MISSING:
             plain[column] = ""
-    for column, word in _WORDS.items():
+    for column, normalize in _WORDS.items():
         if plain.get(column):
-            plain[column] = word(plain[column])
+            plain[column] = normalize(plain[column])
     return plain
 
 
@@ -290,9 +286,9 @@ def _number(column: str, text: str, decimal: str) -> str | None:
 
 
 def _quantity(column: str, text: str, decimal: str) -> float | None:
-    whole = parse_number(text, decimal=decimal)
-    if whole is not None:
-        return float(whole)
+    number = parse_number(text, decimal=decimal)
+    if number is not None:
+        return float(number)
     try:
         if column in _UNIT_PARSERS:
             return float(_UNIT_PARSERS[column](text, column))
@@ -304,14 +300,14 @@ def _quantity(column: str, text: str, decimal: str) -> float | None:
 
 def _sharding(text: str) -> str:
     """Normalize a sharding mode: 'ZeRO-2', 'stage 2' and '2' become 'zero2', and FSDP modes 'fsdp(MODE)'."""
-    low = text.lower()
-    if low in ("0", "1", "2", "3"):
-        return f"zero{low}"
-    stage = _STAGE.search(low)
+    lowered = text.lower()
+    if lowered in ("0", "1", "2", "3"):
+        return f"zero{lowered}"
+    stage = _STAGE.search(lowered)
     if stage:
-        return low[: stage.start()] + f"zero{stage[1]}" + low[stage.end() :]
-    mode = re.fullmatch(r"fsdp[\s:(_-]*(full[_ ]shard|shard[_ ]grad[_ ]op)\)?", low)
-    return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else low
+        return lowered[: stage.start()] + f"zero{stage[1]}" + lowered[stage.end() :]
+    mode = re.fullmatch(r"fsdp[\s:(_-]*(full[_ ]shard|shard[_ ]grad[_ ]op)\)?", lowered)
+    return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else lowered
 
 
 def _precision(text: str) -> str:
@@ -319,14 +315,14 @@ def _precision(text: str) -> str:
 
 
 def _outcome(text: str) -> str:
-    word = re.sub(r"[^a-z]", "", text.lower())
-    return "OOM" if word in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
+    normalized = re.sub(r"[^a-z]", "", text.lower())
+    return "OOM" if normalized in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
 
 
 _WORDS: dict[str, Callable[[str], str]] = {
     "zero_or_fsdp": _sharding,
     "precision": _precision,
-    "recompute": lambda text: text.lower(),
+    "recompute": str.lower,
     "fp8_scaling": lambda text: "" if text.lower() == "none" else text,
     "outcome": _outcome,
 }

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
@@ -100,8 +100,8 @@ def _predict(row: Row, measured_s: float, candidates: Sequence[WeightedConfigura
 def _memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
     """Predict peak memory as a weighted mean. Peaks reported by PyTorch exclude memory outside its allocator."""
     peaks = [peak_memory(each.job, each.cluster, each.layout) for each in candidates]
-    seen = "nvidia-smi" in row.text("notes")
-    totals = [m.total if seen else m.total - m.outside for m in peaks]
+    from_nvidia_smi = "nvidia-smi" in row.text("notes")
+    totals = [m.total if from_nvidia_smi else m.total - m.outside for m in peaks]
     total = sum(each.weight * t for each, t in zip(candidates, totals, strict=True)) / GIB
     on_device = sum(each.weight * m.total for each, m in zip(candidates, peaks, strict=True)) / GIB
     capacity = candidates[0].cluster.gpu.memory_gib
@@ -110,10 +110,7 @@ def _memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
 
 
 def summarize(
-    rows: Sequence[Row],
-    predictions: list[PredictedRow],
-    memory: list[MemoryRow],
-    excluded: list[ExcludedRow],
+    rows: Sequence[Row], predictions: list[PredictedRow], memory: list[MemoryRow], excluded: list[ExcludedRow]
 ) -> Score:
     """Compute all summary statistics. Requires at least one prediction."""
     pairs = [(p.row, p.measured_s) for p in predictions]
@@ -244,18 +241,18 @@ def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]
     groups: dict[tuple[str, ...], list[tuple[Row, float]]] = defaultdict(list)
     for row, seconds in items:
         groups[row.key].append((row, seconds))
-    errors: dict[str, list[float]] = defaultdict(list)
+    errors: list[tuple[str, float]] = []
     widest, count = 1.0, 0
     for group in groups.values():
         if len(group) > 1:
             times = [seconds for _, seconds in group]
             middle = median(times)
-            errors[group[0][0].source] += [abs(middle / t - 1) for t in times]
+            errors += [(row.source, abs(middle / seconds - 1)) for row, seconds in group]
             widest, count = max(widest, max(times) / min(times)), count + len(group)
-    return (mean(mean(e) for e in errors.values()) if errors else 0.0), widest, count
+    return (_mean(by_source(errors)) if errors else 0.0), widest, count
 
 
-def run_class(row: Row) -> tuple[Hashable, ...]:
+def run_class(row: Row) -> tuple[str, ...]:
     """Return a run's class: its GPU, precision and activation checkpointing mode."""
     return row.text("gpu"), row.text("precision"), row.text("recompute")
 
@@ -263,7 +260,7 @@ def run_class(row: Row) -> tuple[Hashable, ...]:
 def constant_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]]:
     """Return (source, error) for each run when one MFU per class is fitted in-sample."""
     work = [(row, seconds, flops) for row, seconds in items if (flops := estimated_flops(row)) is not None]
-    rates: dict[tuple[Hashable, ...], list[float]] = defaultdict(list)
+    rates: dict[tuple[str, ...], list[float]] = defaultdict(list)
     for row, seconds, flops in work:
         rates[run_class(row)].append(flops / seconds)
     middle = {kind: median(class_rates) for kind, class_rates in rates.items()}
@@ -285,16 +282,16 @@ def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
     for row, measured, predicted in items:
         if row.source.startswith(SWEEPS):
             groups[tuple(row.text(column) for column in SWEEP_COLUMNS)][row.key].append((measured, predicted))
-    return [_score_sweep(same, layouts) for same, layouts in groups.items() if len(layouts) >= MIN_LAYOUTS]
+    return [_score_sweep(key, layouts) for key, layouts in groups.items() if len(layouts) >= MIN_LAYOUTS]
 
 
-def _score_sweep(same: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
+def _score_sweep(key: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple[float, float]]]) -> dict[str, Any]:
     pairs = [(median(m for m, _ in repeats), mean(p for _, p in repeats)) for repeats in layouts.values()]
     best = min(measured for measured, _ in pairs)
     ranked = [measured for measured, _ in sorted(pairs, key=lambda pair: pair[1])]
     return {
-        "source": same[0],
-        "model": f"{same[1]} B, {same[2]} layers, {same[4]} heads, {same[6]} GPUs, batch {same[8]}",
+        "source": key[0],
+        "model": f"{key[1]} B, {key[2]} layers, {key[4]} heads, {key[6]} GPUs, batch {key[8]}",
         "layouts": len(pairs),
         "top1": ranked[0] / best - 1,
         "top3": min(ranked[:3]) / best - 1,

@@ -66,16 +66,16 @@ FSDP2 = {"fsdp2": True, "sequence_parallel": True, "tp_overlap": 0.0, "fp8_scali
 """The defaults of PyTorch's own stack, in which async TP must be switched on."""
 
 
-def uses_feature(row: Row, word: str) -> bool | None:
-    """Return whether the run used the feature `word`, such as "compile", or None if the row does not say."""
-    stated = parse_bool(row.text(word))
+def uses_feature(row: Row, feature: str) -> bool | None:
+    """Return whether the run used a feature, such as "compile", or None if the row does not say."""
+    stated = parse_bool(row.text(feature))
     if stated is not None:
         return stated
     for clause in _CLAUSE_END.split(row.text("notes").lower()):
-        if match := re.search(SWITCHES.get(word, word), clause):
+        if match := re.search(SWITCHES.get(feature, feature), clause):
             before, after = clause[: match.start()], clause[match.end() :]
             used = not (_NEGATED_BEFORE.search(before) or _NEGATED_AFTER.search(after))
-            report_reading(f"note {clause.strip()[:60]!r}", f"{word} = {'yes' if used else 'no'}")
+            report_reading(f"note {clause.strip()[:60]!r}", f"{feature} = {'yes' if used else 'no'}")
             return used
     return None
 
@@ -154,14 +154,14 @@ def softwares_of(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
 def _profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     if gpu.has("fp8"):
         return [(_hopper_era_profile(row), 1.0)]
-    wide = "fp32 grad" in row.text("precision")
+    fp32_grads = "fp32 grad" in row.text("precision")
     deepspeed = bool(shard_of(row)[0]) or not row.text("zero_or_fsdp")
     kind = DEEPSPEED if deepspeed and (row.whole("pp") or 1) > 1 else CLASSIC
-    old = replace(kind, fp32_grads=wide, fused="amp" not in row.text("precision"))
-    if is_classic(row, gpu) or wide:
+    old = replace(kind, fp32_grads=fp32_grads, fused="amp" not in row.text("precision"))
+    if is_classic(row, gpu) or fp32_grads:
         return [(old, 1.0)]
-    wide = "pure" not in row.text("precision")
-    new = Software(fused=False, tp_overlap=0.0, host_us=12.0, fp32_grads=wide, attention_share=0.75)
+    fp32_grads = "pure" not in row.text("precision")
+    new = Software(fused=False, tp_overlap=0.0, host_us=12.0, fp32_grads=fp32_grads, attention_share=0.75)
     new = replace(new, logit_bytes=_logit_bytes(row), sequence_parallel="dist-opt" in row.text("zero_or_fsdp"))
     if uses_feature(row, "flash") or _is_fsdp2(row):
         return [(new, 1.0)]
@@ -183,10 +183,10 @@ def _hopper_era_profile(row: Row) -> Software:
     else:
         eager = not compiled
     native = "fsdp" in sharding and "megatron" not in sharding
-    narrow = "pure" in row.text("precision") or (precision_of(row) == "fp8" and "dist-opt" in sharding)
+    has_16_bit_grads = "pure" in row.text("precision") or (precision_of(row) == "fp8" and "dist-opt" in sharding)
     return Software(
         fused=not eager,
-        fp32_grads=not narrow,
+        fp32_grads=not has_16_bit_grads,
         host_us=12.0 if eager else 6.0,
         wide_norms=eager,
         logit_bytes=_logit_bytes(row),

@@ -4,4 +4,4 @@ from trainingkit.planner.search.plan import Plan
 from trainingkit.planner.search.ranking import SearchResult, search
 from trainingkit.planner.search.space import Space, layouts
 
-__all__ = ["SearchResult", "Plan", "Space", "layouts", "search"]
+__all__ = ["Plan", "SearchResult", "Space", "layouts", "search"]

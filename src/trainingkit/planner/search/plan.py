@@ -59,8 +59,12 @@ class Plan:
 
     @property
     def model_flops(self) -> float:
-        """The FLOPs per step, excluding recomputation."""
-        return step_flops(self.job)
+        """The FLOPs per step, excluding recomputation. Causal attention counts in full, as is customary."""
+        job = self.job
+        if not isinstance(job.model, Transformer):
+            return 3.0 * job.model.forward_flops(job.global_batch)
+        fill = job.trainer.fill if job.trainer else 1
+        return (2 + job.trained_share) * job.model.forward_flops(job.tokens, job.seq) * fill
 
     @property
     def mfu(self) -> float:
@@ -101,14 +105,3 @@ def complexity(layout: Layout) -> float:
         layout.every > 1,
     )
     return 1.0 + MECHANISM_SHARE * sum(used)
-
-
-def step_flops(job: Job) -> float:
-    """Return the FLOPs of forward and backward. Causal attention counts in full, as is customary."""
-    if isinstance(job.model, Transformer):
-        return (
-            (2 + job.trained_share)
-            * job.model.forward_flops(job.tokens, job.seq)
-            * (job.trainer.fill if job.trainer else 1)
-        )
-    return 3.0 * job.model.forward_flops(job.global_batch)

@@ -116,15 +116,14 @@ def search(
         timed += 1
         _insert(best, timed_plan(job, cluster, layout, memory), top)
     limit_s = best[0].merit_s / TIGHT_SPEEDUP if best else math.inf
-    risky = _find_fastest_layouts(job, cluster, tight, 1 if best else top, limit_s)
-    if not best and not risky:
+    tight_plans = _find_fastest_layouts(job, cluster, tight, 1 if best else top, limit_s)
+    if not best and not tight_plans:
         raise too_little_memory(job, cluster, space, [layout for _, layout in bounds], advise=advise)
     if show is not None:
         show(1.0)
     rules = {rule: count for rule, count in cut.items() if count}
-    return SearchResult(
-        best or risky, len(bounds), too_big, timed or len(risky), rules, risky[0] if best and risky else None
-    )
+    faster_tight = tight_plans[0] if best and tight_plans else None
+    return SearchResult(best or tight_plans, len(bounds), too_big, timed or len(tight_plans), rules, faster_tight)
 
 
 def _find_fastest_layouts(
@@ -157,7 +156,7 @@ def bound_s(job: Job, cluster: Cluster, layout: Layout) -> float:
     """Return a lower bound on `Plan.merit_s` for this layout."""
     key = _Key(job, cluster, layout)
     plain = _costs(key)
-    costs = with_sharding(job, cluster, layout, with_balance(job, cluster, layout, plain))
+    costs = _adjust_costs(job, cluster, layout, plain)
     micros = layout.micro_batches(job.global_batch)
     pipe_s = _plain_bound_s(key) if costs is plain else _pipe_bound_s(cluster, layout, costs, micros)
     return assemble(job, cluster, layout, costs, pipe_s).step_s * complexity(layout)
@@ -189,7 +188,14 @@ def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
 
 def sharded_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Return the pipeline costs including FSDP, reusing the cached costs of equivalent layouts."""
-    return with_sharding(job, cluster, layout, with_balance(job, cluster, layout, _costs(_Key(job, cluster, layout))))
+    return _adjust_costs(job, cluster, layout, _costs(_Key(job, cluster, layout)))
+
+
+def _adjust_costs(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
+    """Scale the slowest device's costs to those of balanced replicas, and add FSDP's collectives."""
+    if cluster.hosts:
+        costs = scale_pass_times(costs, batch_shares(job, cluster, layout)[1])
+    return with_sharding(job, cluster, layout, costs)
 
 
 def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
@@ -222,18 +228,14 @@ def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int],
     return (shares, factor) if factor < 1 - MIN_GAIN else equal
 
 
-def with_balance(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
-    """Scale the slowest device's costs to those of balanced replicas."""
-    return scale_pass_times(costs, batch_shares(job, cluster, layout)[1]) if cluster.hosts else costs
-
-
 class _Key:
     """A cache key of everything that determines pipeline costs. The job and cluster are compared by identity."""
 
     def __init__(self, job: Job, cluster: Cluster, layout: Layout) -> None:
         self.job, self.cluster, self.layout = job, cluster, layout
-        seen = (layout.tp, layout.pp, layout.cp, layout.ep, layout.micro_batch, layout.schedule)
-        self.key = (id(job), id(cluster), layout.dp, *seen, layout.virtual, layout.recompute, layout.sequence_parallel)
+        degrees = (layout.tp, layout.pp, layout.dp, layout.cp, layout.ep)
+        settings = (layout.micro_batch, layout.schedule, layout.virtual, layout.recompute, layout.sequence_parallel)
+        self.key = (id(job), id(cluster), *degrees, *settings)
         self.key += (layout.shard_over,) if job.trainer and layout.pp > 1 else ()
 
     def __hash__(self) -> int:
@@ -281,7 +283,7 @@ def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoice
             expected=f"parallel degrees that multiply to {cluster.devices} devices and divide the batch",
             next_step="Remove one of them from --fix.",
         )
-    near = max(d for d in range(1, job.global_batch + 1) if job.global_batch % d == 0 and d <= cluster.devices)
+    devices = max(d for d in range(1, job.global_batch + 1) if job.global_batch % d == 0 and d <= cluster.devices)
     rounded = -(-job.global_batch // cluster.devices) * cluster.devices
     return ConfigError(
         "No layout is possible with this batch size and device count.",
@@ -289,17 +291,17 @@ def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoice
         found=f"{job.global_batch} samples on {cluster.devices} devices; excluded by: "
         f"{', '.join(sorted(cut)) or 'nothing'}",
         expected="a batch size that is divisible by the number of replicas",
-        next_step=f"Use --global-batch {rounded}, or {near} devices.",
+        next_step=f"Use --global-batch {rounded}, or {devices} devices.",
     )
 
 
 def too_little_memory(
-    job: Job, cluster: Cluster, space: Space, every: list[Layout], *, advise: bool = True
+    job: Job, cluster: Cluster, space: Space, candidates: list[Layout], *, advise: bool = True
 ) -> ConfigError:
     """Build the error for a search in which no layout fits in memory. `advise` searches for enough hosts."""
     if not advise:
         return ConfigError("No plan fits in memory.", field="cluster", next_step="Use more devices.")
-    need, layout = min(((peak_memory(job, cluster, one).high, one) for one in every), key=lambda pair: pair[0])
+    needed, layout = min(((peak_memory(job, cluster, one).high, one) for one in candidates), key=lambda pair: pair[0])
     nodes = nodes_that_fit(job, cluster, space)
     advice = "a device with more memory, or a smaller model"
     lora = "" if job.lora_rank or job.is_conv else " For fine-tuning, try --lora 8."
@@ -307,9 +309,9 @@ def too_little_memory(
         "No plan fits into the memory of these devices.",
         field="cluster",
         found=f"{format_bytes(cluster.gpu.memory_bytes)} each on {cluster.devices} devices; the smallest of "
-        f"{len(every):,} plans needs {format_bytes(need)} (tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, "
+        f"{len(candidates):,} plans needs {format_bytes(needed)} (tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, "
         f"cp {layout.cp}, ep {layout.ep}, shard {layout.shard}, recompute {layout.recompute})",
-        expected=f"devices with {format_bytes(need)}, or more of them",
+        expected=f"devices with {format_bytes(needed)}, or more of them",
         next_step=f"Use {nodes} nodes, on which a plan fits; or {advice}.{lora}"
         if nodes is not None
         else f"Use {advice}: even {HOST_MULTIPLES[-1]} times as many nodes would not be enough.{lora}",
@@ -321,8 +323,8 @@ def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
 
     Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.
     """
-    for times in HOST_MULTIPLES:
-        larger = cluster.model_copy(update={"nodes": times * cluster.nodes, "hosts": ()})
+    for multiple in HOST_MULTIPLES:
+        larger = cluster.model_copy(update={"nodes": multiple * cluster.nodes, "hosts": ()})
         valid = layouts(job, larger, space, Counter())
         lean = (one for one in valid if one.micro_batch == 1 and (job.is_conv or one.recompute == "full"))
         if any(peak_memory(job, larger, one).high <= larger.gpu.memory_bytes for one in lean):

@@ -76,24 +76,16 @@ def layouts(job: Job, cluster: Cluster, space: Space, cut: Counter[str]) -> Iter
     """Yield every valid layout that uses all devices, counting excluded branches by rule in `cut`."""
     for tp, pp, cp, dp in _degrees(job, cluster, cut):
         for ep in _expert_degrees(job, dp * cp, cut):
-            candidates = _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut)
-            if job.trainer:
-                candidates = _filter_layouts(candidates, lambda one: _is_trainable(one, job.global_batch), cut)
-            yield from candidates if space.accepts is None else _filter_layouts(candidates, space.accepts, cut)
+            for layout in _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut):
+                if _is_trainable(job, layout) and (space.accepts is None or space.accepts(layout)):
+                    yield layout
+                else:
+                    cut["train"] += 1
 
 
-def _is_trainable(layout: Layout, samples: int) -> bool:
-    return not layout.sequence_parallel and obstacle(vars(layout), samples) is None
-
-
-def _filter_layouts(
-    candidates: Iterator[Layout], accepts: Callable[[Layout], bool], cut: Counter[str]
-) -> Iterator[Layout]:
-    for layout in candidates:
-        if accepts(layout):
-            yield layout
-        else:
-            cut["train"] += 1
+def _is_trainable(job: Job, layout: Layout) -> bool:
+    """Return False if `trainingkit train` is to run the job and cannot run this layout."""
+    return not job.trainer or (not layout.sequence_parallel and obstacle(vars(layout), job.global_batch) is None)
 
 
 def _degrees(job: Job, cluster: Cluster, cut: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
@@ -129,11 +121,11 @@ def _layers(job: Job) -> int:
 
 def _context_degrees(job: Job, rest: int, cut: Counter[str]) -> Iterator[int]:
     yield 1
-    more = [cp for cp in (2, 4, 8, 16, 32) if rest % cp == 0 and not job.is_conv]
+    degrees = [cp for cp in (2, 4, 8, 16, 32) if rest % cp == 0 and not job.is_conv]
     if job.seq < LONG_SEQUENCE:
-        cut["cp short"] += len(more)
+        cut["cp short"] += len(degrees)
         return
-    yield from (cp for cp in more if job.seq % (2 * cp) == 0)
+    yield from (cp for cp in degrees if job.seq % (2 * cp) == 0)
 
 
 def _expert_degrees(job: Job, replicas: int, cut: Counter[str]) -> Iterator[int]:
@@ -192,8 +184,8 @@ def _schedules(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) 
         elif micros % pp:
             cut["interleaved"] += 1
         else:
-            most = min(space.most_virtual, _layers(job) // pp)
-            yield from (("interleaved", virtual) for virtual in range(2, most + 1))
+            max_chunks = min(space.most_virtual, _layers(job) // pp)
+            yield from (("interleaved", virtual) for virtual in range(2, max_chunks + 1))
 
 
 def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
@@ -236,10 +228,10 @@ def matches_fixed_settings(fixed: FixedChoices, layout: Layout) -> bool:
 
 def explain_fixed(job: Job, cluster: Cluster, space: Space, fixed: FixedChoices) -> ConfigError | None:
     """Return an error for the first fixed setting that no valid layout has, or None."""
-    every = list(layouts(job, cluster, space, Counter()))
+    valid = list(layouts(job, cluster, space, Counter()))
     for name, value in fixed:
-        legal = sorted({getattr(layout, name) for layout in every})
-        if every and value not in {str(one).lower() for one in legal}:
+        legal = sorted({getattr(layout, name) for layout in valid})
+        if valid and value not in {str(one).lower() for one in legal}:
             words = ", ".join(str(one) for one in legal)
             return ConfigError(
                 f"No legal layout has {name} = {value}.",

@@ -13,28 +13,11 @@ from typing import Any
 import numpy as np
 
 from trainingkit.core.records import EventRecord
-from trainingkit.report.figures.style import (
-    BYTES_COLOR,
-    NOTHING,
-    REFERENCE_COLOR,
-    THROUGHPUT_COLOR,
-    TRAIN_COLOR,
-    VALIDATION_COLOR,
-    Figure,
-    axes,
-    label,
-    numbers,
-)
+from trainingkit.report import steptable
+from trainingkit.report.figures import style
+from trainingkit.report.figures.style import Figure, axes, label, numbers
 from trainingkit.report.rundata import RunData
-from trainingkit.report.steptable import (
-    MAX_POINTS,
-    StepTable,
-    bin_edges,
-    bin_mean,
-    elapsed_after,
-    keep_extremes,
-    smooth,
-)
+from trainingkit.report.steptable import MAX_POINTS, StepTable, elapsed_after
 from trainingkit.report.summary import finite_or_none, validation_unit
 
 MAX_MARKS = 300
@@ -86,23 +69,22 @@ def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title:
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
     if not against_time:
         layout["xaxis"]["tickformat"] = "d"
-    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else NOTHING
+    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NOTHING
     return Figure(name, title, _caption(table, unit, against_time), data, layout, empty)
 
 
 def _training(x: np.ndarray, y: np.ndarray, unit: str) -> list[dict[str, Any]]:
     if not np.isfinite(y).any():
         return []
-    rows = keep_extremes(y)
-    single = len(rows) < 20
+    rows = steptable.keep_extremes(y)
     raw = _loss_line(x[rows], y[rows], "training", f"training {unit}")
-    if single:
-        return [raw | {"mode": "lines+markers", "line": {"color": TRAIN_COLOR, "width": 2}}]
-    raw |= {"line": {"color": TRAIN_COLOR, "width": 1}, "opacity": 0.4, "name": "training, each step"}
-    trend = smooth(y, max(5, len(y) // 40))
+    if len(rows) < 20:
+        return [raw | {"mode": "lines+markers", "line": {"color": style.TRAIN_COLOR, "width": 2}}]
+    raw |= {"line": {"color": style.TRAIN_COLOR, "width": 1}, "opacity": 0.4, "name": "training, each step"}
+    trend = steptable.smooth(y, max(5, len(y) // 40))
     shown = np.arange(0, len(y), -(-len(y) // MAX_POINTS))
     bold = _loss_line(x[shown], trend[shown], "training, trend", f"trend of training {unit}")
-    return [raw, bold | {"line": {"color": TRAIN_COLOR, "width": 2.5}}]
+    return [raw, bold | {"line": {"color": style.TRAIN_COLOR, "width": 2.5}}]
 
 
 def _loss_line(x: np.ndarray, y: np.ndarray, name: str, hover: str) -> dict[str, Any]:
@@ -117,19 +99,10 @@ def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -
         return []
     xs = [elapsed_after(table, e.step) if against_time else float(e.step) for e in run.evals]
     ys = [e.metrics.get(metric) for e in run.evals]
-    line = _loss_line(
-        np.array(xs), np.array([np.nan if finite_or_none(y) is None else y for y in ys], dtype=np.float64), "", ""
-    )
-    return [
-        line
-        | {
-            "mode": "lines+markers",
-            "name": "validation",
-            "line": {"color": VALIDATION_COLOR, "width": 2},
-            "marker": {"size": 9, "symbol": "circle", "line": {"width": 1, "color": "#ffffff"}},
-            "hovertemplate": f"validation {unit} %{{y}}<br>at %{{x}}<extra></extra>",
-        }
-    ]
+    finite = np.array([np.nan if finite_or_none(y) is None else y for y in ys], dtype=np.float64)
+    trace = _loss_line(np.array(xs), finite, "validation", f"validation {unit}")
+    marker = {"size": 9, "symbol": "circle", "line": {"width": 1, "color": "#ffffff"}}
+    return [trace | {"mode": "lines+markers", "line": {"color": style.VALIDATION_COLOR, "width": 2}, "marker": marker}]
 
 
 def _caption(table: StepTable, unit: str, against_time: bool) -> str:
@@ -163,7 +136,7 @@ def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
         step = int(table.step[row])
         if step not in reported_steps:
             marks.append(Mark("abort", step, float(table.elapsed_s[row]), f"step {step} was aborted"))
-    for row in ((table.loss != table.loss) & table.committed).nonzero()[0]:
+    for row in (np.isnan(table.loss) & table.committed).nonzero()[0]:
         step = int(table.step[row])
         marks.append(
             Mark("loss not finite", step, float(table.elapsed_s[row]), f"step {step}: the loss was not finite")
@@ -205,7 +178,7 @@ def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, A
 def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
     """Plot tokens or samples per second, summed over ranks."""
     caption = f"{word.capitalize()} of all ranks, divided by the slowest rank's step time. Higher is better."
-    data, more = _binned_line(table, table.tokens_per_s, color=THROUGHPUT_COLOR, unit=f" {word} per second")
+    data, more = _binned_line(table, table.tokens_per_s, color=style.THROUGHPUT_COLOR, unit=f" {word} per second")
     layout = axes("step", f"{word} per second", rangemode="tozero", tickformat="~s")
     return Figure("throughput", "Throughput", caption + more, data, layout, height=280)
 
@@ -213,7 +186,7 @@ def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
 def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -> Figure:
     """Plot the mean bytes sent per rank and step, with dashed lines for `plain` DDP in each dtype."""
     caption = "Bytes sent per rank and step, mean over ranks. Lower is better on a slow network."
-    data, more = _binned_line(table, table.wire_bytes, color=BYTES_COLOR, unit="B")
+    data, more = _binned_line(table, table.wire_bytes, color=style.BYTES_COLOR, unit="B")
     levels = {name: level for name, level in (plain or {}).items() if data and level > 0}
     if levels:
         more += " Dashed: what plain DDP would send."
@@ -237,7 +210,7 @@ def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]
         "y": [level, level],
         "text": ["", f"plain {name}"],
         "textposition": "bottom left",
-        "line": {"color": REFERENCE_COLOR, "width": 1, "dash": "dash"},
+        "line": {"color": style.REFERENCE_COLOR, "width": 1, "dash": "dash"},
         "showlegend": False,
         "hovertemplate": f"plain DDP, {name} wire<br>%{{y:.4s}}B<extra></extra>",
     }
@@ -246,13 +219,13 @@ def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]
 def _binned_line(table: StepTable, values: np.ndarray, *, color: str, unit: str) -> tuple[list[dict[str, Any]], str]:
     if not np.isfinite(values).any():
         return [], ""
-    borders = bin_edges(len(values), MAX_POINTS)
-    size = int(borders[1])
+    edges = steptable.bin_edges(len(values), MAX_POINTS)
+    size = int(edges[1])
     trace = {
         "type": "scatter",
         "mode": "lines" if len(values) > 20 else "lines+markers",
-        "x": table.step[borders[:-1]].tolist(),
-        "y": numbers(bin_mean(values, borders)),
+        "x": table.step[edges[:-1]].tolist(),
+        "y": numbers(steptable.bin_mean(values, edges)),
         "line": {"color": color, "width": 2},
         "showlegend": False,
         "hovertemplate": f"step %{{x}}<br>%{{y:.4s}}{unit}<extra></extra>",

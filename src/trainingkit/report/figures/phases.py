@@ -10,16 +10,8 @@ import numpy as np
 
 from trainingkit.core.timeline import Span, Timeline
 from trainingkit.core.units import format_seconds
-from trainingkit.report.figures.style import (
-    PHASE_COLORS,
-    TEXT_COLOR,
-    Figure,
-    axes,
-    capped_range,
-    label,
-    numbers,
-    phase_marker,
-)
+from trainingkit.report.figures import style
+from trainingkit.report.figures.style import Figure, axes, label, numbers, phase_marker
 from trainingkit.report.steptable import StepTable, bin_edges, bin_mean, phase_names
 from trainingkit.report.summary import Comparison, RankMeans
 
@@ -38,29 +30,29 @@ MERGE_GAP_S = 0.0005
 
 def phases_over_steps(table: StepTable) -> Figure:
     """Plot up to `MAX_BARS` bars, each the mean of its steps, and a line for the overlapped work."""
-    borders = bin_edges(len(table), MAX_BARS)
-    phases = {name: bin_mean(seconds, borders) for name, seconds in table.phases.items() if (seconds > 0).any()}
-    data = [_step_bars(table, borders, name, means) for name, means in phases.items()]
+    edges = bin_edges(len(table), MAX_BARS)
+    phases = {name: bin_mean(seconds, edges) for name, seconds in table.phases.items() if (seconds > 0).any()}
+    data = [_step_bars(table, edges, name, means) for name, means in phases.items()]
     hidden = sum(table.hidden.values(), np.zeros(len(table)))
     if data and table.hidden:
-        data.append(_overlap_trace(table, borders, bin_mean(hidden, borders), list(table.hidden)))
+        data.append(_overlap_trace(table, edges, bin_mean(hidden, edges), list(table.hidden)))
     layout = axes("step", "seconds per step") | {"barmode": "stack", "bargap": 0.08}
     layout["xaxis"]["tickformat"] = "d"
     caption = "Mean over ranks; the height of a bar is the time of a step. Hatched segments are time spent waiting."
     if len(table) > MAX_BARS:
-        caption += f" Each bar is the mean of {int(borders[1])} steps."
-    heights = sum(phases.values(), np.zeros(len(borders) - 1))
-    cut = capped_range(heights)
-    if cut is not None:
-        layout["yaxis"]["range"] = list(cut)
+        caption += f" Each bar is the mean of {int(edges[1])} steps."
+    heights = sum(phases.values(), np.zeros(len(edges) - 1))
+    y_range = style.capped_range(heights)
+    if y_range is not None:
+        layout["yaxis"]["range"] = list(y_range)
         caption += f" The axis is truncated: the longest bar is {format_seconds(float(np.nanmax(heights)))}."
     if table.hidden:
         caption += " The dashed line is work that overlapped with backward; it is not part of the bars."
     return Figure("phases", "Where each step's time went", caption, data, layout, height=400)
 
 
-def _step_bars(table: StepTable, borders: np.ndarray, name: str, means: np.ndarray) -> dict[str, Any]:
-    first, last = table.step[borders[:-1]], table.step[borders[1:] - 1]
+def _step_bars(table: StepTable, edges: np.ndarray, name: str, means: np.ndarray) -> dict[str, Any]:
+    first, last = table.step[edges[:-1]], table.step[edges[1:] - 1]
     spans = [str(a) if a == b else f"{a} to {b}" for a, b in zip(first.tolist(), last.tolist(), strict=True)]
     return {
         "type": "bar",
@@ -74,14 +66,14 @@ def _step_bars(table: StepTable, borders: np.ndarray, name: str, means: np.ndarr
     }
 
 
-def _overlap_trace(table: StepTable, borders: np.ndarray, means: np.ndarray, names: list[str]) -> dict[str, Any]:
+def _overlap_trace(table: StepTable, edges: np.ndarray, means: np.ndarray, names: list[str]) -> dict[str, Any]:
     return {
         "type": "scatter",
         "mode": "lines" if len(means) > 1 else "markers",
         "name": label(f"hidden {', '.join(names)}", 48),
-        "x": ((table.step[borders[:-1]] + table.step[borders[1:] - 1]) / 2).tolist(),
+        "x": ((table.step[edges[:-1]] + table.step[edges[1:] - 1]) / 2).tolist(),
         "y": numbers(means),
-        "line": {"color": TEXT_COLOR, "width": 2, "dash": "dash"},
+        "line": {"color": style.TEXT_COLOR, "width": 2, "dash": "dash"},
         "hovertemplate": "hidden %{y:.3s}s<extra></extra>",
     }
 
@@ -98,10 +90,9 @@ def phases_per_rank(comparison: Comparison) -> Figure:
     caption += " less time by itself waits (stall) for the slowest."
     if comparison.slowest is not None:
         caption += f" Slowest: rank {comparison.slowest.rank}, marked with an arrow."
-    if comparison.left_out:
-        caption += (
-            f" Not shown, because they ran only in earlier attempts: rank {', '.join(map(str, comparison.left_out))}."
-        )
+    if comparison.earlier_ranks:
+        earlier = ", ".join(map(str, comparison.earlier_ranks))
+        caption += f" Not shown, because they ran only in earlier attempts: rank {earlier}."
     height = FRAME_PX + ROW_PX * max(2, len(ranks))
     return Figure("ranks", "Ranks side by side", caption, data, layout, height=height)
 
@@ -135,7 +126,7 @@ def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     for each in drawn:
         for row, span in _rows(each):
             bars.setdefault(kind_of(span.name), []).append((row, span))
-    known = [kind for kind in PHASE_COLORS if kind in bars]
+    known = [kind for kind in style.PHASE_COLORS if kind in bars]
     data = [_span_bars(kind, bars[kind][:MAX_SPANS], begin) for kind in known]
     layout = axes("milliseconds", "") | {"barmode": "overlay", "bargap": 0.2}
     rows = list(dict.fromkeys(row for each in drawn for row, _ in _rows(each)))

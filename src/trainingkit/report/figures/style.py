@@ -69,11 +69,11 @@ def phase_marker(phase: str) -> dict[str, Any]:
     return marker
 
 
-def label(text: object, most: int = 160) -> str:
+def label(text: object, max_length: int = 160) -> str:
     """Escape Plotly markup in a text, and shorten it with an ellipsis if it is long."""
-    whole = " ".join(str(text).split())
-    cut = whole if len(whole) <= most else whole[: most - 1] + "…"
-    return html.escape(cut, quote=False)
+    line = " ".join(str(text).split())
+    shortened = line if len(line) <= max_length else line[: max_length - 1] + "…"
+    return html.escape(shortened, quote=False)
 
 
 def numbers(values: Iterable[float], digits: int = 5) -> list[float | None]:
@@ -81,14 +81,14 @@ def numbers(values: Iterable[float], digits: int = 5) -> list[float | None]:
     return [float(f"{v:.{digits}g}") if np.isfinite(v) else None for v in values]
 
 
-def axes(x: str, y: str, **y_more: Any) -> dict[str, Any]:
+def axes(x: str, y: str, **y_options: Any) -> dict[str, Any]:
     """Return the layout common to all figures. The report's script sets the text and grid colors."""
     return {
         "margin": {"l": 8, "r": 8, "t": 8, "b": 8},
         "hovermode": "closest",
         "legend": {"orientation": "h", "x": 0, "y": 1.02, "yanchor": "bottom", "traceorder": "normal"},
         "xaxis": {"title": {"text": x, "standoff": 8}, "automargin": True, "zeroline": False},
-        "yaxis": {"title": {"text": y, "standoff": 8}, "automargin": True, "zeroline": False, **y_more},
+        "yaxis": {"title": {"text": y, "standoff": 8}, "automargin": True, "zeroline": False, **y_options},
     }
 
 
@@ -97,5 +97,5 @@ def capped_range(values: np.ndarray) -> tuple[float, float] | None:
     finite = values[np.isfinite(values)]
     if len(finite) < 5:
         return None
-    usual, most = float(np.quantile(finite, 0.95)), float(finite.max())
-    return (0.0, 1.25 * usual) if 0 < 2.0 * usual < most else None
+    typical, largest = float(np.quantile(finite, 0.95)), float(finite.max())
+    return (0.0, 1.25 * typical) if 0 < 2.0 * typical < largest else None

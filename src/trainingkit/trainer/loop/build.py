@@ -66,7 +66,7 @@ def build_state(
         session.compute,
         session.device,
         model,
-        worst=collectives.max,
+        max_reduce=collectives.max,
         gather=partial(collectives.gather, doing="choosing number formats"),
         resumed=session.attempt > 1,
     )

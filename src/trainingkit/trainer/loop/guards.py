@@ -102,7 +102,7 @@ def make_guards(
         guards.append(DenominatorGuard(collectives))
     if state.balance.width:
         guards.append(OutOfMemoryGuard(state.balance, session, events))
-    if state.compute.runs_low:
+    if state.compute.uses_low_precision:
         guards.append(Fp32Retry(state, collectives, events))
     if state.spikes is not None:
         guards.append(RepeatedSpikeGuard(state.spikes, events, rollback))

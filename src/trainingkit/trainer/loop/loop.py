@@ -339,7 +339,7 @@ class Loop:
         state = self.state
         if state.skipped_in_a_row < state.config.step.max_aborts:
             return
-        fp32_untried = state.compute.runs_low and not self.runtime.engine.keeps_inputs
+        fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.keeps_inputs
         raise StepError(
             f"{state.skipped_in_a_row} steps in a row were aborted because the gradient was not finite.",
             field="step.max_aborts",

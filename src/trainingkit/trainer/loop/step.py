@@ -86,7 +86,7 @@ class StepEngine:
         self.is_local_step = False
         self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
-        self.keeps_inputs = (state.compute.runs_low or is_gpu(session.device)) and state.parallel is None
+        self.keeps_inputs = (state.compute.uses_low_precision or is_gpu(session.device)) and state.parallel is None
         self._loss_in_backward = state.parallel is not None and state.parallel.stages is not None
         self._state = state
         self._session = session

@@ -240,7 +240,7 @@ class Training:
 def build_cpu_compute(section: PrecisionSection, model: nn.Module) -> ComputePrecision:
     """Build the precision policy of a single process on a CPU without native bf16."""
     usual, _ = choose_compute(section, CPU, cpu_has_bf16=False)
-    return build_compute(section, usual, CPU, model, worst=list, gather=lambda offer: [offer])
+    return build_compute(section, usual, CPU, model, max_reduce=list, gather=lambda offer: [offer])
 
 
 def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int], None]) -> Pair:
@@ -392,11 +392,11 @@ def _enable_selection(training: Training, *, always: bool) -> _Stopwatch:
         overrides,
         options,
         "fp32",
-        worst=list,
+        max_reduce=list,
         least_db=1e9,
-        due=lambda _: always,
-        sampling=lambda: _TimedSamples(watch),
+        is_measured=lambda _: always,
+        make_sampler=lambda: _TimedSamples(watch),
     )
-    training.compute = compute = _TimedCompute("fp32", CPU, training.model, own=overrides, policy=policy)
+    training.compute = compute = _TimedCompute("fp32", CPU, training.model, overrides=overrides, policy=policy)
     compute.watch = watch
     return watch
