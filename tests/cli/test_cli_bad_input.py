@@ -263,12 +263,12 @@ def test_a_run_whose_snapshots_are_damaged(command: Command, trained: Path, tmp_
     evaluated = command("eval", run)
     assert evaluated.code == 0 and evaluated.stdout.startswith("step 2  loss ")
     explains(
-        command("eval", run, "--step", 4), 1, "no whole snapshot of step 4", "field:     --step", "expected:  one of 2"
+        command("eval", run, "--step", 4), 1, "no intact snapshot of step 4", "field:     --step", "expected:  one of 2"
     )
     for words in (("eval", run), ("export", run)):
         missing = command(*words, "--step", 3)
         explains(
-            missing, 2, "no whole snapshot of step 3", "found:     none", "expected:  one of 2", "next step: Choose"
+            missing, 2, "no intact snapshot of step 3", "found:     none", "expected:  one of 2", "next step: Choose"
         )
     resumed = command("resume", run)
     assert resumed.code == 0, resumed.stderr
@@ -279,7 +279,7 @@ def test_a_run_whose_snapshots_are_damaged(command: Command, trained: Path, tmp_
     again = f"next step: Train again: trainingkit train {run}/recipe.toml --set run.folder=NEW, or restore the folder"
     for words in ("resume", "eval", "export"):
         ended = command(words, run)
-        explains(ended, 1, "No snapshot of this run is whole", "field:     snapshots", "passes its manifest", again)
+        explains(ended, 1, "No snapshot of this run is intact", "field:     snapshots", "passes its manifest", again)
         assert ended.stderr.count("next step:") == 1 and "trainingkit resume" not in ended.stderr
     taken = command("train", run / "recipe.toml")
     explains(
@@ -290,7 +290,7 @@ def test_a_run_whose_snapshots_are_damaged(command: Command, trained: Path, tmp_
     for words in (["resume", run], ["eval", run]):
         ended = command(*words)
         explains(ended, 1, "snapshot", f"next step: Train again: trainingkit train {run}/recipe.toml.")
-    explains(command("eval", run, "--step", 2), 2, "no whole snapshot of step 2", "none was", "Train the run first")
+    explains(command("eval", run, "--step", 2), 2, "no intact snapshot of step 2", "none was", "Train the run first")
     afresh = command("train", run / "recipe.toml")
     assert afresh.code == 0, "what was never finished does not keep a run from beginning"
     assert "Snapshot of step 2 was not finished and is not used" in afresh.stdout

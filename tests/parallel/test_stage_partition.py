@@ -107,7 +107,7 @@ def test_a_new_cut_must_be_worth_a_new_beginning() -> None:
     """Rank 1 needs 2 s for what rank 0 does in one: each step loses about 0.6 s."""
     slow = [[1.0, 2.0]] * 100
     first = follow(slow)[0]
-    assert str(first.cut) == "8:4"
+    assert str(first.partition) == "8:4"
     assert first.reason.startswith("rank 1: 2.0x slower for the same blocks; using 8:4 blocks per stage instead of 6:6")
     assert len(follow(slow, cost_s=20.0)) < len(follow(slow, cost_s=1.0)) == 100 // WINDOW - 1
     assert not follow(slow, cost_s=1000.0)
@@ -118,8 +118,8 @@ def test_a_new_cut_must_be_worth_a_new_beginning() -> None:
 def test_no_stage_gets_more_blocks_than_its_memory_holds() -> None:
     """Rank 0 has room for a sixth more than its six blocks."""
     follower = RepartitionPolicy(EVEN, [0, 1], cost_s=0.0)
-    found = [follower.observe([1.0, 2.0], left=None, room=[1.2, 9.0]) for _ in range(2 * WINDOW)]
-    assert {str(each.cut) for each in found if each} == {"7:5"}
+    found = [follower.observe([1.0, 2.0], left=None, headroom=[1.2, 9.0]) for _ in range(2 * WINDOW)]
+    assert {str(each.partition) for each in found if each} == {"7:5"}
 
 
 def test_a_straggler_for_some_steps_moves_no_blocks() -> None:

@@ -111,9 +111,9 @@ def _verdict(fit: MemoryFit) -> str:
     limit = f"{format_bytes(fit.limit)} ({fit.limited_by})"
     if fit.prediction.total <= fit.limit:
         return f"It fits into {limit}."
-    if fit.least is None:
+    if fit.min_peak is None:
         return f"It does not fit into {limit}: {format_bytes(fit.prediction.total - fit.limit)} over the limit."
-    least = f"with full activation checkpointing a worker needs {format_bytes(fit.least)}"
+    least = f"with full activation checkpointing a worker needs {format_bytes(fit.min_peak)}"
     if fit.fits:
         return f"It fits into {limit} with partial activation checkpointing; {least}."
     return f"It does not fit into {limit}: even {least}."
@@ -130,7 +130,7 @@ def _write_json(fit: MemoryFit, path: Path) -> None:
         "found_by": prediction.how,
         "limit": fit.limit,
         "limited_by": fit.limited_by,
-        "least": fit.least,
+        "least": fit.min_peak,
         "host": prediction.host,
         "phases": prediction.phases,
         "host_phases": prediction.host_phases,

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from trainingkit.config.local_settings import flatten
 from trainingkit.config.recipe import (
     KitConfig,
     Recipe,
@@ -133,9 +134,9 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
     old = load_run_recipe(run)
     new = load_recipe(str(run.recipe), [*as_saved(run), *overrides])
     before, after = _settings(old), _settings(new)
-    anew = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
+    new_run_advice = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
     return new, _check_changes(
-        before, after, lambda setting: anew + f" --set {setting}=..." * (setting != "run.folder")
+        before, after, lambda setting: new_run_advice + f" --set {setting}=..." * (setting != "run.folder")
     )
 
 
@@ -149,7 +150,7 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
     """
     check_recipe_file(run.recipe)
     after = _settings(config)
-    stored = dict(_flatten_table(toml.load(run.recipe), ""))
+    stored = flatten(toml.load(run.recipe))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
     before = {**_settings(load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)), **stored}
     for name in [name for name in before if name not in after and find_resume_rule(name) is None]:
@@ -185,9 +186,9 @@ def find_resume_rule(setting: str) -> str | None:
 
 
 def _check_changes(
-    before: Mapping[str, Any], after: Mapping[str, Any], anew: Callable[[str], str]
+    before: Mapping[str, Any], after: Mapping[str, Any], new_run_advice: Callable[[str], str]
 ) -> list[SettingChange]:
-    """Validate and return all differences. `anew` builds the advice for a setting that cannot change."""
+    """Validate and return all differences. `new_run_advice` builds the advice for a setting that cannot change."""
     differing = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
     if after.get("optimizer.ns_form") == "auto":  # keeps whichever form the snapshot has
         differing = [name for name in differing if name != "optimizer.ns_form"]
@@ -196,10 +197,10 @@ def _check_changes(
     differing = [
         name for name in differing if after.get(name) is not None or before.get(name) != released_limits.get(name)
     ]
-    return [_check_change(name, before.get(name), after.get(name), anew(name)) for name in differing]
+    return [_check_change(name, before.get(name), after.get(name), new_run_advice(name)) for name in differing]
 
 
-def _check_change(setting: str, old: Any, new: Any, anew: str) -> SettingChange:
+def _check_change(setting: str, old: Any, new: Any, new_run_advice: str) -> SettingChange:
     rule = find_resume_rule(setting)
     if rule in NEUTRAL:
         return SettingChange(setting, old, new, NEUTRAL_REASON)
@@ -211,18 +212,10 @@ def _check_change(setting: str, old: Any, new: Any, anew: str) -> SettingChange:
         field=setting,
         found=repr(new),
         expected=f"{old!r}, as the run began",
-        next_step=f"Leave it as it was, or start a new run: {anew}",
+        next_step=f"Leave it as it was, or start a new run: {new_run_advice}",
     )
 
 
 def _settings(recipe: KitConfig) -> dict[str, Any]:
     """Flatten a resolved recipe into a dict with dotted keys."""
-    return dict(_flatten_table(tomllib.loads(resolved_text(recipe)), ""))
-
-
-def _flatten_table(table: Mapping[str, Any], prefix: str) -> Iterable[tuple[str, Any]]:
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            yield from _flatten_table(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value
+    return flatten(tomllib.loads(resolved_text(recipe)))

@@ -130,9 +130,9 @@ def restart_world_size(recipe: Recipe, workers: int, lost: int) -> int:
     This is the largest valid count from `run.min_workers` up to the number of survivors. If there is none, as few lost
     workers as possible are started again.
     """
-    least = min(workers, recipe.run.min_workers or recipe.workers)
-    survivors = max(least, workers - lost)
-    for count in (*range(survivors, least - 1, -1), *range(survivors + 1, workers)):
+    min_workers = min(workers, recipe.run.min_workers or recipe.workers)
+    survivors = max(min_workers, workers - lost)
+    for count in (*range(survivors, min_workers - 1, -1), *range(survivors + 1, workers)):
         try:
             check_compatibility(recipe, world_size=count)
         except ConfigError:

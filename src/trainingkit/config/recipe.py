@@ -75,8 +75,6 @@ OWN_LOOP: toml.Table = {
     "memory": {"chunked_loss": "off"},
 }
 """Defaults for `attach` that differ from a recipe's, so that a script behaves as before unless it opts in."""
-
-
 REGISTRIES: dict[str, Registry[Any]] = {
     "model": MODELS,
     "data": SOURCES,

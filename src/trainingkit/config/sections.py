@@ -109,7 +109,7 @@ class MemorySection(Section):
 
     @field_validator("budget")
     @classmethod
-    def _budget_can_be_read(cls, budget: str | None) -> str | None:
+    def _validate_budget(cls, budget: str | None) -> str | None:
         if budget is not None and not _is_size(budget):
             raise ValueError("a size above 0, such as '6GiB'")
         return budget
@@ -163,7 +163,7 @@ class SnapshotSection(Section):
     keep: int = Field(default=2, ge=1, description="number of recent snapshots to keep")
     keep_best: bool = Field(default=False, description="also keep the snapshot with the lowest validation loss")
     memory_every: int = Field(
-        default=0, ge=0, description="steps between snapshots in the RAM of each host and its neighbour; 0: none"
+        default=0, ge=0, description="steps between snapshots in the RAM of each host and its neighbor; 0: none"
     )
     mtbf: str = Field(
         default="24h", description="with 'auto': mean time between failures, refined by observed failures"
@@ -176,7 +176,7 @@ class SnapshotSection(Section):
 
     @field_validator("staging", mode="before")
     @classmethod
-    def _staging_can_be_read(cls, staging: object) -> str:
+    def _validate_staging(cls, staging: object) -> str:
         try:
             if staging == "auto" or parse_bytes(str(staging), field="snapshot.staging") >= 0:
                 return str(staging)
@@ -186,7 +186,7 @@ class SnapshotSection(Section):
 
     @field_validator("every")
     @classmethod
-    def _every_can_be_read(cls, every: int | str) -> int | str:
+    def _validate_every(cls, every: int | str) -> int | str:
         if every == "auto" or (isinstance(every, int) and every >= 0):
             return every
         if isinstance(every, int) or not _is_time(every):
@@ -195,7 +195,7 @@ class SnapshotSection(Section):
 
     @field_validator("mtbf")
     @classmethod
-    def _mtbf_can_be_read(cls, mtbf: str) -> str:
+    def _validate_mtbf(cls, mtbf: str) -> str:
         if not _is_time(mtbf):
             raise ValueError("a time above 0, such as '24h'")
         return mtbf

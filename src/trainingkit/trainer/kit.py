@@ -357,7 +357,7 @@ class Kit:
         measure = partial(self._measure, batches, loss_fn)
         with self.session.watched(), state.clock.excluded():
             metrics, samples = self._run_collective(measure, otherwise=partial(measure, alone=True))
-            if self._changes is None or self._changes.is_in_step_with_others:
+            if self._changes is None or self._changes.is_in_lockstep:
                 self._events.evaluation(metrics, samples, time.perf_counter() - begin)
                 self._run_collective(partial(self._after_evaluation, metrics["loss"]), otherwise=lambda: None)
         return metrics

@@ -20,8 +20,6 @@ from trainingkit.trainer.batch import count_targets
 
 LossFn = Callable[[Any, Any], Any]
 """`loss_fn(model, batch)` returns the mean loss over the batch, or an output that contains it."""
-
-
 TRANSPARENT_NODES = (
     "ToCopyBackward0",
     "CloneBackward0",

@@ -49,7 +49,7 @@ def no_snapshot_error(run: RunFolder, damaged: Sequence[SnapshotStatus]) -> Chec
         ", or restore the folder from a backup" if has_snapshots else ""
     )
     return CheckpointError(
-        "No snapshot of this run is whole." if damaged else "This run has no snapshot.",
+        "No snapshot of this run is intact." if damaged else "This run has no snapshot.",
         field="snapshots",
         found=f"{len(damaged)} damaged: {damaged[0].problem}" if damaged else f"none in {run.root}",
         expected="at least one that passes its manifest",

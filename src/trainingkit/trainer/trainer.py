@@ -181,10 +181,10 @@ class Trainer:
         finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         prepared = prepare_model(model, recipe, session, corpus)
-        model, placed, session = prepared.module, prepared.parallel, prepared.session
+        model, parallel, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
-        if placed is not None:
-            placed.parts.replace_optimizer_params(optimizer)
+        if parallel is not None:
+            parallel.parts.replace_optimizer_params(optimizer)
         else:  # on a mesh, the allocator retains nothing large
             before_large_gradients(model, return_free_pages)
         assert recipe.run.steps is not None
@@ -198,7 +198,7 @@ class Trainer:
             recipe,
             rate=rate,
             data=corpus.info,
-            placed=placed,
+            placed=parallel,
             stop=stop,
             callbacks=callbacks,
         )

@@ -159,9 +159,9 @@ def test_no_share_grows_beyond_a_ranks_memory() -> None:
     """Rank 3 is four times as fast, and holds nine samples; then nobody holds more than now."""
     follower, least = BatchSplitPolicy(4), BatchSplitPolicy(4)
     works = [StepTiming(1, 8, (0.0, 0.1, 0.4 if rank == 3 else 1.9), 0.0) for rank in range(4)]
-    moves = [follower.observe(works, left=None, most=[32, 32, 32, 9]) for _ in range(WARMUP_STEPS + 4)]
+    moves = [follower.observe(works, left=None, limits=[32, 32, 32, 9]) for _ in range(WARMUP_STEPS + 4)]
     assert moves[-1] is None or moves[-1].counts[3] <= 9
-    assert all(least.observe(works, left=None, most=[8, 8, 8, 8]) is None for _ in range(20))
+    assert all(least.observe(works, left=None, limits=[8, 8, 8, 8]) is None for _ in range(20))
 
 
 def test_a_move_that_gains_less_than_it_costs_is_not_made() -> None:

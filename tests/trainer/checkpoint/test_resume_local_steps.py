@@ -106,14 +106,14 @@ def test_what_the_last_exchange_sent_is_said(pool: Pool, tmp_path: Path) -> None
     pool.run(train, 2, str(tmp_path / "over"), f"every(4)|{INT4}")
     told = [(step, text) for step, event, text in events(tmp_path / "over") if event == "sync"]
     assert [step for step, _ in told] == [TOTAL]
-    assert told[0][1].startswith("Final synchronisation: all ranks have the same model now. This rank sent ")
+    assert told[0][1].startswith("Final synchronization: all ranks have the same model now. This rank sent ")
     pool.run(train, 2, str(tmp_path / "even"), f"every(4)|{INT4}", 8)
     assert not any(event == "sync" for _, event, _ in events(tmp_path / "even"))
     ended = pool.run(train, 2, str(tmp_path / "few"), f"every(40)|{INT4}")
     assert ended[0]["model"] == ended[1]["model"]
     told = [(step, text) for step, event, text in events(tmp_path / "few") if event == "sync"]
     assert [step for step, _ in told] == [0, TOTAL]
-    assert told[0][1].startswith(f"Ranks synchronise every 40 steps, and run.steps is {TOTAL}: they train separately")
+    assert told[0][1].startswith(f"Ranks synchronize every 40 steps, and run.steps is {TOTAL}: they train separately")
 
 
 def settles(context: Context, folder: str) -> list[str]:

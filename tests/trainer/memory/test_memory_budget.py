@@ -114,7 +114,7 @@ def test_a_budget_between_both_ends_is_kept_and_trains_the_same(
             roomy.step(loss_fn, batch)
         budget = roomy._budget
         assert budget.checkpointed == []
-        limit = int((budget.least + 0.5 * sum(block.bytes for block in budget._blocks)) / USABLE_FRACTION)
+        limit = int((budget.min_peak + 0.5 * sum(block.bytes for block in budget._blocks)) / USABLE_FRACTION)
     kit, batch = begin(tmp_path / "kept", 7, f"{limit}B")
     with kit, budget_meter(monkeypatch) as meter:
         found = [kit.step(loss_fn, batch) for _ in range(7)]

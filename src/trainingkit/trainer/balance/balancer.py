@@ -33,8 +33,6 @@ READ_INTERVAL_S = 4.0
 """Seconds between memory readings, which take a few milliseconds. A larger batch triggers one immediately."""
 BUDGET_WARMUP_STEPS = 3
 """Initial steps to ignore under `memory.budget`, because they keep fewer activations than later steps."""
-
-
 STATE_KEY = "balance"
 """Snapshot key of the per-rank micro-batch sizes. If it is absent, batches are split equally."""
 FIXED_PHASES = ("encode", "decode", "update", "other")
@@ -48,9 +46,7 @@ LOADERS_DIFFER = (
     "same num_workers and prefetch_factor."
 )
 VALUES_PER_RANK = 3 + len(SCALING_PHASES)
-"""Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the largest batch that
-fits.
-"""
+"""Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the batch size limit."""
 
 
 @runtime_checkable
@@ -249,30 +245,30 @@ class LoadBalancer:
         count = self._loader.counts[self._rank]
         if ran_out:
             self._own_limit = count // 2
-        most = self._memory.max_batch_size(count) if self._memory is not None else math.inf
+        max_batch = self._memory.max_batch_size(count) if self._memory is not None else math.inf
         self._own_values = [
             float(count),
             *growing,
             fixed_s,
-            min(most, self._own_limit, float(self._loader.global_batch)),
+            min(max_batch, self._own_limit, float(self._loader.global_batch)),
         ]
         rows = [agreed[at : at + VALUES_PER_RANK] for at in range(0, self.width, VALUES_PER_RANK)]
         if sum(row[0] for row in rows) != self._loader.global_batch:
             return None  # This is the first step, or the short last batch of an epoch.
         limits = [min(limit, row[-1]) for limit, row in zip(self._limits, rows, strict=True)]
         counts = [int(row[0]) for row in rows]
-        short = [rank for rank, row in enumerate(rows) if row[-1] < row[0]]
-        if short:
-            new = self._split_within_limits(limits, counts, short)
+        oom_ranks = [rank for rank, row in enumerate(rows) if row[-1] < row[0]]
+        if oom_ranks:
+            new = self._split_within_limits(limits, counts, oom_ranks)
             return (
-                self._apply(SplitChange(new, self._out_of_memory_reason(short, "its gradients were discarded")))
+                self._apply(SplitChange(new, self._out_of_memory_reason(oom_ranks, "its gradients were discarded")))
                 if new != self._counts
                 else None
             )
         known, self._known = self._known, None
         change = self._policy.begin(known, counts, limits) if known is not None else None
         timings = [StepTiming(step - 1, int(size), tuple(scaling), fixed) for size, *scaling, fixed, _limit in rows]
-        change = change or self._policy.observe(timings, left=left, most=limits)
+        change = change or self._policy.observe(timings, left=left, limits=limits)
         self._cache_speeds(counts)
         return self._apply(change)
 
@@ -303,14 +299,14 @@ class LoadBalancer:
         return self._apply(SplitChange(new, self._out_of_memory_reason(ranks, "the step is repeated")))
 
     def _split_within_limits(
-        self, limits: Sequence[float], counts: Sequence[int], short: Sequence[int]
+        self, limits: Sequence[float], counts: Sequence[int], oom_ranks: Sequence[int]
     ) -> tuple[int, ...]:
         """Return a split that is proportional to `counts` and respects each rank's memory limit."""
         assert self._policy is not None and self._loader is not None
         samples = self._loader.global_batch
         if sum(limits) < samples or min(limits) < 1:
             raise StepError(
-                f"A batch does not fit into the memory of {self._names(short)}, and the other ranks cannot take more.",
+                f"A batch does not fit into the memory of {self._names(oom_ranks)}, and the other ranks cannot take more.",
                 field="batch.size",
                 found=f"{samples} samples over {self._ranks} ranks",
                 expected="a smaller batch",
@@ -320,8 +316,8 @@ class LoadBalancer:
         self._policy.register_split(new)
         return new
 
-    def _out_of_memory_reason(self, short: Sequence[int], then: str) -> str:
-        return f"{self._names(short)} ran out of memory: its batch size is halved, and {then}"
+    def _out_of_memory_reason(self, oom_ranks: Sequence[int], then: str) -> str:
+        return f"{self._names(oom_ranks)} ran out of memory: its batch size is halved, and {then}"
 
     def _names(self, ranks: Sequence[int]) -> str:
         return " and ".join(self._name(rank) for rank in ranks)
@@ -363,20 +359,20 @@ class MemoryHeadroom:
         self._calls = 0
         self._read_s = 0.0
         self._largest_batch = 0
-        self._highest = 0
+        self._peak = 0
         self._max_batch = math.inf
-        self._before: int | None = None
+        self._baseline: int | None = None
 
     def begin(self) -> None:
         """Record the baseline before the first step, ignoring the temporary peak from loading the model."""
-        if self._before is not None:
+        if self._baseline is not None:
             return
-        self._highest = 0
+        self._peak = 0
         if self._device.type == "cuda":
-            self._before = allocated_bytes(self._device)
+            self._baseline = allocated_bytes(self._device)
             return
         reset_peak(self._device)
-        self._before = process_bytes().get("VmRSS", 0)
+        self._baseline = process_bytes().get("VmRSS", 0)
 
     def max_batch_size(self, samples: int) -> float:
         """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
@@ -385,24 +381,24 @@ class MemoryHeadroom:
         if self._budget is not None and self._calls <= BUDGET_WARMUP_STEPS:
             return samples
         due = grown or self._budget is not None or time.monotonic() - self._read_s >= READ_INTERVAL_S
-        if self._before is not None and due:
+        if self._baseline is not None and due:
             self._read_s = time.monotonic()
-            sample_bytes = max(1.0, (self._highest_bytes() - self._before) / self._largest_batch)
+            sample_bytes = max(1.0, (self._peak_so_far() - self._baseline) / self._largest_batch)
             self._max_batch = self._largest_batch + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) // sample_bytes
         return max(self._max_batch, samples)
 
     def headroom_factor(self) -> float:
         """Return the factor by which this process's peak memory could grow and still fit."""
-        return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._highest_bytes())
+        return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._peak_so_far())
 
-    def _highest_bytes(self) -> int:
+    def _peak_so_far(self) -> int:
         """Return the peak since the first step. It is tracked here because `memory.budget` resets the counter."""
-        self._highest = max(self._highest, peak_bytes(self._device))
-        return self._highest
+        self._peak = max(self._peak, peak_bytes(self._device))
+        return self._peak
 
     def free_bytes(self) -> float:
         """Return the bytes that remain free at the peak of a step."""
-        highest = self._highest_bytes()
+        highest = self._peak_so_far()
         free = [math.inf if self._budget is None else self._budget - highest]
         if self._device.type == "cuda":
             return min(*free, unreserved_bytes(self._device) + reserved_bytes(self._device) - highest)
@@ -424,5 +420,5 @@ def free_memory(device: torch.device) -> None:
 
 def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
     """Return whether every rank passed the same value."""
-    most, least = max_over_ranks(group, [value, -value])
-    return most == -least
+    maximum, negated_minimum = max_over_ranks(group, [value, -value])
+    return maximum == -negated_minimum

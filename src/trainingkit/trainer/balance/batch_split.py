@@ -73,7 +73,7 @@ class Speed:
 
 
 def split_batch(
-    samples: int, speeds: Sequence[Speed], most: Sequence[float] | None = None, *, optional: Collection[int] = ()
+    samples: int, speeds: Sequence[Speed], limits: Sequence[float] | None = None, *, optional: Collection[int] = ()
 ) -> tuple[int, ...]:
     """Return per-rank batch sizes that sum to `samples`, by default with at least one sample per rank.
 
@@ -81,7 +81,7 @@ def split_batch(
 
     Args:
         samples: The global batch size. Must be at least the number of ranks.
-        most: Each rank's memory limit in samples. Samples beyond the sum of the limits are assigned by speed.
+        limits: Each rank's memory limit in samples. Samples beyond the sum of the limits are assigned by speed.
         optional: Ranks that get no sample if the others would finish it sooner.
 
     >>> split_batch(32, [Speed(1 / 4), Speed(1 / 4), Speed(1 / 4), Speed(1.0)])
@@ -90,15 +90,15 @@ def split_batch(
     (8, 0)
     """
     assert samples >= len(speeds), (samples, speeds)
-    limits = [max(1.0, limit) for limit in most] if most is not None else [math.inf] * len(speeds)
-    fewest = [0 if rank in optional else 1 for rank in range(len(speeds))]
+    limits = [max(1.0, limit) for limit in limits] if limits is not None else [math.inf] * len(speeds)
+    min_counts = [0 if rank in optional else 1 for rank in range(len(speeds))]
     end_s = ideal_step_seconds(samples, speeds)
     counts = [
-        int(min(max(least, (end_s - speed.fixed_s) // speed.sample_s), limit))
-        for speed, least, limit in zip(speeds, fewest, limits, strict=True)
+        int(min(max(min_count, (end_s - speed.fixed_s) // speed.sample_s), limit))
+        for speed, min_count, limit in zip(speeds, min_counts, limits, strict=True)
     ]
     if sum(counts) > samples:
-        counts = fewest
+        counts = min_counts
     _assign_greedily(samples - sum(counts), counts, speeds, limits)
     _assign_greedily(samples - sum(counts), counts, speeds, [math.inf] * len(speeds))
     return tuple(counts)

@@ -136,6 +136,6 @@ def explain_partition(partition: StagePartition, setting: str | Sequence[float])
 def record_split(session: Session, change: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
     session.record_decision(step, SPLIT_CHOICE, list(change.counts), change.reason)
-    least, most = min(change.counts), max(change.counts)
-    shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{least} to {most} each"
+    smallest, largest = min(change.counts), max(change.counts)
+    shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{smallest} to {largest} each"
     return f"New batch sizes per rank: {shares}. {change.reason[0].upper()}{change.reason[1:]}."

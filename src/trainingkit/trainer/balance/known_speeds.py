@@ -70,7 +70,7 @@ def known_speeds(
             next_step="Set it to 'auto'; the next run starts balanced.",
         )
 
-    def look() -> KnownSpeeds | ConfigError | None:
+    def look_up() -> KnownSpeeds | ConfigError | None:
         if session.rank != 0:
             return None
         if setting == AUTO_BALANCE or session.attempt > 1:  # A resumed run restores its split from the snapshot.
@@ -80,7 +80,7 @@ def known_speeds(
         except ConfigError as error:
             return error
 
-    result = on_all_ranks(session.snapshot_group, look, doing="comparing machines")[0]
+    result = on_all_ranks(session.snapshot_group, look_up, doing="comparing machines")[0]
     if isinstance(result, ConfigError):
         raise result
     return result

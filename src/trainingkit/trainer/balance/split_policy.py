@@ -39,8 +39,6 @@ TRIAL_STEPS = MIN_STEPS + 1
 RECOVERED_FRACTION = 0.5
 """A trial starts early if the rank's update takes less than this fraction of its earlier time."""
 IDLE_WINDOW = 7
-
-
 MIN_GAIN = 0.05
 """The relative gain, on top of the measurement uncertainty, that is required to leave an equal split."""
 MIN_LATER_GAIN = 0.02
@@ -95,14 +93,14 @@ class BatchSplitPolicy:
         self._pending: tuple[int, ...] | None = None
 
     def observe(
-        self, timings: Sequence[StepTiming], *, left: int | None, most: Sequence[float] | None = None
+        self, timings: Sequence[StepTiming], *, left: int | None, limits: Sequence[float] | None = None
     ) -> SplitChange | None:
         """Record every rank's timing of one step, and return a new split if one is worthwhile.
 
         Args:
             timings: The timings, in rank order.
             left: The number of remaining steps, if known.
-            most: Each rank's memory limit in samples.
+            limits: Each rank's memory limit in samples.
         """
         self._seen += 1
         if self._seen <= WARMUP_STEPS:
@@ -120,7 +118,7 @@ class BatchSplitPolicy:
         if self._seen % math.ceil(INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
             return None
         self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
-        return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, most)
+        return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, limits)
 
     def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
         """Give one sample to each idle rank that is due for a trial, and discard its old timings."""
@@ -133,24 +131,24 @@ class BatchSplitPolicy:
         return SplitChange(self._pending, f"checking whether {' and '.join(map(self._name, due))} recovered")
 
     def _better_split(
-        self, counts: tuple[int, ...], steps: int, left: int | None, most: Sequence[float] | None
+        self, counts: tuple[int, ...], steps: int, left: int | None, limits: Sequence[float] | None
     ) -> SplitChange | None:
-        """Return a split that clearly beats `counts`, judged by at least the last `steps` steps."""
+        """Return a split that is_significant beats `counts`, judged by at least the last `steps` steps."""
         speeds = [speed for each in self._estimates if (speed := each.speed(steps)) is not None]
         if len(speeds) < len(counts):
             return None
         samples = sum(counts)
         now_s = step_s(counts, speeds)
-        worth = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
-        if now_s - ideal_step_seconds(samples, speeds) <= worth * now_s:
+        min_gain = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
+        if now_s - ideal_step_seconds(samples, speeds) <= min_gain * now_s:
             return None
-        new = self._best_split(counts, speeds, most)
-        limits = most or [math.inf] * len(new)
+        new = self._best_split(counts, speeds, limits)
+        limits = limits or [math.inf] * len(new)
         fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
         gain_s = now_s - step_s(new, speeds)
-        clearly = gain_s > (worth + ERROR_MARGIN * speeds[slowest].error) * now_s
-        if not (fits and clearly and gain_s * min(left or HORIZON, HORIZON) > CHANGE_COST_S):
+        is_significant = gain_s > (min_gain + ERROR_MARGIN * speeds[slowest].error) * now_s
+        if not (fits and is_significant and gain_s * min(left or HORIZON, HORIZON) > CHANGE_COST_S):
             return None
         self._pending = new
         for rank in range(len(new)):
@@ -159,29 +157,29 @@ class BatchSplitPolicy:
         return SplitChange(new, self._explain(speeds, steps, now_s, new))
 
     def _best_split(
-        self, counts: Sequence[int], speeds: Sequence[Speed], most: Sequence[float] | None
+        self, counts: Sequence[int], speeds: Sequence[Speed], limits: Sequence[float] | None
     ) -> tuple[int, ...]:
-        """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
-        everyone = split_batch(sum(counts), speeds, most)
+        """Return the best split. It leaves ranks idle only if that is_significant beats giving each a sample."""
+        all_active = split_batch(sum(counts), speeds, limits)
         fastest_s = min(speed.seconds(1) for speed in speeds)
         slow = [rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s]
-        without = split_batch(sum(counts), speeds, most, optional=slow) if slow else everyone
+        some_idle = split_batch(sum(counts), speeds, limits, optional=slow) if slow else all_active
         gain = MIN_GAIN if all(counts) else 0.0
-        return without if step_s(without, speeds) < (1 - gain) * step_s(everyone, speeds) else everyone
+        return some_idle if step_s(some_idle, speeds) < (1 - gain) * step_s(all_active, speeds) else all_active
 
-    def begin(self, known: KnownSpeeds, counts: Sequence[int], most: Sequence[float]) -> SplitChange | None:
-        """Return a split based on cached or probed speeds, if it clearly beats the current one.
+    def begin(self, known: KnownSpeeds, counts: Sequence[int], limits: Sequence[float]) -> SplitChange | None:
+        """Return a split based on cached or probed speeds, if it is_significant beats the current one.
 
         Args:
             counts: The current batch size of each rank.
-            most: Each rank's memory limit in samples.
+            limits: Each rank's memory limit in samples.
         """
         speeds = known.speeds
-        new = split_batch(sum(counts), speeds, most)
+        new = split_batch(sum(counts), speeds, limits)
         now_s = step_s(counts, speeds)
         slowest = max(range(len(speeds)), key=lambda rank: speeds[rank].sample_s)
         error = speeds[slowest].error
-        fits = all(count <= limit for count, limit in zip(new, most, strict=True))
+        fits = all(count <= limit for count, limit in zip(new, limits, strict=True))
         if not fits or now_s - step_s(new, speeds) <= (MIN_GAIN + error) * now_s:
             return None
         usual_s = statistics.median([each.sample_s for rank, each in enumerate(speeds) if rank != slowest])
@@ -202,8 +200,8 @@ class BatchSplitPolicy:
 
     def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, new: Sequence[int]) -> str:
         then_s = step_s(new, speeds)
-        took = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
-        parts = [self.describe_slowest(speeds, steps), took]
+        gain = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
+        parts = [self.describe_slowest(speeds, steps), gain]
         if idle := [rank for rank, count in enumerate(new) if not count]:
             names = " and ".join(map(self._name, idle))
             parts.append(f"no samples go to {names}, where even one would delay the step")

@@ -44,8 +44,6 @@ STATE_FRACTION = 0.5
 """The fraction of free memory for parameters, gradients and optimizer states. The rest is for activations."""
 SAME_SPEED_RATIO = 1.05
 """Speeds that differ by less than this factor count as equal."""
-
-
 WINDOW = 10
 """The number of steps over which the median time is taken."""
 WARMUP_STEPS = 2
@@ -110,10 +108,10 @@ def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> 
         1.0, (worker_bytes(count_parameters(model)) - worker_bytes(0)) / blocks / degrees.shard / degrees.tensor
     )
     place = {stage: rank for rank in range(degrees.pipeline) for stage in kind.stages_of(rank, degrees.pipeline)}
-    most = [max(1, int(min(blocks, stage_bytes[place[stage]] / block_bytes))) for stage in sorted(place)]
+    max_blocks = [max(1, int(min(blocks, stage_bytes[place[stage]] / block_bytes))) for stage in sorted(place)]
     if session.rank == 0:
-        record_block_limits(session.run, most, step=0, reason="estimated from parameter counts and free memory")
-    return most
+        record_block_limits(session.run, max_blocks, step=0, reason="estimated from parameter counts and free memory")
+    return max_blocks
 
 
 def record_speeds(run: RunFolder, speeds: Sequence[float], *, step: int, reason: str) -> None:
@@ -129,10 +127,10 @@ def record_speeds(run: RunFolder, speeds: Sequence[float], *, step: int, reason:
         )
 
 
-def record_block_limits(run: RunFolder, most: Sequence[int], *, step: int, reason: str) -> None:
+def record_block_limits(run: RunFolder, max_blocks: Sequence[int], *, step: int, reason: str) -> None:
     """Record in the decision log how many blocks fit in each stage."""
     with run.written():
-        decisions.record(run.decisions, step=step, choice=BLOCK_LIMITS_CHOICE, value=list(most), reason=reason)
+        decisions.record(run.decisions, step=step, choice=BLOCK_LIMITS_CHOICE, value=list(max_blocks), reason=reason)
 
 
 @dataclass(frozen=True)
@@ -141,13 +139,13 @@ class Repartition:
 
     Args:
         speeds: The measured speed of each rank.
-        most: The number of blocks that fit in each stage's memory.
+        max_blocks: The number of blocks that fit in each stage's memory.
         reason: An explanation with the measurements behind the change.
     """
 
-    cut: StagePartition
+    partition: StagePartition
     speeds: tuple[float, ...]
-    most: tuple[int, ...]
+    max_blocks: tuple[int, ...]
     reason: str
 
 
@@ -155,7 +153,7 @@ class RepartitionPolicy:
     """Decides when to repartition the pipeline. Runs on one rank only.
 
     Args:
-        cut: The current partition.
+        partition: The current partition.
         places: Each rank's position in its pipeline.
         cost_s: The duration of a restart in seconds.
         name: Formats a rank for messages.
@@ -163,13 +161,13 @@ class RepartitionPolicy:
 
     def __init__(
         self,
-        cut: StagePartition,
+        partition: StagePartition,
         places: Sequence[int],
         *,
         cost_s: float,
         name: Callable[[int], str] = "rank {}".format,
     ) -> None:
-        self._partition = cut
+        self._partition = partition
         self._places = places
         self._cost_s = cost_s
         self._name = name
@@ -178,14 +176,14 @@ class RepartitionPolicy:
         self._lost_s = 0.0
 
     def observe(
-        self, seconds: Sequence[float], *, left: int | None, room: Sequence[float] | None = None
+        self, seconds: Sequence[float], *, left: int | None, headroom: Sequence[float] | None = None
     ) -> Repartition | None:
         """Record one step, and return a new partition if one is worthwhile.
 
         Args:
             seconds: Each rank's compute time, excluding waiting.
             left: The number of remaining steps, if known.
-            room: The factor by which each rank's memory use could grow.
+            headroom: The factor by which each rank's memory use could grow.
         """
         self._seen += 1
         if self._seen <= WARMUP_STEPS or not all(seconds):
@@ -197,8 +195,8 @@ class RepartitionPolicy:
         self._window = []
         speeds = self._partition.speeds(usual, self._places)
         slowest = slowest_speed_per_stage(speeds, self._places)
-        most = self._block_limits(room or [math.inf] * len(speeds))
-        best = self._partition.with_speeds(slowest, most)
+        max_blocks = self._block_limits(headroom or [math.inf] * len(speeds))
+        best = self._partition.with_speeds(slowest, max_blocks)
         now_s, then_s = self._partition.step_s(slowest), best.step_s(slowest)
         if now_s - then_s <= MIN_GAIN * now_s:
             self._lost_s = 0.0
@@ -208,11 +206,11 @@ class RepartitionPolicy:
             return None
         took = f"forward and backward time from {format_seconds(now_s)} to about {format_seconds(then_s)}"
         gain = f"using {best} blocks per stage instead of {self._partition} reduces {took}"
-        return Repartition(best, tuple(speeds), most, f"{self._describe_slowest(speeds)}; {gain}")
+        return Repartition(best, tuple(speeds), max_blocks, f"{self._describe_slowest(speeds)}; {gain}")
 
-    def _block_limits(self, room: Sequence[float]) -> tuple[int, ...]:
+    def _block_limits(self, headroom: Sequence[float]) -> tuple[int, ...]:
         """Return each stage's block limit: its current blocks scaled by its memory headroom."""
-        times = slowest_speed_per_stage(room, self._places)
+        times = slowest_speed_per_stage(headroom, self._places)
         place = {stage: place for place, own in enumerate(self._partition.by_rank) for stage in own}
         everything = len(self._partition.costs)
         return tuple(
@@ -230,7 +228,7 @@ class StageBalancer(LoadBalancer):
 
     Args:
         session: A session with a device mesh.
-        cut: The current partition.
+        partition: The current partition.
         places: The host and device of each rank.
         notify: Called with (event, text) to show a message.
     """
@@ -238,7 +236,7 @@ class StageBalancer(LoadBalancer):
     def __init__(
         self,
         session: Session,
-        cut: StagePartition,
+        partition: StagePartition,
         *,
         places: Sequence[tuple[str, str]],
         notify: Callable[[str, str], None],
@@ -247,7 +245,7 @@ class StageBalancer(LoadBalancer):
         assert session.mesh is not None
         self._session = session
         self._places = session.mesh.degrees.pipeline_places
-        self._partition = cut
+        self._partition = partition
         self._hosts = [host for host, _ in places]
         self._speed_cache = SpeedCache(name_workers(places), task="")
         self._repartition_policy: RepartitionPolicy | None = None
@@ -297,12 +295,12 @@ class StageBalancer(LoadBalancer):
             cost_s = (self.restart_s or 0.0) * 2**repartitions  # Exponential backoff.
             self._repartition_policy = RepartitionPolicy(self._partition, self._places, cost_s=cost_s, name=name)
         ranks = len(self._places)
-        return self._repartition_policy.observe(agreed[:ranks], left=left, room=agreed[ranks:-1])
+        return self._repartition_policy.observe(agreed[:ranks], left=left, headroom=agreed[ranks:-1])
 
     def _report(self, repartition: Repartition, step: int) -> None:
         record_speeds(self._session.run, repartition.speeds, step=step, reason=repartition.reason)
         fits = "estimated from each rank's current memory use"
-        record_block_limits(self._session.run, repartition.most, step=step, reason=fits)
+        record_block_limits(self._session.run, repartition.max_blocks, step=step, reason=fits)
         self._speed_cache.store(
             [Speed(min(repartition.speeds) / speed) for speed in repartition.speeds], [0] * len(repartition.speeds)
         )

@@ -35,41 +35,41 @@ class UnevenBatchSampler:
         self.counts: Sequence[int] = (batch_size,) * sampler.num_replicas
         self.rewound = False
         self._drop_last = drop_last
-        self._next = tuple(self.counts)
-        self._drawn: deque[tuple[int, ...]] = deque()
-        self._given = 0
+        self._next_counts = tuple(self.counts)
+        self._prefetched_counts: deque[tuple[int, ...]] = deque()
+        self._delivered = 0
 
     def deal(self, counts: Sequence[int]) -> None:
         """Set the per-rank sizes of all batches that have not been prefetched yet."""
         assert sum(counts) == self.global_batch, counts
-        self._next = tuple(counts)
-        if not self._given:
-            self.counts = self._next
+        self._next_counts = tuple(counts)
+        if not self._delivered:
+            self.counts = self._next_counts
 
     def again(self, batches: int) -> None:
         """Rewind by `batches` batches, but not past the start of the epoch."""
-        self._given = max(0, self._given - batches)
+        self._delivered = max(0, self._delivered - batches)
         self.rewound = True
 
     def begin(self) -> None:
         """Start a new epoch."""
-        self._given, self.rewound = 0, False
+        self._delivered, self.rewound = 0, False
 
-    def give(self) -> None:
+    def mark_delivered(self) -> None:
         """Mark the next prefetched batch as delivered."""
-        self.counts = self._drawn.popleft()
-        self._given += 1
+        self.counts = self._prefetched_counts.popleft()
+        self._delivered += 1
 
     def __iter__(self) -> Iterator[list[int]]:
         order, ranks, rank = self._order(), self.sampler.num_replicas, self.sampler.rank
-        self._drawn.clear()
-        for start in range(self._given * self.global_batch, len(order), self.global_batch):
+        self._prefetched_counts.clear()
+        for start in range(self._delivered * self.global_batch, len(order), self.global_batch):
             piece = order[start : start + self.global_batch]
             if len(piece) < self.global_batch and self._drop_last:
                 return
-            counts = self._next if len(piece) == self.global_batch else (len(piece) // ranks,) * ranks
+            counts = self._next_counts if len(piece) == self.global_batch else (len(piece) // ranks,) * ranks
             by_rank = [index for each in range(ranks) for index in piece[each::ranks]]
-            self._drawn.append(counts)
+            self._prefetched_counts.append(counts)
             first = sum(counts[:rank])
             yield by_rank[first : first + counts[rank]]
 
@@ -93,22 +93,22 @@ class _UnequalLoader(DataLoader[Any]):
         """Iterate over one epoch. After a rewind, loader workers restart with the same seeds."""
         seeds = _seed_state(self.generator)
         self.batch_sampler.begin()
-        return self._walk(super().__iter__(), seeds)
+        return self._iterate_with_rewinds(super().__iter__(), seeds)
 
-    def _walk(self, batches: Any, seeds: torch.Tensor) -> Iterator[Any]:
-        own = self.batch_sampler
+    def _iterate_with_rewinds(self, batches: Any, seeds: torch.Tensor) -> Iterator[Any]:
+        sampler = self.batch_sampler
         while batches is not None:
-            walk, batches = batches, None
-            for batch in walk:
-                own.give()
+            iterator, batches = batches, None
+            for batch in iterator:
+                sampler.mark_delivered()
                 yield batch
-                if own.rewound:
+                if sampler.rewound:
                     break
-            del walk  # Shuts down the loader's worker processes.
-            if own.rewound:
+            del iterator  # Shuts down the loader's worker processes.
+            if sampler.rewound:
                 now = _seed_state(self.generator)
                 _set_seed_state(self.generator, seeds)
-                own.rewound = False
+                sampler.rewound = False
                 batches = super().__iter__()
                 _set_seed_state(self.generator, now)
 

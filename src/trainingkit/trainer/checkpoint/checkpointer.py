@@ -8,14 +8,13 @@ elements, because different hardware may round an update differently.
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import shutil
 import socket
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -88,7 +87,7 @@ class Checkpointer:
         self._session = session
         self._config = config
         self._model = state.local_model
-        self._placed = state.parallel
+        self._parallel = state.parallel
         self._optimizer = state.optimizer
         self._rate = state.rate
         self._sync = sync
@@ -172,14 +171,14 @@ class Checkpointer:
         self.wait()
         training, rest = training_tensors(self._model, self._optimizer)
         dtypes = {name: tensor.dtype for name, tensor in training.items()}  # local steps keep the global model in fp32
-        if self._placed is None:
+        if self._parallel is None:
             tensors, sync = rank_state.collect_rank_state(training, self._sync.state_views(), self._session.rank)
         else:
             tensors, sync = rank_state.collect_mesh_state(
-                self._placed, training, self._sync.state_views(), self._session
+                self._parallel, training, self._sync.state_views(), self._session
             )
             assert isinstance(self._sync, MeshSync)
-            extra = {**extra, MESH: str(self._placed.mesh.degrees), REFERENCE_WEIGHT: self._sync.reference_weight}
+            extra = {**extra, MESH: str(self._parallel.mesh.degrees), REFERENCE_WEIGHT: self._sync.reference_weight}
         own, extra_outline = detach_tensors(extra.get(TENSORS) or {}, f"rank-{self._session.rank}/kept")
         state = {
             "training": rest,
@@ -211,7 +210,7 @@ class Checkpointer:
             self._report_staging_limit(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
         self.saved_step = step
 
-    @functools.cached_property
+    @cached_property
     def _staging_bytes(self) -> int:
         """The limit from `snapshot.staging`. Free memory is measured at first use, when training has taken its own."""
         on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
@@ -259,9 +258,9 @@ class Checkpointer:
         """Block until the pending snapshot is on disk or has failed."""
         self._report_failed_save(self._snapshots.wait)
 
-    def _report_failed_save(self, ask: Callable[[], None]) -> None:
+    def _report_failed_save(self, check_write: Callable[[], None]) -> None:
         try:
-            ask()
+            check_write()
         except NotWritten as error:
             if error.problem == self._last_failure:
                 return
@@ -286,9 +285,9 @@ class Checkpointer:
         self._restore_shared(snapshot)
         if snapshot.lost_ranks:
             self._notify("resume", rank_state.describe_lost(snapshot))
-        if self._placed is not None or was_model_parallel(snapshot):
+        if self._parallel is not None or was_model_parallel(snapshot):
             restored, state, tensors, text = rank_state.read_mesh_state(
-                snapshot, session, self._placed, self._model, self._optimizer
+                snapshot, session, self._parallel, self._model, self._optimizer
             )
             if text:
                 self._notify("resume", text)
@@ -329,7 +328,7 @@ class Checkpointer:
 
     def _restore_shared(self, snapshot: LocatedSnapshot) -> None:
         """Fetch the files that all ranks need, verify the pretrained weights, and restore the keep-best state."""
-        replicated = self._placed is None
+        replicated = self._parallel is None
         if replicated:
             own = snapshot.own_files(snapshot.surviving(self._session.rank % snapshot.world_size))
             snapshot.fetch(snapshot.common_files() | own, self._select_frozen())

@@ -56,9 +56,7 @@ def find_unencoded_setting(groups: Sequence[Mapping[str, Any]]) -> str | None:
 
 
 def set_hyperparameters(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> str | None:
-    """Restore the result of `get_hyperparameters`. Return the name of a differing value that cannot be
-    restored, or None.
-    """
+    """Restore the result of `get_hyperparameters`. Return the name of one that cannot be restored, or None."""
     for group, values in zip(optimizer.param_groups, with_older_settings(optimizer, groups), strict=True):
         for name, value in values.items():
             try:
@@ -154,9 +152,9 @@ def start_probe(optimizer: Optimizer) -> Callable[[], dict[str, int]]:
     values = [each[name] for each in state for name in sorted(each)]
     names = [[index, *sorted(each)] for index, each in enumerate(state) if each]
     numbers = [value for value in values if type(value) in NUMBERS]
-    known = zlib.crc32(repr((names, numbers)).encode())
+    crc = zlib.crc32(repr((names, numbers)).encode())
     of_parameters, of_state = _copy_samples(parameters), _copy_samples(values)
-    return lambda: {PARAMETERS: _checksum(of_parameters, 0), OPTIMIZER: _checksum(of_state, known)}
+    return lambda: {PARAMETERS: _checksum(of_parameters, 0), OPTIMIZER: _checksum(of_state, crc)}
 
 
 def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:
@@ -169,11 +167,11 @@ def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:
     return [HostCopy(torch.cat(samples)) for samples in by_kind.values()]
 
 
-def _checksum(samples: Iterable[HostCopy], known: int) -> int:
-    """Extend the CRC-32 `known` over the samples."""
+def _checksum(samples: Iterable[HostCopy], crc: int) -> int:
+    """Extend the CRC-32 `crc` over the samples."""
     for copy in samples:
-        known = zlib.crc32(copy.wait().view(torch.uint8).numpy().tobytes(), known)
-    return known
+        crc = zlib.crc32(copy.wait().view(torch.uint8).numpy().tobytes(), crc)
+    return crc
 
 
 def sample_elements(tensor: torch.Tensor, max_count: int) -> torch.Tensor:

@@ -41,8 +41,6 @@ OPTIMIZER = ("optim/", "group/")
 AGREED = "agreed"
 
 Tensors = dict[str, Tensor]
-
-
 SEED_STRIDE = 0x9E3779B97F4A7C15
 """An odd number, so that no two steps give a new rank the same seed."""
 BY_LAYOUT = "values"
@@ -119,8 +117,8 @@ def convert_local_steps(
     for name, values in final_model(states).items():
         live = training[f"model/{name}"]
         training[f"model/{name}"] = values.view(live.shape).to(live.dtype)
-    waiting = gradient_state(states, rank if ranks == old else None)
-    return RestoredState(training, own.rest, {name: value for name, value in waiting.items() if name != "pilot"}), (
+    pending = gradient_state(states, rank if ranks == old else None)
+    return RestoredState(training, own.rest, {name: value for name, value in pending.items() if name != "pilot"}), (
         "The snapshot was taken with local steps: all ranks start from its global model and its residuals, with the "
         "optimizer state of rank 0."
     )
@@ -139,18 +137,18 @@ def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:
     return {f"rank-{rank}/{name}" if name.startswith(OPTIMIZER) else name: each for name, each in tensors.items()}
 
 
-def resize_sync_state(read_own: ReadOwn, old: int) -> dict[str, Any]:
+def resize_sync_state(read_rank_state: ReadOwn, old: int) -> dict[str, Any]:
     """Return the sync state for a new number of ranks. It is the same on all of them.
 
     Every new rank reads the residuals of all old ranks, one parameter at a time.
 
     Args:
-        read_own: Returns the per-rank tensors and the state of an old rank.
+        read_rank_state: Returns the per-rank tensors and the state of an old rank.
         old: The previous number of ranks.
     """
     states: list[dict[str, Any]] = []
     for rank in range(old):
-        tensors, state = read_own(rank)
+        tensors, state = read_rank_state(rank)
         states.append(attach_tensors(state["sync"], tensors))
     if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in states):
         return {name: value for name, value in states[0].items() if name != BY_LAYOUT}
@@ -219,10 +217,10 @@ def seed_new_rank(seed: int, rank: int, step: int) -> None:
 def describe_resize(old: int, ranks: int) -> str:
     """Return the notice about a changed number of ranks."""
     more = ranks - old
-    drawn = f"; {more} new rank{'s' if more > 1 else ''} with a new random seed" if more > 0 else ""
+    reseeded = f"; {more} new rank{'s' if more > 1 else ''} with a new random seed" if more > 0 else ""
     return (
         f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and {ranks} continue: error-feedback residuals "
-        f"are divided among them{drawn}. A step now has {ranks}/{old} of its former samples."
+        f"are divided among them{reseeded}. A step now has {ranks}/{old} of its former samples."
     )
 
 
@@ -232,7 +230,7 @@ def was_model_parallel(snapshot: LocatedSnapshot) -> bool:
 
 
 def collect_mesh_state(
-    placed: ParallelModel, training: Mapping[str, torch.Tensor], sync_state: dict[str, Any], session: Session
+    parallel: ParallelModel, training: Mapping[str, torch.Tensor], sync_state: dict[str, Any], session: Session
 ) -> tuple[dict[str, torch.Tensor], Any]:
     """Return the named tensors and the JSON sync state that a model-parallel rank saves."""
     tensors, rank = dict(training), session.rank
@@ -240,16 +238,16 @@ def collect_mesh_state(
         tensors = with_global_model(tensors, sync_state)
         if not session.disks.shared:
             tensors |= prefix_optimizer_state(tensors, rank)
-        elif placed.mesh.place("replicate"):
+        elif parallel.mesh.place("replicate"):
             tensors = prefix_optimizer_state(tensors, rank)
     own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
-    return ShardedState(placed.parts).to_snapshot(tensors) | own, plain
+    return ShardedState(parallel.parts).to_snapshot(tensors) | own, plain
 
 
 def read_mesh_state(
     snapshot: LocatedSnapshot,
     session: Session,
-    placed: ParallelModel | None,
+    parallel: ParallelModel | None,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
 ) -> tuple[RestoredState, dict[str, Any], dict[str, torch.Tensor], str]:
@@ -263,20 +261,20 @@ def read_mesh_state(
     """
     old = snapshot.world_size
     old_rank = session.rank % old
-    if placed:
-        parts = placed.parts
+    if parallel:
+        parts = parallel.parts
     else:  # an unsharded model, in the interface of a sharded one
         stored = model.state_dict()
         parts = LocalShards(dict(model.named_parameters()), {n: b for n, b in model.named_buffers() if n in stored})
     sharded, states = ShardedState(parts), read_states(snapshot.path, old)
     state = states[old_rank]
     rest = sharded.settings(optimizer, [each["training"] for each in states])
-    now = str(placed.mesh.degrees) if placed else ""
+    now = str(parallel.mesh.degrees) if parallel else ""
     same = state.get(MESH, "") == now and old == session.world_size
     repartitioned = (
         same
-        and placed is not None
-        and not placed.all_agree(_parameter_names(rest) == _parameter_names(state["training"]))
+        and parallel is not None
+        and not parallel.all_agree(_parameter_names(rest) == _parameter_names(state["training"]))
     )
     same = same and not repartitioned
     continues = same and not snapshot.lost_ranks

@@ -151,7 +151,6 @@ def _replay_steps(session: Session, target: ReplayTarget, covered: Coverage) -> 
     Raises:
         CheckpointError: If a step cannot be applied, or the ranks stop at different steps.
     """
-
     replay_step = replay_rounds if target.sync.round_messages is not None else replay_gradients
 
     def replay_own() -> tuple[int, str | None]:
@@ -242,11 +241,11 @@ def _put_gradients(model: nn.Module, step: Step, gradients: dict[str, torch.Tens
 
 def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
     buckets: list[BucketMessages] = []
-    for index, (names, way) in enumerate(zip(step.shared["buckets"], step.shared["ways"], strict=True)):
-        codec, level, normalise, _ = way  # gradients are wanted without the loss scale
-        messages = [step.blob(row_name(index, row)) for row in range(ranks)]
-        rows = torch.frombuffer(bytearray(b"".join(each or b"" for each in messages)), dtype=torch.uint8)
-        buckets.append(BucketMessages(tuple(names), Level(level, normalise), codec, 1.0, rows.view(ranks, -1)))
+    for index, (names, encoding) in enumerate(zip(step.shared["buckets"], step.shared["ways"], strict=True)):
+        codec, level, normalise, _ = encoding  # gradients are wanted without the loss scale
+        buckets.append(
+            BucketMessages(tuple(names), Level(level, normalise), codec, 1.0, _message_rows(step, index, ranks))
+        )
     return buckets
 
 
@@ -292,7 +291,7 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
     start = 0
     while start < len(fragments):
         count = len(messages.fragments[fragments[start]].buckets)
-        rows = tuple(_rows(step, index, session.world_size) for index in range(start, start + count))
+        rows = tuple(_message_rows(step, index, session.world_size) for index in range(start, start + count))
         messages.apply_again(FragmentMessages(fragments[start], rows))
         start += count
     if target.state.rate is not None:
@@ -311,7 +310,8 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
         )
 
 
-def _rows(step: Step, index: int, ranks: int) -> torch.Tensor:
+def _message_rows(step: Step, index: int, ranks: int) -> torch.Tensor:
+    """Return the recorded messages of bucket `index` as bytes, with one row per rank."""
     messages = [step.blob(row_name(index, row)) or b"" for row in range(ranks)]
     return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(ranks, -1)
 
@@ -397,8 +397,8 @@ def _restore_local_state(
             buffer.copy_(values.view(buffer.shape))
     if session.rank not in last.own:
         return (reconstruct_state(state, next(iter(last.own.values()))["extra"], common), {})
-    drawn = _latest_blobs(covered, "random/", (session.rank,))
-    return ({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in drawn.items()})
+    rng_states = _latest_blobs(covered, "random/", (session.rank,))
+    return ({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in rng_states.items()})
 
 
 def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
@@ -427,7 +427,9 @@ def _describe_lost_records(covered: Coverage, step: int, common: CommonState) ->
         return ""
     ranks = ", ".join(str(rank) for rank in covered.lost)
     text = f" The records of rank {ranks} are lost: it resumes with its RNG state from step {step} and "
-    return text + ("another rank's data position." if common.place else f"repeats its batches since step {step}.")
+    return text + (
+        "another rank's data position." if common.same_position else f"repeats its batches since step {step}."
+    )
 
 
 @dataclass(frozen=True)
@@ -435,11 +437,11 @@ class CommonState:
     """The parts of the loop state that are equal on all ranks, so that a rank with a lost journal can copy them.
 
     Args:
-        place: Whether all ranks have the same data position. This package's loaders do; per-rank loaders may not.
+        same_position: Whether all ranks have the same data position, which per-rank loaders may not.
         kept: The names of the `kit.keep` states that are equal on all ranks.
     """
 
-    place: bool = True
+    same_position: bool = True
     kept: frozenset[str] = frozenset()
 
 
@@ -451,11 +453,11 @@ def find_common_state(session: Session, covered: Coverage, state: Mapping[str, A
     after = [_extract_common_state(own["extra"]) for own in covered.steps[-1].own.values()]
     names = {name for each in after for name in each["kept"]}
 
-    def same(name: str, *, of: str | None = None) -> bool:
-        groups = [[each[of].get(name) if of else each[name] for each in some] for some in (before, after)]
+    def same(name: str, *, within: str | None = None) -> bool:
+        groups = [[each[within].get(name) if within else each[name] for each in some] for some in (before, after)]
         return all(value == values[0] for values in groups for value in values)
 
-    return CommonState(same("feed") and same("epoch"), frozenset(name for name in names if same(name, of="kept")))
+    return CommonState(same("feed") and same("epoch"), frozenset(name for name in names if same(name, within="kept")))
 
 
 def _extract_common_state(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -472,7 +474,7 @@ def reconstruct_state(state: Mapping[str, Any], others: Mapping[str, Any], commo
     """
     copied = {name: value for name, value in (others.get("kept") or {}).items() if name in common.kept}
     extra_states = {**(state.get("kept") or {}), **copied}
-    if not common.place:
+    if not common.same_position:
         return {**state, "kept": extra_states}
     feed = dict(others.get("feed") or {})
     if "pass_random" in feed:

@@ -35,8 +35,6 @@ from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES
 from trainingkit.trainer.state.train_state import TrainState
 
 Notify = Callable[[str, str], None]
-
-
 SPIKE_EVENT = "spike"
 LOOKBACK_STEPS = 100
 """How many steps before the first spike a rollback aims for."""
@@ -97,7 +95,7 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
     The first disk that has a recipe decides. `trainingkit resume --set` has already reported its own changes.
     """
 
-    def judged() -> list[SettingChange] | ConfigError | None:
+    def find_changes() -> list[SettingChange] | ConfigError | None:
         if not session.disks.is_leader or not session.run.recipe.exists():
             return None
         try:
@@ -105,7 +103,7 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
         except ConfigError as error:
             return error
 
-    by_rank = on_all_ranks(session.snapshot_group, judged, doing="comparing settings")
+    by_rank = on_all_ranks(session.snapshot_group, find_changes, doing="comparing settings")
     changes = next((each for each in by_rank if each is not None), [])
     if isinstance(changes, ConfigError):
         raise changes
@@ -144,16 +142,16 @@ class RollbackPlanner:
         state, why_not = self._state, ""
         if state.can_restart and self._max_rollbacks and state.steps_left != 1 and not is_local_step:
             self._checkpointer.wait()
-            look = self._choose_step if self._session.rank == 0 else lambda: (None, "")
+            choose = self._choose_step if self._session.rank == 0 else lambda: (None, "")
             state.rollback_step, why_not = on_all_ranks(
-                self._session.snapshot_group, look, doing="choosing a step to roll back to"
+                self._session.snapshot_group, choose, doing="choosing a step to roll back to"
             )[0]
         if state.rollback_step is not None:
             text = f"the run rolls back to step {state.rollback_step} and skips the batches since then."
             self._notify(SPIKE_EVENT, f"{MAX_CONSECUTIVE_SPIKES} spikes in a row: {text}")
             return True
-        by_hand = f"trainingkit recover {shlex.quote(str(self._session.run.root))}"
-        text = f"{why_not}If the loss stays high, roll back to a step before it rose: {by_hand}"
+        command = f"trainingkit recover {shlex.quote(str(self._session.run.root))}"
+        text = f"{why_not}If the loss stays high, roll back to a step before it rose: {command}"
         self._notify(
             SPIKE_EVENT, f"The loss has stayed high for too long to be a spike, so the next update is applied. {text}"
         )
@@ -171,8 +169,8 @@ class RollbackPlanner:
     def _choose_step(self) -> tuple[int | None, str]:
         """Return the step to roll back to, or None and the reason. Runs on rank 0."""
         run = self._session.run
-        times = sum(row.get("choice") == ROLLBACK_CHOICE for row in decisions.read(run.decisions))
-        if times >= self._max_rollbacks:
+        rollbacks = sum(row.get("choice") == ROLLBACK_CHOICE for row in decisions.read(run.decisions))
+        if rollbacks >= self._max_rollbacks:
             return (
                 None,
                 f"No automatic rollback is possible: step.rollbacks = {self._max_rollbacks} is used up. ",

@@ -67,16 +67,16 @@ class TimeSchedule(StepSchedule):
         self._decides = decides
         self._now = now
         self._since_s = now()
-        self._asked = False
+        self._just_requested = False
 
     def requests_snapshot(self) -> bool:
         """Return whether the interval has elapsed.
 
         It never returns True twice in a row, because with local steps the other ranks get the request one step late.
         """
-        over = self._decides and self._now() - self._since_s >= self.interval_s
-        self._asked = over and not self._asked
-        return self._asked
+        has_elapsed = self._decides and self._now() - self._since_s >= self.interval_s
+        self._just_requested = has_elapsed and not self._just_requested
+        return self._just_requested
 
     def due(self, step: int, *, agreed: bool) -> bool:
         """Return whether the deciding rank requested a snapshot."""
@@ -85,7 +85,7 @@ class TimeSchedule(StepSchedule):
     def saved(self, staging_s: float) -> None:
         """Restart the interval."""
         self._since_s = self._now()
-        self._asked = False
+        self._just_requested = False
 
 
 @dataclass
@@ -125,29 +125,29 @@ class AdaptiveSchedule(TimeSchedule):
         self._between_failures_s = between_failures_s
         self._notify = notify
         self._cost = SnapshotCost()
-        self._least_s = 0.0
-        self._open = False
+        self._staging_s = 0.0
+        self._is_writing = False
         self._reported_s = 0.0
 
     def requests_snapshot(self) -> bool:
         """Return whether the interval has elapsed and no write is in progress."""
-        return not self._open and super().requests_snapshot()
+        return not self._is_writing and super().requests_snapshot()
 
     def after_step(self, step_s: float, *, writing: bool) -> None:
         """Record the step time, and update the interval once a write has finished."""
         self._cost.after_step(step_s, writing=writing)
-        if self._open and not writing:
-            self._open = False
+        if self._is_writing and not writing:
+            self._is_writing = False
             self._update_interval()
 
     def saved(self, staging_s: float) -> None:
         """Start measuring the cost of a new snapshot."""
         super().saved(staging_s)
         self._cost = SnapshotCost(staging_s, self._cost.usual_s)
-        self._least_s, self._open = staging_s, True
+        self._staging_s, self._is_writing = staging_s, True
 
     def _update_interval(self) -> None:
-        cost_s = max(self._cost.seconds, self._least_s, MIN_COST_S)
+        cost_s = max(self._cost.seconds, self._staging_s, MIN_COST_S)
         self.interval_s = best_interval_s(cost_s, self._between_failures_s)
         if self._decides and abs(self.interval_s - self._reported_s) > REPORTED_CHANGE * self._reported_s:
             self._reported_s = self.interval_s
@@ -178,11 +178,10 @@ def failure_history(records: Iterable[Record], *, attempt: int) -> tuple[float, 
     stopped_on_request: set[int] = set()
     done: dict[int, int] = {}
     for record in records:
+        ended_s[record.attempt] = record.time_s
         if isinstance(record, StartRecord):
             starts.append(record)
-            ended_s[record.attempt] = record.time_s
         else:
-            ended_s[record.attempt] = record.time_s
             done[record.attempt] = record.step
             if isinstance(record, EventRecord) and record.event in STOPPED:
                 stopped_on_request.add(record.attempt)

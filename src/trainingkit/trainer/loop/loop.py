@@ -292,9 +292,8 @@ class Loop:
         if session.control_group is not None:
             control, every = result.control, state.config.run.log_every
             if attempt.is_local and (not control.weight or state.all_done or (every and state.step % every == 0)):
-                control = (
-                    self.runtime.engine.wait_for_control()
-                )  # a printed step must not show the previous step's loss
+                # A printed step must not show the previous step's loss.
+                control = self.runtime.engine.wait_for_control()
             loss, tokens = control.weighted_loss / control.weight if control.weight else loss, int(control.tokens)
         seconds, phases = state.clock.lap()
         return StepMetrics(

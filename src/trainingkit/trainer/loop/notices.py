@@ -97,6 +97,6 @@ def _short_run_notice(sync: Sync, total: int | None) -> str | None:
     if not sync.local_steps or total is None or total >= steps:
         return None
     return (
-        f"Ranks synchronise every {steps} steps, and run.steps is {total}: they train separately and synchronise once, "
+        f"Ranks synchronize every {steps} steps, and run.steps is {total}: they train separately and synchronize once, "
         "at the end."
     )

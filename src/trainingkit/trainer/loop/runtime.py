@@ -22,9 +22,7 @@ from trainingkit.trainer.checkpoint.replay import ReplayTarget
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, begin_or_resume
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
-from trainingkit.trainer.loop.guards import (
-    make_guards,
-)
+from trainingkit.trainer.loop.guards import make_guards
 from trainingkit.trainer.loop.step import StepEngine
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -128,7 +126,7 @@ class Runtime:
             changed = self.sync.settle()
         if sent := int(self.sync.stats().get("sent_bytes", 0)) - sent_before:  # no step's record includes these
             size = format_bytes(sent)
-            text = f"Final synchronisation: all ranks have the same model now. This rank sent {size} for it."
+            text = f"Final synchronization: all ranks have the same model now. This rank sent {size} for it."
             self._events.notify("sync", text)
         self.saving.changed = self.saving.changed or changed
         return changed

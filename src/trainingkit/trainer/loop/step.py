@@ -424,7 +424,7 @@ class StepEngine:
         elif self._reduces_loss and weight:
             loss = mean_loss([*self._losses, last_loss.detach()], self._weights)
         values = Control(
-            stop=self._stop.asked(),
+            stop=self._stop.poll(),
             finish=state.finish_request is not None,
             save=state.save_request,
             snapshot_due=self._checkpointer.requests_snapshot(),

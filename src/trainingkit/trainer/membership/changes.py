@@ -36,8 +36,7 @@ from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.loop.loop import Loop
 from trainingkit.trainer.loop.runtime import Runtime
-from trainingkit.trainer.membership import download as introduction
-from trainingkit.trainer.membership.download import Donor, Download
+from trainingkit.trainer.membership import download
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
     MergeResult,
@@ -68,7 +67,7 @@ class MembershipChanges:
 
     Attributes:
         backlog: To be passed to every runtime.
-        is_in_step_with_others: False from this worker's admission until its next batch. The members are then fetching
+        is_in_lockstep: False from this worker's admission until its next batch. The members are then fetching
             a batch, so it must not start another collective operation.
     """
 
@@ -80,8 +79,8 @@ class MembershipChanges:
         self._section, self._timeout_s = state.config.membership, state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
-        self.is_in_step_with_others = True
-        self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
+        self.is_in_lockstep = True
+        self._donor = download.Donor(self.backlog, timeout_s=self._timeout_s)
         self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._extras: dict[str, Any] = {}
         self._pretrained: Mapping[str, str] = {}
@@ -94,7 +93,7 @@ class MembershipChanges:
         state, runtime = self._state, self._loop.runtime
         self._progress = LoopProgress(state.step, state.position.state_dict())
         self._roster = self._membership.roster
-        introduction.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
+        download.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
         self._offer_downloads(runtime)
         if not self._elastic.host_id:  # otherwise the launcher says how to join
             own = self._membership.member
@@ -113,9 +112,9 @@ class MembershipChanges:
         """Run a collective operation that is neither a step nor a fetch. Its result must be a JSON value.
 
         Args:
-            otherwise: Replaces it unless `is_in_step_with_others`.
+            otherwise: Replaces it unless `is_in_lockstep`.
         """
-        while self.is_in_step_with_others:
+        while self.is_in_lockstep:
             try:
                 result = operation()
             except Exception as error:
@@ -147,7 +146,7 @@ class MembershipChanges:
         self._in_pass, self._must_reopen, batches = True, True, None
         try:
             while True:
-                self.is_in_step_with_others = True
+                self.is_in_lockstep = True
                 try:
                     if batches is not None and not self._must_reopen:
                         self._between_steps()
@@ -189,7 +188,7 @@ class MembershipChanges:
             self._progress = LoopProgress(state.step, state.position.state_dict())
             self._failures = 0
             if state.step == state.start_step + 1:
-                self._donor.hello["state_bytes"] = introduction.state_bytes(state)
+                self._donor.hello["state_bytes"] = download.state_bytes(state)
 
     def _check_recoverable(self, error: Exception) -> None:
         """Raise `error` again unless a lost worker has caused it."""
@@ -209,7 +208,7 @@ class MembershipChanges:
         state, runtime = self._state, self._loop.runtime
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
-        self._donor.between_steps(self._views)
+        self._donor.between_steps(self._state_views)
         if not state.admitting and (shortage := self._elastic.shortage(self._membership.roster.members)):
             self._wait_for_workers(shortage)
         if state.admitting:
@@ -243,15 +242,15 @@ class MembershipChanges:
                     text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
                     events.notify("waiting", text)
                 time.sleep(POLL_S)
-                self._donor.between_steps(self._views)
-                flags = stop.asked(), waited_s > wait_s, runtime.session.has_joiner()
+                self._donor.between_steps(self._state_views)
+                flags = stop.poll(), waited_s > wait_s, runtime.session.has_joiner()
                 stops, expired, ready = runtime.collectives.sum(*flags)
                 state.admitting = bool(ready and not stops)
                 if stops or (expired and not ready):
                     state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW_WORKERS)
 
-    def _views(self) -> tuple[SharedState, dict[str, Any]]:
-        shared = SharedState.of(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
+    def _state_views(self) -> tuple[SharedState, dict[str, Any]]:
+        shared = SharedState.from_live_state(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
         return shared, self._progress.describe(self._state) | {"results": []}
 
     @cpu_default_device()
@@ -263,11 +262,8 @@ class MembershipChanges:
         self._mark_step()
         step, done = self._progress.step, len(self._progress.results)
         leader_progress = self._change(self._salvage(), Phase.REGROUPING, began_s).leader_progress
-        completed = (
-            leader_progress["results"][done : done + 1]
-            if step == leader_progress["step"] and self.is_in_step_with_others
-            else []
-        )
+        is_at_same_step = step == leader_progress["step"] and self.is_in_lockstep
+        completed = leader_progress["results"][done : done + 1] if is_at_same_step else []
         if not (is_fetch and completed):  # a fetch has a result only at the end of the pass
             self._return_to_position()
         return completed
@@ -278,7 +274,7 @@ class MembershipChanges:
 
     def _salvage(self) -> Replica:
         runtime = self._loop.runtime
-        self._remember(runtime)
+        self._collect_extras(runtime)
         replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
         self.backlog.release()
         return replica
@@ -291,13 +287,13 @@ class MembershipChanges:
                 if phase == Phase.READY:
                     self._download(replica)
                     began_s = time.monotonic()
-                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._check_patience)
+                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_wait_is_over)
                 if seen is None or roster.ids != seen.ids:
                     seen, self._failures = roster, 0
                 runtime, merged = self._rebuild(replica)
                 break
             except Dropped:
-                self._tell("The other workers have continued without this one. It joins them again.")
+                self._notify("The other workers have continued without this one. It joins them again.")
                 membership.start_over()
                 self._progress.is_current, self._roster, phase = False, None, Phase.READY
                 replica.forget_own_work()
@@ -315,8 +311,8 @@ class MembershipChanges:
         self._roster = roster
         return merged
 
-    def _check_patience(self, waited_s: float) -> None:
-        if (self._stop.asked() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
+    def _raise_if_wait_is_over(self, waited_s: float) -> None:
+        if (self._stop.poll() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
             why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
             raise ClusterError(
                 f"The workers had not agreed on new members when {why}.",
@@ -327,23 +323,25 @@ class MembershipChanges:
     def _download(self, replica: Replica) -> None:
         members, own = self._membership.running_members(), self._membership.member
         donor: Member = next((each for each in members if each.host_id == own.host_id), members[-1])
-        download = Download(self._membership, donor, timeout_s=self._timeout_s)
+        connection = download.Download(self._membership, donor, timeout_s=self._timeout_s)
         try:
-            hello = download.hello()
-            introduction.check_and_prepare(hello, donor, self._state, self._loop.session)
+            hello = connection.hello()
+            download.check_and_prepare(hello, donor, self._state, self._loop.session)
             self._pretrained = replica.omitted = hello[PRETRAINED]
             size = format_bytes(hello["state_bytes"])
-            if download.can_catch_up(hello["state_bytes"]):
-                self._tell(f"Catching up with {donor.host} while the run continues. The full training state is {size}.")
-                download.update(replica, self._progress)
+            if connection.can_catch_up(hello["state_bytes"]):
+                self._notify(
+                    f"Catching up with {donor.host} while the run continues. The full training state is {size}."
+                )
+                connection.update(replica, self._progress)
             else:
-                self._tell(
+                self._notify(
                     f"The link to {donor.host} is too slow to catch up while the run continues. "
                     f"The run pauses to send up to about {size}."
                 )
         finally:
             with contextlib.suppress(PeerLost):
-                download.close()
+                connection.close()
 
     def _rebuild(self, replica: Replica) -> tuple[Runtime, MergeResult]:
         state, loop = self._state, self._loop
@@ -360,7 +358,7 @@ class MembershipChanges:
             merged = merge(replica, self._progress, self.backlog, session.control_group, self._extras, is_new=is_new)
             self._extras = merged.leader_progress["extras"]
             if not was_current:
-                self.is_in_step_with_others = False
+                self.is_in_lockstep = False
                 state.position.move_to(self._progress.position)
                 seed_new_rank(state.config.run.seed, session.rank, state.step)
             handover = resize_state(replica, merged, session, self._events, was_current=was_current)
@@ -376,12 +374,12 @@ class MembershipChanges:
         state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
         state.clock.restart()
         self._must_reopen = self._has_changed = True
-        introduction.store_tracker_id(session, self._extras["tracker_id"])
+        download.store_tracker_id(session, self._extras["tracker_id"])
         self._events.start_attempt(session.run, session.attempt)
         self._loop.install(runtime)
         self._offer_downloads(runtime)
 
-    def _remember(self, runtime: Runtime) -> None:
+    def _collect_extras(self, runtime: Runtime) -> None:
         """Note what the next runtime takes over from this one, also on a new worker."""
         checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
         self._pretrained = checkpointer[PRETRAINED]
@@ -389,15 +387,15 @@ class MembershipChanges:
             "checkpointer": checkpointer,
             "has_islands": len(runtime.sync.describe().get("islands", ())) > 1,
             "world_size": runtime.session.world_size,
-            "tracker_id": introduction.read_tracker_id(runtime.session),
+            "tracker_id": download.read_tracker_id(runtime.session),
         }
 
     def _offer_downloads(self, runtime: Runtime) -> None:
-        self._remember(runtime)
-        self._donor.hello = introduction.describe_run(self._state, runtime, self._pretrained)
+        self._collect_extras(runtime)
+        self._donor.hello = download.describe_run(self._state, runtime, self._pretrained)
         self._membership.on_download = self._donor.start
 
-    def _tell(self, text: str) -> None:
+    def _notify(self, text: str) -> None:
         self._membership.notify(text, ())
 
 

@@ -82,7 +82,7 @@ class Donor:
         self.hello: dict[str, Any] = {}
         self._backlog = backlog
         self._timeout_s = timeout_s
-        self._wanted: queue.SimpleQueue[Future[_Copy | None]] = queue.SimpleQueue()
+        self._pending_copies: queue.SimpleQueue[Future[_Copy | None]] = queue.SimpleQueue()
 
     def start(self, joiner: Status) -> None:
         """Serve one download in a new thread."""
@@ -90,13 +90,13 @@ class Donor:
 
     def between_steps(self, views: Callable[[], _Copy]) -> None:
         """Copy the state for the downloads that wait for it. `views` returns it with `LoopProgress.describe`."""
-        if self._wanted.empty():
+        if self._pending_copies.empty():
             return
         shared, loop = views()
         fits = tensor_bytes(shared.tensors) <= MEMORY_SHARE * available_memory()
         copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
-        while not self._wanted.empty():
-            self._wanted.get().set_result(copy)
+        while not self._pending_copies.empty():
+            self._pending_copies.get().set_result(copy)
 
     def _serve(self, joiner: Status) -> None:
         member = joiner.member
@@ -105,13 +105,13 @@ class Donor:
             store = connect_store(Address(member.ip, member.store_port), timeout_s=CONNECT_S)
             group = _connect(store, member, joiner.request, DONOR, self._timeout_s)
             while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
-                send_value(self._answer(request), group, source=DONOR, label=f"Sending the state to {member.host}")
+                send_value(self._reply_to(request), group, source=DONOR, label=f"Sending the state to {member.host}")
         except Exception as error:
             LOG.warning("the download of %s has ended: %s", member.host, error)
         finally:
             self._backlog.downloads.pop(member.id, None)
 
-    def _answer(self, request: Mapping[str, Any]) -> Any:
+    def _reply_to(self, request: Mapping[str, Any]) -> Any:
         if request["kind"] == "hello":
             return self.hello
         if request["kind"] == "messages":
@@ -120,7 +120,7 @@ class Donor:
             filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // PROBE_DIVISOR), dtype=torch.uint8)
             return {"filler": filler, "bytes_per_s": self._backlog.bytes_per_s()}
         copied: Future[_Copy | None] = Future()
-        self._wanted.put(copied)
+        self._pending_copies.put(copied)
         if (copy := copied.result(self._timeout_s)) is None:
             return None
         shared, loop = copy
@@ -144,14 +144,14 @@ class Download:
 
     def hello(self) -> dict[str, Any]:
         """Return the donor's `hello`."""
-        return self._ask({"kind": "hello"})
+        return self._request({"kind": "hello"})
 
     def can_catch_up(self, state_bytes: int) -> bool:
         """Return whether the link is fast enough to replay the steps that the run takes during a download."""
         if state_bytes < MIN_PROBED_STATE_BYTES:
             return True
         began_s = time.monotonic()
-        probe = self._ask({"kind": "probe"})
+        probe = self._request({"kind": "probe"})
         link_bytes_per_s = probe["filler"].nbytes / (time.monotonic() - began_s)
         return probe["bytes_per_s"] < MAX_MESSAGE_SHARE * link_bytes_per_s
 
@@ -159,13 +159,13 @@ class Download:
         """Download messages or tensors until `replica` is as close to the members' state as it can get."""
         has_copied, before = False, math.inf
         while True:
-            entries = self._ask({"kind": "messages", "cursor": replica.cursor()}) if replica.has_optimizer else None
+            entries = self._request({"kind": "messages", "cursor": replica.cursor()}) if replica.has_optimizer else None
             if entries is not None and catch_up(replica, entries):
                 if len(entries) <= NEAR_STEPS or len(entries) >= before:
                     break
                 before = len(entries)
                 continue
-            copy = None if has_copied else self._ask({"kind": "state", **replica.request()})
+            copy = None if has_copied else self._request({"kind": "state", **replica.request()})
             if copy is None:
                 break
             replica.load(copy["outline"], copy["tensors"])
@@ -177,7 +177,7 @@ class Download:
         """Tell the donor that the download is over."""
         send_value(None, self._group, source=JOINER)
 
-    def _ask(self, request: Mapping[str, Any]) -> Any:
+    def _request(self, request: Mapping[str, Any]) -> Any:
         send_value(request, self._group, source=JOINER)
         return send_value(None, self._group, source=DONOR, label=self._label)
 

@@ -115,7 +115,7 @@ class SharedState:
     outline: dict[str, Any]
 
     @staticmethod
-    def of(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
+    def from_live_state(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
         """Return views of the live state, without the parameters named in `omitted`."""
         training, rest = training_tensors(state.model, state.optimizer)
         sync, sync_outline = detach_tensors(_shared_part(sync_state), "sync")
@@ -183,7 +183,7 @@ class Replica:
 
     def shared(self) -> SharedState:
         """Return views of the state that other workers may take."""
-        return SharedState.of(self.state, self._shared, self.omitted)
+        return SharedState.from_live_state(self.state, self._shared, self.omitted)
 
     def request(self) -> dict[str, Any]:
         """Describe what this replica has, for `SharedState.missing_from`."""
@@ -209,7 +209,9 @@ class Replica:
     def replay(self, entries: Iterable[Entry | Step]) -> None:
         """Apply entries of a backlog, or steps of the journal."""
         model = unwrap_model(self.state.model)
-        recorded = (each if isinstance(each, Step) or "rows" in each else _BacklogStep.of(each) for each in entries)
+        recorded = (
+            each if isinstance(each, Step) or "rows" in each else _BacklogStep.from_entry(each) for each in entries
+        )
         for wire, group in itertools.groupby(recorded, key=_wire_of):
             decoder = None if wire is None else GradientDecoder(model, *wire, self._shared.get("moment", {}))
             for each in group:
@@ -227,15 +229,15 @@ class Replica:
 
     def load(self, outline: Mapping[str, Any], received: Mapping[str, Tensor]) -> None:
         """Take over another worker's shared state, of which `received` holds the tensors that differed."""
-        own, was = self.shared(), self._shared
+        own, previous = self.shared(), self._shared
         available = own.tensors | dict(received)
         tensors = {name: available[name] for name in outline["names"] if name in available}
         self._shared = attach_tensors(jsonstate.loads(outline["sync"], where="sync"), tensors)
-        if self.takes_local_steps and self._shared["spec"] == was.get("spec"):
+        if self.takes_local_steps and self._shared["spec"] == previous.get("spec"):
             moved = {name.removeprefix(f"sync/{AGREED}/parameters/") for name in received}
             fragments = enumerate(self._shared["fragments"])
             self._follow_global_model({number for number, each in fragments if moved.intersection(each["names"])})
-        elif self.takes_local_steps or is_local_steps(was) or own.tensors.keys() != tensors.keys():
+        elif self.takes_local_steps or is_local_steps(previous) or own.tensors.keys() != tensors.keys():
             self.forget_own_work()
         if received or (not self.takes_local_steps and own.tensors.keys() != tensors.keys()):
             rest, omitted = outline["training"], set(self._shared.get(AGREED, {}).get("parameters", ()))
@@ -335,7 +337,7 @@ class _BacklogStep(Step):
     ranks: int
 
     @staticmethod
-    def of(entry: Entry) -> _BacklogStep:
+    def from_entry(entry: Entry) -> _BacklogStep:
         return _BacklogStep(entry["step"], 0, entry["numbers"], entry["shared"], {}, {}, entry["blobs"], entry["ranks"])
 
     def blob(self, name: str) -> bytes | None:

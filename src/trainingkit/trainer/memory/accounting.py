@@ -36,8 +36,6 @@ QUANTIZABLE_OPTIMIZERS = ("adamw", "sgd")
 """Optimizers that support 8-bit states."""
 QUANTIZED_STATE_RATIO = 0.26
 """Size of an 8-bit state, including its scales, relative to fp32."""
-
-
 BALANCE_ADVICE = (
     "If other ranks have free memory, balance = 'auto' gives this rank a smaller part of each batch. This needs "
     "trainingkit's Loader, or a DataLoader with a DistributedSampler."
@@ -63,9 +61,8 @@ class MemoryAccounting:
         local_model: nn.Module | None = None,
     ) -> None:
         self._model = model
-        self._parameters = list(
-            (model if local_model is None else local_model).parameters()
-        )  # FSDP swaps them during a step
+        # The parameters are listed now, because FSDP swaps them during a step.
+        self._parameters = list((model if local_model is None else local_model).parameters())
         self._optimizer = optimizer
         self._device = device
         self._config = config

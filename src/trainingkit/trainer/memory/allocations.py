@@ -30,8 +30,6 @@ from trainingkit.models.deferred import DeferredTensor
 
 MIN_COPIED_CHANNELS = 4
 """Tensors with fewer channels, such as RGB images, are not copied."""
-
-
 ALIGNMENT = 64
 """Alignment of PyTorch's CPU tensors, in bytes."""
 PAGE = 4096

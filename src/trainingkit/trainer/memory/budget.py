@@ -42,8 +42,6 @@ from trainingkit.trainer.state.control import StopRequest
 
 GRADIENT_TOLERANCE = 1e-4
 """Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""
-
-
 KNAPSACK_CELLS = 1000
 """The free memory is divided into this many units. Sizes are rounded up, so the limit is never exceeded."""
 MEASURE_STEP, CHOOSE_STEP = 2, 3
@@ -86,7 +84,7 @@ class MemoryBudget:
         stop: Receives the request to end the run.
 
     Attributes:
-        least: Peak bytes with all blocks checkpointed.
+        min_peak: Peak bytes with all blocks checkpointed.
         peaks: The highest peak of each phase.
         overrun: The first fatal peak above the budget, or else the latest one that was corrected.
     """
@@ -94,7 +92,7 @@ class MemoryBudget:
     def __init__(
         self, budget: int, model: nn.Module, device: torch.device, accounting: MemoryAccounting, stop: StopRequest
     ) -> None:
-        self.least = 0
+        self.min_peak = 0
         self.peaks: dict[str, int] = {}
         self.overrun: Overrun | None = None
         self._stop = stop
@@ -170,12 +168,12 @@ class MemoryBudget:
             block.remove()
         self._restore_kv_cache()
 
-    def _choose_blocks(self, least: int) -> str:
+    def _choose_blocks(self, min_peak: int) -> str:
         """Use the memory between the minimum peak and the budget to keep activations."""
-        self.least = least
+        self.min_peak = min_peak
         reserved = 0 if SNAPSHOT in self.peaks else self._accounting.staging_bytes()
-        self._keep_activations(self._blocks, USABLE_FRACTION * self._budget - least - reserved)
-        expected = least + sum(block.bytes for block in self._blocks if not block.checkpointed)
+        self._keep_activations(self._blocks, USABLE_FRACTION * self._budget - min_peak - reserved)
+        expected = min_peak + sum(block.bytes for block in self._blocks if not block.checkpointed)
         return f"{self._describe()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
 
     def _checkpoint_more_blocks(self, peak: int, retained: Sequence[MeasuredBlock]) -> str:
@@ -267,19 +265,19 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
             module.register_forward_hook(partial(_hook_output, release))
 
 
-def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], room: float) -> set[int]:
+def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], available_bytes: float) -> set[int]:
     """Return the indices of the blocks that should keep their activations.
 
     Args:
         seconds: Recomputation time of each block.
         sizes: Activation bytes of each block.
-        room: Total bytes available.
+        available_bytes: Total bytes available.
     """
-    if sum(sizes) <= room:
+    if sum(sizes) <= available_bytes:
         return set(range(len(sizes)))
-    if room <= 0:
+    if available_bytes <= 0:
         return {number for number, size in enumerate(sizes) if size <= 0}
-    cells = [math.ceil(min(size / room, 2.0) * KNAPSACK_CELLS) for size in sizes]
+    cells = [math.ceil(min(size / available_bytes, 2.0) * KNAPSACK_CELLS) for size in sizes]
     best = [0.0] * (KNAPSACK_CELLS + 1)
     is_chosen: list[list[bool]] = []
     for gain, width in zip(seconds, cells, strict=True):

@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
 AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""
-
-
 GPU_SHARE = 0.9
 """Usable fraction of free GPU memory. The rest is for library workspaces and fragmentation."""
 
@@ -95,14 +93,14 @@ def check_workers_fit(workers: int, each: int, *, available_bytes: int) -> None:
     """Raise `ConfigError`, with the number of workers that would fit, unless each can have `each` bytes."""
     if workers * each <= available_bytes:
         return
-    most = available_bytes // each
+    max_workers = available_bytes // each
     raise ConfigError(
         "The workers do not fit in this machine's memory.",
         field="workers",
         found=f"{workers} workers x at least {format_bytes(each)} = {format_bytes(workers * each)}",
-        expected=f"at most {format_bytes(available_bytes)}, which is free now: {most} workers",
-        next_step=f"Use --workers {most}."
-        if most
+        expected=f"at most {format_bytes(available_bytes)}, which is free now: {max_workers} workers",
+        next_step=f"Use --workers {max_workers}."
+        if max_workers
         else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
     )
 
@@ -114,7 +112,7 @@ class MemoryFit:
     Args:
         limit: Bytes available to one rank, including the process overhead.
         limited_by: A description of where the limit comes from.
-        least: Peak bytes with all blocks checkpointed, or None if that was not predicted.
+        min_peak: Peak bytes with all blocks checkpointed, or None if that was not predicted.
         remedies: Suggested remedies if the recipe does not fit.
         host_limit: Free host memory per rank, which limits the host tensors of a GPU run.
     """
@@ -122,14 +120,14 @@ class MemoryFit:
     prediction: Prediction
     limit: int
     limited_by: str
-    least: int | None
+    min_peak: int | None
     remedies: Sequence[Remedy]
     host_limit: int = 0
 
     @property
     def fits(self) -> bool:
         """Whether the recipe fits, if necessary with activation checkpointing."""
-        return min(self.prediction.total, self.least or self.prediction.total) <= self.limit
+        return min(self.prediction.total, self.min_peak or self.prediction.total) <= self.limit
 
     @property
     def host_fits(self) -> bool:
@@ -150,11 +148,11 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
     limit, limited_by = _free_memory(ranks // hosts, device)
     if (budget := recipe.memory.budget_bytes) is not None and budget <= limit:
         limit, limited_by = budget, BUDGET
-    prediction, least = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
+    prediction, min_peak = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
     if prediction.total > limit and limited_by == BUDGET and prediction.blocks:
-        least = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
+        min_peak = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
     excess = prediction.total - limit
-    blocks = 0 if least is not None else prediction.blocks
+    blocks = 0 if min_peak is not None else prediction.blocks
     remedies = (
         find_remedies(prediction.parts, recipe, ranks=ranks, blocks=blocks, missing=excess, limit=limit)
         if excess > 0
@@ -164,8 +162,8 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
         prediction,
         limit,
         limited_by,
-        least,
-        remedies if least is None or least > USABLE_FRACTION * limit else [],
+        min_peak,
+        remedies if min_peak is None or min_peak > USABLE_FRACTION * limit else [],
         available_memory() * hosts // ranks,
     )
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from trainingkit.cluster.machine import has_fast_bf16, staging_limit
+from trainingkit.cluster.machine import staging_limit
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.kernels.reference.adamw import encoded_bytes
@@ -26,7 +26,6 @@ from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import Shape
-from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
@@ -34,7 +33,7 @@ from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
 from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
-from trainingkit.trainer.setup.prepare_model import cast_for_prediction
+from trainingkit.trainer.setup.prepare_model import cast_for_prediction, predicted_compute
 
 PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
 FULL_MODEL, READING = "initial fp32 model", "weights being read"
@@ -243,7 +242,7 @@ class _FootprintCounter:
     def _add_gathered(self) -> ShardPrecision:
         """Count FSDP's unsharded copies of the largest block and of the parameters outside the blocks."""
         model, section = self._model, self._recipe.precision
-        compute, _ = choose_compute(section, torch.device("cpu"), cpu_has_bf16=self._on_gpu or has_fast_bf16())
+        compute = predicted_compute(self._recipe, on_gpu=self._on_gpu)
         may_round = self._on_gpu and section.compute in ("bf16", "auto")
         precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round)
         sizes = {p: self._share.elements[name] * self._share.degrees.shard for name, p in self._parameters.items()}

@@ -168,8 +168,8 @@ class _RecipeTracer:
         model = build_on_meta(self.build)
         retains = not (self._on_gpu or self._recipe.parallel.spreads) and retains_freed_memory(self._recipe, model)
         retains = retains and not has_large_compact_base(model, predicted_compute(self._recipe, on_gpu=False))
-        with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else None, on_gpu=self._on_gpu) as log:
-            run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
+        with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else None, on_gpu=self._on_gpu) as tracer:
+            run = TracedRun(tracer, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(self._sample, STEPS if retains else 2)
 
     def extrapolate(self, footprint: Footprint) -> Phases:
@@ -188,8 +188,8 @@ class _RecipeTracer:
     def _on_samples(self, footprint: Footprint, count: int) -> Phases:
         model = self.build()
         sample = {name: value[torch.arange(count) % len(value)] for name, value in self._sample.items()}  # may repeat
-        with AllocationTracer(on_gpu=self._on_gpu) as log:
-            run = TracedRun(log, model, self._recipe, footprint, self._device, self._checkpointing)
+        with AllocationTracer(on_gpu=self._on_gpu) as tracer:
+            run = TracedRun(tracer, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(sample, 2, separate_peaks=True)  # the whole batch may peak at another moment
 
 

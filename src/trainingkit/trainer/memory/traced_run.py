@@ -40,7 +40,7 @@ GAPS, UPDATE = "gaps on the heap", "optimizer temporaries"
 
 
 class TracedRun:
-    """Simulates one rank's training steps. Construct and run it while the tracer `log` is active.
+    """Simulates one rank's training steps. Construct and run it while `tracer` is active.
 
     Args:
         model: The full model. It is modified.
@@ -49,18 +49,24 @@ class TracedRun:
 
     def __init__(
         self,
-        log: AllocationTracer,
+        tracer: AllocationTracer,
         model: nn.Module,
         recipe: Recipe,
         footprint: Footprint,
         device: torch.device,
         checkpointing: str,
     ) -> None:
-        self._log, self._model, self._recipe, self._footprint, self._device = log, model, recipe, footprint, device
+        self._tracer, self._model, self._recipe, self._footprint, self._device = (
+            tracer,
+            model,
+            recipe,
+            footprint,
+            device,
+        )
         degrees = footprint.share.degrees
         for name in quantizable_layers(model) if recipe.quantization else ():
             model.set_submodule(name, _PackedLinear(model.get_submodule(name)))
-        with log.named(PARAMETERS):
+        with tracer.named(PARAMETERS):
             materialize(model.train(), device)
             self._compute = prepare_local_model(
                 model, _adapt_recipe_for_tracing(recipe), device, checkpointing=checkpointing
@@ -77,7 +83,7 @@ class TracedRun:
             self._optimizer, parameter_names(model), weights=recipe.precision.weights, seed=0, notify=lambda _text: None
         )
         self._scale = MeshScale(model, footprint) if recipe.parallel.spreads else None
-        before_large_gradients(model, lambda: log.set_gaps_resident(False))
+        before_large_gradients(model, lambda: tracer.set_gaps_resident(False))
         self._states: list[Tensor] = []
         self._gradients: dict[nn.Parameter, Tensor] = {}
         in_buckets = degrees.replicate > 1 and not takes_local_steps(recipe.sync.codec)
@@ -93,58 +99,58 @@ class TracedRun:
         Args:
             separate_peaks: Report each category's own peak instead of its size at the overall peak.
         """
-        log, phases = self._log, {}
+        tracer, phases = self._tracer, {}
 
         def end_phase(name: str) -> None:
-            parts = phases[name] = Counter(log.peak_by_category() if separate_peaks else log.peak())
+            parts = phases[name] = Counter(tracer.peak_by_category() if separate_peaks else tracer.peak())
             if name == STEP or self._recipe.memory.budget is None:  # a budget releases free memory between phases
-                parts[GAPS] = max(0, log.heap.peak - parts.total())
+                parts[GAPS] = max(0, tracer.heap.peak - parts.total())
             del parts[PARAMETERS], parts[STATES]
-            log.reset_peak()
+            tracer.reset_peak()
 
-        with log.named(BATCHES):
+        with tracer.named(BATCHES):
             prefetched = [value.clone() for value in sample.values() for _ in range(self._recipe.batch.depth)]
         for step in range(steps):
             self._step(sample)
             if step == 0:
-                log.reset_peak()
+                tracer.reset_peak()
         end_phase(STEP)
         end_phase(SNAPSHOT)
         batch = self._load(sample, parts=1)
-        with log.scaled(self._scale), torch.no_grad(), self._compute.forward():
+        with tracer.scaled(self._scale), torch.no_grad(), self._compute.forward():
             call_model(self._model.eval(), batch)
         end_phase(EVALUATION)
         del prefetched
         return phases
 
     def _load(self, sample: Mapping[str, Tensor], *, parts: int) -> dict[str, Tensor]:
-        with self._log.named(BATCHES):
+        with self._tracer.named(BATCHES):
             return {name: value.clone().to(self._device).chunk(parts)[0] for name, value in sample.items()}
 
     def _step(self, sample: Mapping[str, Tensor]) -> None:
-        log, parallel = self._log, self._recipe.parallel
+        tracer, parallel = self._tracer, self._recipe.parallel
         self._optimizer.zero_grad(set_to_none=True)
         if not self._keeps_gradients:
             self._gradients.clear()
         for _ in range(min(2, self._recipe.step.accumulate)):
-            log.set_gaps_resident(True)
+            tracer.set_gaps_resident(True)
             batch = self._load(sample, parts=parallel.micro_batches if parallel.pipeline > 1 else 1)
-            with log.scaled(self._scale), self._compute.weights():
+            with tracer.scaled(self._scale), self._compute.weights():
                 with self._compute.forward():
                     loss = find_loss(call_model(self._model, batch))
                 loss.backward()
             del loss, batch
-        log.name((each.grad for each in self._trainable if each.grad is not None), GRADIENTS)
+        tracer.name((each.grad for each in self._trainable if each.grad is not None), GRADIENTS)
         frees_early = self._recipe.frees_gradients_early and takes_local_steps(self._recipe.sync.codec)
         if not frees_early:
             self._allocate(self._footprint.after_backward, IN_FLIGHT)
-        with log.scaled(lambda *_: 0.0):  # These are already counted in `_gradients`.
+        with tracer.scaled(lambda *_: 0.0):  # These are already counted in `_gradients`.
             for parameter in self._gradients:
                 parameter.grad = torch.zeros_like(parameter)
-        with log.named(UPDATE), log.scaled(lambda *_: 1 / (parallel.shard * parallel.tensor)):
+        with tracer.named(UPDATE), tracer.scaled(lambda *_: 1 / (parallel.shard * parallel.tensor)):
             (self._bf16_updates or self._optimizer).step()
         states = (value for state in self._optimizer.state.values() for value in state.values())
-        log.name((value for value in states if isinstance(value, Tensor)), STATES)
+        tracer.name((value for value in states if isinstance(value, Tensor)), STATES)
         if self._quantized_states and not self._states:
             self._states = [self._allocate(size, STATES) for size in self._footprint.states.values()]
         if frees_early:
@@ -159,7 +165,7 @@ class TracedRun:
             self._gradients[parameter] = self._allocate(elements * parameter.element_size(), GRADIENTS)
 
     def _allocate(self, size: int, name: str) -> Tensor:
-        with self._log.named(name), self._log.scaled(None):
+        with self._tracer.named(name), self._tracer.scaled(None):
             return torch.empty(size, dtype=torch.uint8, device=self._device)
 
 

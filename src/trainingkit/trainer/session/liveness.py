@@ -32,8 +32,6 @@ from trainingkit.core.runfolder import RunFolder
 
 MAX_FIXED_RANKS = 32
 """Larger runs of a fixed size have no heartbeats, whose cost grows with the square of the number of ranks."""
-
-
 STDERR = 2
 
 

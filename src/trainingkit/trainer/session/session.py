@@ -52,8 +52,6 @@ from trainingkit.trainer.session.liveness import (
 from trainingkit.tuning import Tuner, Winner, users_cache
 
 TUNING_NOTICE = "Autotuning for this machine; the results are cached for later runs."
-
-
 RUNS = Path("runs")
 _OPENED = itertools.count()
 """Numbers this process's sessions, so that a restarted script gets the same run folder for each."""

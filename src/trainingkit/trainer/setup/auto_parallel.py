@@ -42,8 +42,6 @@ from trainingkit.trainer.setup.planning import plan_recipe
 from trainingkit.trainer.worker_memory import worker_bytes
 
 GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
-
-
 LINK_PROBE_S = 10.0
 """Seconds spent measuring links between hosts. Links within a host are estimated from collectives."""
 TRY_S = 0.2

@@ -22,8 +22,6 @@ from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
 
 _OPENED: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
-
-
 PREPROCESSING_FOLDER = "preprocessing"
 DATA_INFO = "data_info.json"
 """Written last, so its presence means that the folder is complete."""

@@ -26,8 +26,7 @@ from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.planner import Answer
-from trainingkit.planner import plan as ask
+from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
 from trainingkit.planner.interface import find_cluster
@@ -47,8 +46,6 @@ from trainingkit.trainer.setup.prepare_model import model_features
 BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56}
 """Bytes per activation for each `parallel.boundary`, including block scales."""
 SAMPLED_BATCHES = 32
-
-
 WARMUP_STEPS = 2
 """Steps that are ignored after a start or a change of the codec, because they compile kernels and allocate buffers."""
 MIN_STEPS = 4
@@ -81,7 +78,7 @@ def plan_recipe(
     if keeps_sync:
         space = _with_recipe_codec(space, recipe)
     compute = recipe.precision.compute
-    return ask(
+    return plan(
         model,
         where,
         seq=seq or corpus.info.seq_len or None,

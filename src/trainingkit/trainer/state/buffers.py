@@ -41,8 +41,8 @@ class ModelBuffers:
         self._broadcast = BufferBroadcast()
         parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
         self._persistent = set(model.state_dict()) - parameters
-        self._walk = ModuleCache(model)
-        self._before: list[_Backup] = []
+        self._module_cache = ModuleCache(model)
+        self._backups: list[_Backup] = []
         self._live: list[torch.Tensor] = []
         self._copies: list[torch.Tensor] = []
         self._reuses_copies = False
@@ -70,7 +70,7 @@ class ModelBuffers:
         The memory of the copies is reused from step to step.
         """
         self._in_step = True
-        same = not self._walk.changed() and self._reuses_copies
+        same = not self._module_cache.changed() and self._reuses_copies
         if same and [each.shape for each in self._live] == [each.shape for each in self._copies]:
             copy_all(self._live, self._copies)
         else:
@@ -79,7 +79,7 @@ class ModelBuffers:
     def restore(self) -> None:
         """Restore all buffers from the backup."""
         with torch.no_grad():
-            for module, name, buffer, before in self._before if self._in_step else ():
+            for module, name, buffer, before in self._backups if self._in_step else ():
                 if buffer is not None and before is not None:
                     buffer.detach().copy_(before)
                 buffer_table(module)[name] = buffer
@@ -91,11 +91,11 @@ class ModelBuffers:
     def _allocate_copies(self) -> None:
         live: dict[int, torch.Tensor] = {}
         copies: dict[int, torch.Tensor] = {}
-        self._before = []
-        for module in self._walk.modules:
+        self._backups = []
+        for module in self._module_cache.modules:
             for name, buffer in buffer_table(module).items():
                 if buffer is not None and id(buffer) not in copies:
                     live[id(buffer)], copies[id(buffer)] = buffer, buffer.detach().clone()
-                self._before.append(_Backup(module, name, buffer, copies.get(id(buffer))))
+                self._backups.append(_Backup(module, name, buffer, copies.get(id(buffer))))
         self._live, self._copies = list(live.values()), list(copies.values())
         self._reuses_copies = not any(buffer.requires_grad for buffer in self._live)

@@ -190,22 +190,22 @@ class StopRequest:
         self.requested: str | None = None
         self._file: Path | None = None
         self._polled_s = -STOP_FILE_POLL_S
-        self._before: dict[int, Any] = {}
+        self._previous_handlers: dict[int, Any] = {}
 
     def install(self, file: Path | None = None) -> None:
         """Start watching `file`. On the main thread, also install the signal handlers, once."""
         self._file = file
-        if self._before or threading.current_thread() is not threading.main_thread():
+        if self._previous_handlers or threading.current_thread() is not threading.main_thread():
             return
         for number in STOP_SIGNALS:
-            self._before[number] = signal.signal(number, self._on_signal)
+            self._previous_handlers[number] = signal.signal(number, self._on_signal)
 
     def request(self, reason: str) -> None:
         """Ask for a stop from within this process."""
         self.requested = self.requested or reason
 
-    def asked(self) -> bool:
-        """Return whether a stop has been requested."""
+    def poll(self) -> bool:
+        """Look for the stop file if that is due, and return whether a stop has been requested."""
         if self.requested is None and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
             self._polled_s = time.monotonic()
             if self._file.exists():
@@ -214,9 +214,9 @@ class StopRequest:
 
     def restore(self) -> None:
         """Restore the previous signal handlers."""
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        self._before = {}
+        self._previous_handlers = {}
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested == signal.Signals.SIGINT.name:

@@ -25,8 +25,6 @@ SET_BY_SCHEDULERS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas"
 PROGRESS = {"last_epoch", "_step_count", "_last_lr", "_get_lr_called_within_step", "_is_initial", "T_cur", "T_i"}
 """The keys of a scheduler's state that change during training. All others are settings."""
 Notify = Callable[[str, str], None]
-
-
 _CHANGED = "The script's learning-rate scheduler has changed since the run was saved"
 
 

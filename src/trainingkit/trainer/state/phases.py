@@ -16,8 +16,6 @@ from trainingkit.device import Clock, HostClock
 from trainingkit.models.parameters import ModuleCache
 
 EXCLUDED = "excluded"
-
-
 NAMES = frozenset((*PHASES, EXCLUDED))
 _Span = tuple[tuple[str, ...], tuple[Any, ...]]
 """Consecutive phases and the timestamps of their boundaries."""
@@ -164,15 +162,15 @@ class GradientClock:
         self._on_gradient = on_gradient
         self._ready: Any = None
         self._handles: dict[int, tuple[nn.Parameter, RemovableHandle]] = {}
-        self._walk = ModuleCache(model)
+        self._module_cache = ModuleCache(model)
         self.hook_new_parameters()
 
     def hook_new_parameters(self) -> None:
         """Register hooks on parameters that have become trainable since the last call."""
-        self._walk.changed()
-        for parameter in self._walk.parameters:
+        self._module_cache.changed()
+        for parameter in self._module_cache.parameters:
             if parameter.requires_grad and id(parameter) not in self._handles:
-                handle = parameter.register_post_accumulate_grad_hook(self._note)
+                handle = parameter.register_post_accumulate_grad_hook(self._mark_gradient_ready)
                 self._handles[id(parameter)] = parameter, handle
 
     def take(self, begin: Any) -> Any:
@@ -180,7 +178,7 @@ class GradientClock:
         ready, self._ready = self._ready, None
         return begin if ready is None else ready
 
-    def _note(self, _parameter: torch.Tensor) -> None:
+    def _mark_gradient_ready(self, _parameter: torch.Tensor) -> None:
         self._ready = self._clock.mark(self._ready)
         if self._on_gradient is not None:
             self._on_gradient()

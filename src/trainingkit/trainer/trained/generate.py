@@ -91,8 +91,8 @@ class TextModel:
         Raises:
             ModelError: If `ids` fill the context.
         """
-        room = min(max_new_tokens, self.context - len(ids)) if self.context else max_new_tokens
-        if room < 1:
+        max_tokens = min(max_new_tokens, self.context - len(ids)) if self.context else max_new_tokens
+        if max_tokens < 1:
             raise ModelError(f"The prompt fills the context of {self.context} tokens.", next_step="Shorten it.")
         options = {key: self.settings[key] for key in ("repetition_penalty",) if self.settings.get(key)}
         sample = bool(self.settings.get("do_sample")) if temperature is None else temperature > 0
@@ -103,7 +103,7 @@ class TextModel:
 
         stops = self.settings["eos_token_id"]
         self.model.generation_config = GenerationConfig(
-            max_new_tokens=room,
+            max_new_tokens=max_tokens,
             max_time=max_seconds,
             do_sample=sample,
             use_cache=True,

@@ -140,20 +140,20 @@ def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
             return good
         raise no_snapshot_error(run, damaged)
     known = find(run.snapshots)
-    here = [place for place in known if place.step == step and not place.unfinished]
-    whole = next((place for place in here if place.problem is None), None)
-    if whole is None:
-        raise _missing_snapshot_error(step, here, sorted({place.step for place in known if place.problem is None}))
-    return whole
+    at_step = [place for place in known if place.step == step and not place.unfinished]
+    intact = next((place for place in at_step if place.problem is None), None)
+    if intact is None:
+        raise _missing_snapshot_error(step, at_step, sorted({place.step for place in known if place.problem is None}))
+    return intact
 
 
-def _missing_snapshot_error(step: int, here: list[SnapshotStatus], whole: list[int]) -> TrainingKitError:
+def _missing_snapshot_error(step: int, at_step: list[SnapshotStatus], intact: list[int]) -> TrainingKitError:
     """Return a CheckpointError if the snapshot of `step` is damaged, or a ConfigError if it does not exist."""
-    kind = CheckpointError if here else ConfigError
+    kind = CheckpointError if at_step else ConfigError
     return kind(
-        f"There is no whole snapshot of step {step}.",
+        f"There is no intact snapshot of step {step}.",
         field="--step",
-        found=here[0].problem if here else "none",
-        expected="one of " + ", ".join(map(str, whole)) if whole else "a step that was saved; none was",
-        next_step="Choose one of these, or omit --step to use the newest." if whole else "Train the run first.",
+        found=at_step[0].problem if at_step else "none",
+        expected="one of " + ", ".join(map(str, intact)) if intact else "a step that was saved; none was",
+        next_step="Choose one of these, or omit --step to use the newest." if intact else "Train the run first.",
     )

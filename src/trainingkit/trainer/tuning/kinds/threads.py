@@ -25,8 +25,10 @@ class Threads:
     def __init__(self, first: FirstBatch) -> None:
         self._first = first
         self._default = first.session.threads
-        most = max(self._default, usable_cores() // first.session.place.local_world_size)
-        self._thread_counts = sorted({max(1, self._default // 4), max(1, self._default // 2), self._default, most})
+        core_share = max(self._default, usable_cores() // first.session.place.local_world_size)
+        self._thread_counts = sorted(
+            {max(1, self._default // 4), max(1, self._default // 2), self._default, core_share}
+        )
 
     def obstacle(self) -> str | None:
         """Return why the thread count cannot be tuned, or None."""
