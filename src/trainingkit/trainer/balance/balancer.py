@@ -306,7 +306,8 @@ class LoadBalancer:
         samples = self._loader.global_batch
         if sum(limits) < samples or min(limits) < 1:
             raise StepError(
-                f"A batch does not fit into the memory of {self._names(oom_ranks)}, and the other ranks cannot take more.",
+                f"A batch does not fit into the memory of {self._names(oom_ranks)}, "
+                "and the other ranks cannot take more.",
                 field="batch.size",
                 found=f"{samples} samples over {self._ranks} ranks",
                 expected="a smaller batch",
