@@ -16,7 +16,7 @@ from trainingkit.config.changed_settings import (
     REPORTED,
     SettingChange,
     find_resume_rule,
-    note,
+    record_setting_changes,
     resumed_recipe,
 )
 from trainingkit.config.recipe import Recipe, load_recipe, resolved_text
@@ -71,7 +71,7 @@ def test_what_may_change_is_changed_said_and_kept(run: RunFolder) -> None:
     assert [change.setting for change in changes] == ["run.steps", "snapshot.every", "sync.codec"], "3 was 3 before"
     assert str(changes[0]) == ("run.steps: 12 -> 40 (the learning-rate schedule now uses this length)")
     assert "results stay the same" in str(changes[1])
-    note(run, changes, step=8)
+    record_setting_changes(run, changes, step=8)
     kept = decisions.read(run.decisions)
     assert [(row["step"], row["choice"], row["value"]) for row in kept[:2]] == [
         (8, "run.steps", 40),
@@ -136,4 +136,4 @@ def test_a_change_that_cannot_be_written_down_is_told(tmp_path: Path) -> None:
     run = RunFolder(tmp_path)
     run.decisions.symlink_to("/dev/full")
     with pytest.raises(RunFolderError, match=r"The run folder cannot be written: No space left on device\."):
-        note(run, [SettingChange("run.log_every", 1, 2, "it is only what is shown")], step=8)
+        record_setting_changes(run, [SettingChange("run.log_every", 1, 2, "it is only what is shown")], step=8)

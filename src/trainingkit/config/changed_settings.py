@@ -161,7 +161,7 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
     return [replace(each, reason=SCRIPT_REASONS.get(each.setting, each.reason)) for each in changes]
 
 
-def note(run: RunFolder, changes: Iterable[SettingChange], *, step: int) -> None:
+def record_setting_changes(run: RunFolder, changes: Iterable[SettingChange], *, step: int) -> None:
     """Record the changes in the run's decision log.
 
     Args:

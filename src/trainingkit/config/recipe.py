@@ -67,7 +67,7 @@ __all__ = [
 BUNDLED = (Path(__file__).parents[1] / "recipes", Path(__file__).parents[3] / "recipes")
 """The locations of the bundled recipes in an installed wheel and in a source checkout."""
 
-OWN_LOOP: toml.Table = {
+ATTACH_DEFAULTS: toml.Table = {
     "balance": NO_BALANCE,
     "run": {"threads": None, "tune": False, "fused_kernels": "off"},
     "step": {"clip_norm": 0.0},
@@ -238,7 +238,7 @@ class Recipe(KitConfig):
         return choose(SCHEDULES, self.schedule, field="schedule")
 
 
-ONLY_RECIPES = Recipe.model_fields.keys() - KitConfig.model_fields.keys()
+RECIPE_ONLY_KEYS = Recipe.model_fields.keys() - KitConfig.model_fields.keys()
 """Recipe keys that `attach` does not accept, because the script builds those objects itself."""
 
 
@@ -449,7 +449,7 @@ def load_run_recipe(run: RunFolder) -> Recipe:
 
 
 def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -> KitConfig:
-    """Load the settings for `attach` from a TOML file or a mapping, with `OWN_LOOP` as the defaults.
+    """Load the settings for `attach` from a TOML file or a mapping, with `ATTACH_DEFAULTS` as the defaults.
 
     If the settings extend a recipe, they inherit only the keys that apply to a custom loop.
 
@@ -461,15 +461,17 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
     if isinstance(source, KitConfig):
         given = source.model_dump(exclude_unset=True)
     elif isinstance(source, Mapping):
-        given = _without_extended(source, toml.extend(source, Path("these settings"), named=bundled_recipes()))
+        given = _drop_inherited_recipe_keys(
+            source, toml.extend(source, Path("these settings"), named=bundled_recipes())
+        )
     elif source is None:
         given = {}
     else:
         remedy = "Pass the path of a TOML file, a mapping, or nothing for the defaults."
         path = user_path(source)
         given = toml.load(path, field="config", remedy=remedy, named=bundled_recipes())
-        given = _without_extended(toml.read(path), given)
-    config = check(KitConfig, toml.overlay(OWN_LOOP, given))
+        given = _drop_inherited_recipe_keys(toml.read(path), given)
+    config = check(KitConfig, toml.overlay(ATTACH_DEFAULTS, given))
     if config.run.epochs is not None:
         raise ConfigError(
             "`run.epochs` does not apply to a custom training loop.",
@@ -480,11 +482,11 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
     return config
 
 
-def _without_extended(own: Mapping[str, Any], given: toml.Table) -> toml.Table:
+def _drop_inherited_recipe_keys(own: Mapping[str, Any], given: toml.Table) -> toml.Table:
     """Drop inherited recipe-only settings. Those that `own` sets itself stay, so that validation rejects them."""
     if isinstance(given.get("run"), dict) and "epochs" not in own.get("run", {}):
         given = {**given, "run": {key: value for key, value in given["run"].items() if key != "epochs"}}
-    return {key: value for key, value in given.items() if key in own or key not in ONLY_RECIPES}
+    return {key: value for key, value in given.items() if key in own or key not in RECIPE_ONLY_KEYS}
 
 
 def resolved_text(config: KitConfig) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import joined_before
-from trainingkit.config.changed_settings import SettingChange, note
+from trainingkit.config.changed_settings import SettingChange, record_setting_changes
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
@@ -92,7 +92,7 @@ def report_changes(run: RunFolder, changes: Sequence[SettingChange], *, record: 
     """Print the settings that changed on resume, and `record` them among the run's decisions."""
     if changes and record:
         latest, _ = newest_good(run.snapshots)
-        note(run, changes, step=latest.step if latest else 0)
+        record_setting_changes(run, changes, step=latest.step if latest else 0)
     for change in changes:
         print_line(printable(f"Changed: {change}"))
 

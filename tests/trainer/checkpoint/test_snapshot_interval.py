@@ -158,7 +158,7 @@ def test_ranks_save_after_the_same_steps(pool: Pool, tmp_path: Path, every: str)
 
 
 def test_a_learned_interval_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trainingkit.trainer.checkpoint.snapshot_interval.FIRST_S", 0.01)
+    monkeypatch.setattr("trainingkit.trainer.checkpoint.snapshot_interval.INITIAL_INTERVAL_S", 0.01)
     train(open_alone(tmp_path), "auto", 100)
     begin = "The snapshot interval is now"
     told = [text for _, event, text in events(tmp_path) if event == "snapshot" and text.startswith(begin)]

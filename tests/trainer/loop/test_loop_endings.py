@@ -81,7 +81,7 @@ def test_a_snapshot_tells_what_it_cost_and_where_it_is_known_its_size(tmp_path: 
 def test_the_garbage_collector_leaves_out_what_a_run_needs_and_gets_it_back(
     tmp_path: Path, ends: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trainingkit.trainer.loop.loop.WARM_STEPS", 2)
+    monkeypatch.setattr("trainingkit.trainer.loop.loop.STEPS_BEFORE_GC_FREEZE", 2)
     left_out: list[int] = []
 
     def look(kit: Kit) -> None:

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from trainingkit.sync.gradients.plain import SingleProcess
-from trainingkit.trainer.state.update import BETA, LAMBDA, WARM_UP, AdaptiveClipper, Clipper
+from trainingkit.trainer.state.update import BETA, LAMBDA, WARMUP_STEPS, AdaptiveClipper, Clipper
 
 
 def gradients(model: nn.Module, *norms: float, scale: float = 1.0) -> None:
@@ -23,7 +23,7 @@ def norms(model: nn.Module) -> list[float]:
 def test_only_the_tensor_that_is_unusual_is_clipped(scale: float) -> None:
     model = nn.Linear(4, 4)
     sync, clipper = SingleProcess(model), AdaptiveClipper(1.0)
-    for _ in range(WARM_UP):
+    for _ in range(WARMUP_STEPS):
         gradients(model, 3.0, 4.0, scale=scale)
         assert clipper.clip(sync, scale) == pytest.approx(5.0)
         clipper.commit()
@@ -45,7 +45,7 @@ def test_only_the_tensor_that_is_unusual_is_clipped(scale: float) -> None:
 def test_a_layer_that_begins_at_zero_is_not_held_there() -> None:
     model = nn.Linear(4, 4)
     sync, clipper = SingleProcess(model), AdaptiveClipper(None)
-    for step in range(WARM_UP + 1):
+    for step in range(WARMUP_STEPS + 1):
         gradients(model, 1.0, 0.0 if step < 3 else 1.0)
         clipper.clip(sync, 1.0)
         clipper.commit()

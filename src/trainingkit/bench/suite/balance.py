@@ -322,13 +322,15 @@ class _BalancedRank:
 
     def _measure_alone(self, scenario: Scenario, cap: CpuCap) -> None:
         """Measure each worker's samples per second, first with the others idle and then with all busy."""
-        from trainingkit.trainer.loop.loop import WARM_STEPS
+        from trainingkit.trainer.loop.loop import STEPS_BEFORE_GC_FREEZE
 
         rank, ranks, speeds = self._worker.rank, self._settings.ranks, scenario.speeds
         samples = max(1, round(self._trainings[EQUAL].recipe.batch.size * ranks * speeds[rank] / sum(speeds)))
         folder, overrides = f"alone-{len(self.scenarios)}-{rank}", (f"batch.size={samples}", "workers=1")
         training = self._training(EQUAL, folder, *overrides, session=self._session_of(1))
-        training.take(WARM_STEPS)  # The last of these collects garbage, which takes a throttled worker seconds.
+        training.take(
+            STEPS_BEFORE_GC_FREEZE
+        )  # The last of these collects garbage, which takes a throttled worker seconds.
         cap.change(self._settings.caps(speeds, EQUAL)[rank])
 
         def samples_per_s() -> float:

@@ -31,7 +31,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.session.session import Session
 
-MIN_FREE = 0.9
+MIN_FREE_MEMORY_FRACTION = 0.9
 """Cached batch sizes are trusted if at least this fraction of the earlier run's free memory is available."""
 
 
@@ -145,7 +145,8 @@ class SpeedCache:
             rows = [entry["workers"][worker] for worker in self._workers]
             speeds = tuple(Speed(float(row["sample_s"]), float(row["fixed_s"]), float(row["error"])) for row in rows)
             fits = [
-                now >= MIN_FREE * float(row.get("free", math.inf)) for now, row in zip(self._free, rows, strict=True)
+                now >= MIN_FREE_MEMORY_FRACTION * float(row.get("free", math.inf))
+                for now, row in zip(self._free, rows, strict=True)
             ]
             fitting = [float(row["samples"]) if fit else 0.0 for fit, row in zip(fits, rows, strict=True)]
             source = f"as in the run of {entry['date']} on these machines"

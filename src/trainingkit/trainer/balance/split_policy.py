@@ -49,12 +49,12 @@ IDLE_SLOWDOWN = 2.0
 """A rank loses its last sample only if it is this many times slower than the fastest, which rules out noise."""
 CHANGE_COST_S = 0.5
 """The cost of changing the split: prefetched batches are read again and buffers are reallocated."""
-HORIZON = 200
+HORIZON_STEPS = 200
 """The number of steps for which a measured speed is assumed to last."""
 WARMUP_STEPS = 2
 """Initial steps that are ignored because they include one-time setup."""
 MIN_SLOWDOWN_S = 1.0
-INTERVAL_S = 0.05
+DECISION_INTERVAL_S = 0.05
 """Training seconds per rank between two decisions. A decision takes about 0.1 ms per rank."""
 MIN_WINDOW, MAX_WINDOW = 7, 15
 """The smallest and largest window, in steps, for detecting a change of speed."""
@@ -115,7 +115,7 @@ class BatchSplitPolicy:
         if self._pending not in (None, counts):
             return None  # These timings predate the latest split.
         self._pending = None
-        if self._seen % math.ceil(INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
+        if self._seen % math.ceil(DECISION_INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
             return None
         self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
         return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, limits)
@@ -148,7 +148,7 @@ class BatchSplitPolicy:
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
         gain_s = now_s - step_s(new, speeds)
         is_significant = gain_s > (min_gain + ERROR_MARGIN * speeds[slowest].error) * now_s
-        if not (fits and is_significant and gain_s * min(left or HORIZON, HORIZON) > CHANGE_COST_S):
+        if not (fits and is_significant and gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) > CHANGE_COST_S):
             return None
         self._pending = new
         for rank in range(len(new)):

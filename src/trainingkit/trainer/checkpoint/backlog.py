@@ -25,7 +25,7 @@ from trainingkit.trainer.state.train_state import TrainState
 
 SAMPLE_ELEMENTS = 16
 RECENT_ENTRIES = 8
-ROUNDS = -1
+GLOBAL_MODEL_STEP = -1
 """Replaces the step in the cursor of a global model, which rounds change and steps do not."""
 
 Cursor = tuple[int, int | None]
@@ -135,7 +135,10 @@ class Backlog:
     def _append(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
         size = tensor_bytes(entry.get("blobs") or entry.get("rows"))
         with self._lock:
-            if before[0] != ROUNDS and self._latest != (before[0], None):  # an interrupted step left no entry
+            if before[0] != GLOBAL_MODEL_STEP and self._latest != (
+                before[0],
+                None,
+            ):  # an interrupted step left no entry
                 self._entries.clear()
                 self._bytes = 0
             self._entries.append((before, size, entry))
@@ -149,7 +152,7 @@ class Backlog:
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
     """Return the cursor of a global model, given as flat fp32 tensors."""
     samples = [flat[:: max(1, flat.numel() // SAMPLE_ELEMENTS)] for _, flat in sorted(parameters.items())]
-    return ROUNDS, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
+    return GLOBAL_MODEL_STEP, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
 
 
 class _SharedTap:

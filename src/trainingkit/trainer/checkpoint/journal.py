@@ -303,12 +303,12 @@ class GradientCollector:
                 "committed": result.committed,
                 "norm": result.grad_norm.hex(),
                 "lrs": [lr.hex() for lr in result.lrs],
-                **_factors(result),
+                **_clipping_factors(result),
             },
             shared=self._describe_buckets(pending, result),
             blobs=blobs if result.committed else {},
             probe=result.probe,
-            gap=_gap(result, covered=bool(pending)),
+            gap=_why_not_replayable(result, covered=bool(pending)),
         )
 
     def forget(self) -> None:
@@ -409,12 +409,12 @@ def _run_id(session: Session) -> str:
     return agreed
 
 
-def _factors(result: StepResult) -> dict[str, Any]:
+def _clipping_factors(result: StepResult) -> dict[str, Any]:
     """Return the per-tensor clipping factors, if the step has any."""
     return {"factors": {name: factor.hex() for name, factor in result.factors.items()}} if result.factors else {}
 
 
-def _gap(result: StepResult, *, covered: bool) -> str | None:
+def _why_not_replayable(result: StepResult, *, covered: bool) -> str | None:
     unrecorded = find_unencoded_setting(result.groups)
     if result.committed and not covered:
         return "sent no compressed gradients, and the journal keeps only those"

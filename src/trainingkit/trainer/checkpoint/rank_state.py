@@ -43,9 +43,9 @@ AGREED = "agreed"
 Tensors = dict[str, Tensor]
 SEED_STRIDE = 0x9E3779B97F4A7C15
 """An odd number, so that no two steps give a new rank the same seed."""
-BY_LAYOUT = "values"
+PER_WORLD_SIZE_KEY = "values"
 """Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
-ReadOwn = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
+RankStateReader = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
 MESH = "mesh"
 """Key of the parallel degrees in a rank's state. It is absent if every rank held the full model."""
 REFERENCE_WEIGHT = "reference_weight"
@@ -137,7 +137,7 @@ def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:
     return {f"rank-{rank}/{name}" if name.startswith(OPTIMIZER) else name: each for name, each in tensors.items()}
 
 
-def resize_sync_state(read_rank_state: ReadOwn, old: int) -> dict[str, Any]:
+def resize_sync_state(read_rank_state: RankStateReader, old: int) -> dict[str, Any]:
     """Return the sync state for a new number of ranks. It is the same on all of them.
 
     Every new rank reads the residuals of all old ranks, one parameter at a time.
@@ -151,9 +151,11 @@ def resize_sync_state(read_rank_state: ReadOwn, old: int) -> dict[str, Any]:
         tensors, state = read_rank_state(rank)
         states.append(attach_tensors(state["sync"], tensors))
     if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in states):
-        return {name: value for name, value in states[0].items() if name != BY_LAYOUT}
+        return {name: value for name, value in states[0].items() if name != PER_WORLD_SIZE_KEY}
     residual = _mean_residuals([extract_residuals(each) for each in states])
-    restored = {name: value for name, value in states[0].items() if name not in (BY_LAYOUT, "own", "answer", "moment")}
+    restored = {
+        name: value for name, value in states[0].items() if name not in (PER_WORLD_SIZE_KEY, "own", "answer", "moment")
+    }
     return {**restored, **residual}
 
 

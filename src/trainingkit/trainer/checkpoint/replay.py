@@ -189,7 +189,7 @@ def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) ->
         CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
     """
     if step.numbers["committed"]:
-        _put_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
+        _set_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
         _clip(state.model, step)
         for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
             _set_rate(group, float.fromhex(lr))
@@ -230,7 +230,7 @@ def _changed_setting_error(step: int, name: str) -> CheckpointError:
     )
 
 
-def _put_gradients(model: nn.Module, step: Step, gradients: dict[str, torch.Tensor]) -> None:
+def _set_gradients(model: nn.Module, step: Step, gradients: dict[str, torch.Tensor]) -> None:
     absent = set(step.shared["absent"])
     for parameter, name in parameter_names(unwrap_model(model)).items():
         if name in gradients and name not in absent:

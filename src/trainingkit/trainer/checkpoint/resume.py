@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.config.changed_settings import SettingChange, note, script_setting_changes
+from trainingkit.config.changed_settings import SettingChange, record_setting_changes, script_setting_changes
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import OUTDATED_ROWS
@@ -113,7 +113,7 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
     def record() -> None:
         with explained_write_errors(session.run.root, 0):
             if changes and session.rank == 0:
-                note(session.run, changes, step=step)
+                record_setting_changes(session.run, changes, step=step)
             if session.disks.is_leader and by_rank[session.rank] != []:
                 save_recipe(session.run, config)
 

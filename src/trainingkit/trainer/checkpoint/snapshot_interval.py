@@ -19,9 +19,9 @@ from trainingkit.core.units import format_seconds, parse_seconds
 from trainingkit.recovery.snapshots import best_interval_s
 
 AUTO = "auto"
-STOPPED = ("preempted", "early_stop")
+STOP_EVENTS = ("preempted", "early_stop")
 """Events that mark an attempt as stopped on request rather than failed."""
-FIRST_S = 30.0
+INITIAL_INTERVAL_S = 30.0
 """The interval that is used until the cost of a snapshot has been measured."""
 MIN_COST_S = 1e-3
 REPORTED_CHANGE = 0.2
@@ -121,7 +121,7 @@ class AdaptiveSchedule(TimeSchedule):
         notify: Callable[[float, str], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        super().__init__(FIRST_S, decides=decides, now=now)
+        super().__init__(INITIAL_INTERVAL_S, decides=decides, now=now)
         self._between_failures_s = between_failures_s
         self._notify = notify
         self._cost = SnapshotCost()
@@ -183,7 +183,7 @@ def failure_history(records: Iterable[Record], *, attempt: int) -> tuple[float, 
             starts.append(record)
         else:
             done[record.attempt] = record.step
-            if isinstance(record, EventRecord) and record.event in STOPPED:
+            if isinstance(record, EventRecord) and record.event in STOP_EVENTS:
                 stopped_on_request.add(record.attempt)
     earlier = [start for start in starts if start.attempt < attempt]
     trained_s = sum(max(0.0, ended_s[start.attempt] - start.time_s) for start in earlier)

@@ -40,7 +40,7 @@ from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import RestartReason, TrainState
 
-WARM_STEPS = 10
+STEPS_BEFORE_GC_FREEZE = 10
 """Steps before the garbage collector is frozen. By then all long-lived objects exist, and shorter runs are spared a
 full collection, which takes a few tenths of a second.
 """
@@ -285,7 +285,7 @@ class Loop:
     def _measure(self, attempt: Attempt, result: StepResult) -> StepMetrics:
         """End the step's timing and collect its metrics."""
         state, session, stats = self.state, self.runtime.session, result.stats
-        if state.step == state.start_step + WARM_STEPS:
+        if state.step == state.start_step + STEPS_BEFORE_GC_FREEZE:
             with state.clock.excluded():
                 freeze_gc()
         loss, tokens = result.loss, result.tokens

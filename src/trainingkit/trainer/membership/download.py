@@ -57,9 +57,9 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
 
 DONOR, JOINER = 0, 1
-NEAR_STEPS = 2
+MAX_STEPS_BEHIND = 2
 """A joiner asks to be admitted once a reply has at most this many entries, or no fewer than the one before."""
-MEMORY_SHARE = 0.5
+MAX_COPY_MEMORY_SHARE = 0.5
 """The donor copies its state only if that takes at most this share of its host's available memory."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded without a probe, which would measure little but latency."""
@@ -68,7 +68,7 @@ PROBE_DIVISOR, MAX_PROBE_BYTES = 32, 256 << 20
 MAX_MESSAGE_SHARE = 2 / 3
 """The share of the link above which replay cannot catch up, because the donor also sends its own gradients."""
 
-_Copy = tuple[SharedState, dict[str, Any]]
+_StateCopy = tuple[SharedState, dict[str, Any]]
 
 
 class Donor:
@@ -82,18 +82,18 @@ class Donor:
         self.hello: dict[str, Any] = {}
         self._backlog = backlog
         self._timeout_s = timeout_s
-        self._pending_copies: queue.SimpleQueue[Future[_Copy | None]] = queue.SimpleQueue()
+        self._pending_copies: queue.SimpleQueue[Future[_StateCopy | None]] = queue.SimpleQueue()
 
     def start(self, joiner: Status) -> None:
         """Serve one download in a new thread."""
         threading.Thread(target=self._serve, args=(joiner,), name="donor", daemon=True).start()
 
-    def between_steps(self, views: Callable[[], _Copy]) -> None:
+    def between_steps(self, views: Callable[[], _StateCopy]) -> None:
         """Copy the state for the downloads that wait for it. `views` returns it with `LoopProgress.describe`."""
         if self._pending_copies.empty():
             return
         shared, loop = views()
-        fits = tensor_bytes(shared.tensors) <= MEMORY_SHARE * available_memory()
+        fits = tensor_bytes(shared.tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
         copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
         while not self._pending_copies.empty():
             self._pending_copies.get().set_result(copy)
@@ -119,7 +119,7 @@ class Donor:
         if request["kind"] == "probe":
             filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // PROBE_DIVISOR), dtype=torch.uint8)
             return {"filler": filler, "bytes_per_s": self._backlog.bytes_per_s()}
-        copied: Future[_Copy | None] = Future()
+        copied: Future[_StateCopy | None] = Future()
         self._pending_copies.put(copied)
         if (copy := copied.result(self._timeout_s)) is None:
             return None
@@ -161,7 +161,7 @@ class Download:
         while True:
             entries = self._request({"kind": "messages", "cursor": replica.cursor()}) if replica.has_optimizer else None
             if entries is not None and catch_up(replica, entries):
-                if len(entries) <= NEAR_STEPS or len(entries) >= before:
+                if len(entries) <= MAX_STEPS_BEHIND or len(entries) >= before:
                     break
                 before = len(entries)
                 continue

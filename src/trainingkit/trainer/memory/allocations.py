@@ -32,7 +32,7 @@ MIN_COPIED_CHANNELS = 4
 """Tensors with fewer channels, such as RGB images, are not copied."""
 ALIGNMENT = 64
 """Alignment of PyTorch's CPU tensors, in bytes."""
-PAGE = 4096
+PAGE_BYTES = 4096
 MALLINFO_FIELDS = (
     "arena",
     "ordblks",
@@ -272,7 +272,7 @@ def worker_heap() -> Heap:
 
 
 def _pages(size: int) -> int:
-    return -(-size // PAGE) * PAGE
+    return -(-size // PAGE_BYTES) * PAGE_BYTES
 
 
 class ConvolutionCall(NamedTuple):

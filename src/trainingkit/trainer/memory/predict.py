@@ -47,7 +47,7 @@ from trainingkit.trainer.setup.prepare_model import cast_for_prediction, has_lar
 from trainingkit.trainer.worker_memory import require_free_memory
 
 LIBRARIES, DATA = "libraries", "data"
-STEPS = 4
+TRACED_STEPS = 4
 """Number of traced steps. The heap barely grows after that."""
 FALLBACK_BATCH_SIZES = (2, 4)
 """Batch sizes for models that do not run on fake tensors. BatchNorm needs at least two samples."""
@@ -170,7 +170,7 @@ class _RecipeTracer:
         retains = retains and not has_large_compact_base(model, predicted_compute(self._recipe, on_gpu=False))
         with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else None, on_gpu=self._on_gpu) as tracer:
             run = TracedRun(tracer, model, self._recipe, footprint, self._device, self._checkpointing)
-            return run.run(self._sample, STEPS if retains else 2)
+            return run.run(self._sample, TRACED_STEPS if retains else 2)
 
     def extrapolate(self, footprint: Footprint) -> Phases:
         """Measure real micro-batches of two and four samples and extrapolate, ignoring fragmentation."""

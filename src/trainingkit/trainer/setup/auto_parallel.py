@@ -44,7 +44,7 @@ from trainingkit.trainer.worker_memory import worker_bytes
 GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 LINK_PROBE_S = 10.0
 """Seconds spent measuring links between hosts. Links within a host are estimated from collectives."""
-TRY_S = 0.2
+PROBE_TRIAL_S = 0.2
 MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
 UNEQUAL_SPEED_RATIO = 1.2
@@ -111,7 +111,7 @@ def _measure_cluster(
     """Return the planner's cluster (None for an unknown GPU), the smallest memory, and each CPU rank's FLOP/s."""
     if device.type == "cpu":
         hosts = place.world_size // place.local_world_size
-        inventory = probe_cluster(place.rank, group, budget_s=LINK_PROBE_S if hosts > 1 else 0.0, try_s=TRY_S)
+        inventory = probe_cluster(place.rank, group, budget_s=LINK_PROBE_S if hosts > 1 else 0.0, try_s=PROBE_TRIAL_S)
         table = inventory.table()
         cluster = probed_cluster(table)
         return cluster, cluster.gpu.memory_bytes, [rank["flops"][-1] for rank in table.get("training", [])]

@@ -21,7 +21,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
 
-_OPENED: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
+_CORPUS_CACHE: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", default=None)
 PREPROCESSING_FOLDER = "preprocessing"
 DATA_INFO = "data_info.json"
 """Written last, so its presence means that the folder is complete."""
@@ -30,11 +30,11 @@ DATA_INFO = "data_info.json"
 @contextlib.contextmanager
 def open_data_once() -> Iterator[None]:
     """Make `open_data` return the same corpus for the same settings, so that training reuses what the checks opened."""
-    token = _OPENED.set({})
+    token = _CORPUS_CACHE.set({})
     try:
         yield
     finally:
-        _OPENED.reset(token)
+        _CORPUS_CACHE.reset(token)
 
 
 def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
@@ -46,7 +46,7 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     """
     # Pipeline stages allocate their buffers for one shape.
     fixed_length = fixed_length or recipe.parallel.pipeline > 1
-    data, model, opened = recipe.data_section(), recipe.model_section(), _OPENED.get()
+    data, model, opened = recipe.data_section(), recipe.model_section(), _CORPUS_CACHE.get()
     if opened is None or recipe.data.get("kind") == "python":  # the user's code may depend on the process group
         opened = {}
     key = repr((data, model, fixed_length))

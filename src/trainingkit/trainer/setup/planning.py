@@ -86,7 +86,9 @@ def plan_recipe(
         precision=precision or (compute if compute in ("fp32", "fp16", "fp8") else "bf16"),
         space=replace(trainer_space(space), accepts=_layout_filter(recipe, model)),
         stack=trainer_stack(recipe, stack),
-        adapt=lambda job: _with_recipe(job, recipe, model, 1.0 if seq else _fill(recipe, corpus), keeps_sync),
+        adapt=lambda job: _with_recipe(
+            job, recipe, model, 1.0 if seq else _mean_length_fraction(recipe, corpus), keeps_sync
+        ),
         **more,
     )
 
@@ -97,7 +99,7 @@ def recipe_job(recipe: Recipe, global_batch: int, precision: str, stack: Stack |
     model = _meta_model(recipe, corpus)
     shape, software = find_model(model), trainer_stack(recipe, stack).software(precision)
     job = Job(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision, software)
-    return _with_recipe(job, recipe, model, _fill(recipe, corpus), keeps_sync=False)
+    return _with_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
 
 
 def trainer_stack(recipe: Recipe, stack: Stack | None) -> Stack:
@@ -164,7 +166,7 @@ def _with_recipe(job: Job, recipe: Recipe, model: nn.Module, fill: float, keeps_
     )
 
 
-def _fill(recipe: Recipe, corpus: Corpus) -> float:
+def _mean_length_fraction(recipe: Recipe, corpus: Corpus) -> float:
     """Return the mean padded length of some batches, as a fraction of the longest sample."""
     if not corpus.info.variable_length or not corpus.info.seq_len:
         return 1.0

@@ -27,7 +27,7 @@ T = TypeVar("T")
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 STOP_FILE_POLL_S = 0.25
 """Seconds between checks for the stop file, which can be slow on a network file system."""
-BY_FILE = "the file stop"
+STOP_FILE_REASON = "the file stop"
 
 
 class Control(NamedTuple):
@@ -183,7 +183,7 @@ class StopRequest:
     process immediately.
 
     Attributes:
-        requested: The name of the signal, `BY_FILE`, the reason given to `request`, or None.
+        requested: The name of the signal, `STOP_FILE_REASON`, the reason given to `request`, or None.
     """
 
     def __init__(self) -> None:
@@ -209,7 +209,7 @@ class StopRequest:
         if self.requested is None and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
             self._polled_s = time.monotonic()
             if self._file.exists():
-                self.requested = BY_FILE
+                self.requested = STOP_FILE_REASON
         return self.requested is not None
 
     def restore(self) -> None:

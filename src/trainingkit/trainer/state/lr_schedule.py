@@ -22,7 +22,7 @@ from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 
 SET_BY_SCHEDULERS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "base_momentum", "max_momentum")
 """The keys that PyTorch schedulers write into an optimizer's parameter groups."""
-PROGRESS = {"last_epoch", "_step_count", "_last_lr", "_get_lr_called_within_step", "_is_initial", "T_cur", "T_i"}
+PROGRESS_KEYS = {"last_epoch", "_step_count", "_last_lr", "_get_lr_called_within_step", "_is_initial", "T_cur", "T_i"}
 """The keys of a scheduler's state that change during training. All others are settings."""
 Notify = Callable[[str, str], None]
 _CHANGED = "The script's learning-rate scheduler has changed since the run was saved"
@@ -125,7 +125,7 @@ class ScriptSchedule:
             else (state_dict["begun"], self._initial_state)
         )
         changed = encode_arrays(before) != encode_arrays(now)
-        if changed or any(isinstance(each, (LambdaLR, MultiplicativeLR)) for each in _parts(self._scheduler)):
+        if changed or any(isinstance(each, (LambdaLR, MultiplicativeLR)) for each in _all_schedulers(self._scheduler)):
             restored = self._group_settings()
             rates = [float(group["lr"]) for group in restored]
             self._fast_forward()
@@ -156,7 +156,7 @@ class ScriptSchedule:
 
     def _report_rising_rate(self) -> None:
         """Warn if a cosine schedule has passed its end, because the rate then rises again."""
-        for each in _parts(self._scheduler):
+        for each in _all_schedulers(self._scheduler):
             if isinstance(each, CosineAnnealingLR) and each.last_epoch >= each.T_max:
                 text = f"CosineAnnealingLR is at its end (T_max = {each.T_max}): now the learning rate rises again."
                 self._notify("schedule", f"{text} Set T_max to the length of the whole run.")
@@ -170,22 +170,22 @@ class ScriptSchedule:
             group.update(copy.deepcopy(values))
 
 
-def _parts(scheduler: Any) -> Iterator[Any]:
+def _all_schedulers(scheduler: Any) -> Iterator[Any]:
     """Yield a scheduler and all schedulers nested in it."""
     yield scheduler
     for inner in nested_schedulers(scheduler):
-        yield from _parts(inner)
+        yield from _all_schedulers(inner)
 
 
 def _settings(state: Any) -> Any:
     if isinstance(state, Mapping):
-        return {name: _settings(value) for name, value in state.items() if name not in PROGRESS}
+        return {name: _settings(value) for name, value in state.items() if name not in PROGRESS_KEYS}
     return [_settings(value) for value in state] if isinstance(state, (list, tuple)) else state
 
 
 def _describe_changed_settings(before: Any, now: Any) -> str:
     """List the changed scalar settings in parentheses, or return an empty string."""
-    names = [name for name in now if name not in PROGRESS and before.get(name) != now[name]]
+    names = [name for name in now if name not in PROGRESS_KEYS and before.get(name) != now[name]]
     short = [f"{name}: {before.get(name)} -> {now[name]}" for name in names if not isinstance(now[name], (list, dict))]
     return f" ({', '.join(short)})" if short else ""
 

@@ -16,7 +16,7 @@ from trainingkit.device import Clock, HostClock
 from trainingkit.models.parameters import ModuleCache
 
 EXCLUDED = "excluded"
-NAMES = frozenset((*PHASES, EXCLUDED))
+PHASE_NAMES = frozenset((*PHASES, EXCLUDED))
 _Span = tuple[tuple[str, ...], tuple[Any, ...]]
 """Consecutive phases and the timestamps of their boundaries."""
 
@@ -68,7 +68,7 @@ class PhaseClock:
 
     def add(self, phases: tuple[str, ...], *marks: Any) -> None:
         """Record consecutive phases by their boundaries. Inner marks are clamped between the first and the last."""
-        assert len(marks) == len(phases) + 1 and NAMES.issuperset(phases), phases
+        assert len(marks) == len(phases) + 1 and PHASE_NAMES.issuperset(phases), phases
         self._spans.append((phases, marks))
 
     def move(self, source: str, target: str, seconds: float) -> None:

@@ -28,7 +28,7 @@ from trainingkit.sync.contract import Sync, clip_to_norm, multiply_each
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.state.lr_schedule import LrSchedule
 
-LAMBDA, BETA, WARM_UP = 1.05, 0.98, 100
+LAMBDA, BETA, WARMUP_STEPS = 1.05, 0.98, 100
 
 
 class Clipper:
@@ -80,7 +80,7 @@ class AdaptiveClipper(Clipper):
         factors: dict[str, float] = {}
         for name, norm in norms.items():
             running = self._running_norms.get(name, 0.0)
-            is_warm = self._steps >= WARM_UP and running > 0.0
+            is_warm = self._steps >= WARMUP_STEPS and running > 0.0
             factors[name] = min(1.0, LAMBDA * running / norm) if is_warm and norm > 0.0 else warm_up_factor
             clipped = norm * factors[name]
             if clipped > 0.0:
