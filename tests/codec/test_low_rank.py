@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from trainingkit.codec import Codec, parse
-from trainingkit.codec.low_rank import FACTORS, ROWS, LowRankCodec, for_matrix
+from trainingkit.codec.low_rank import FACTORS, ROWS, LowRankCodec, matrix_codec
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.parameters import matrix_shapes
@@ -20,7 +20,7 @@ def with_spectrum(rows: int, columns: int, decay: float) -> torch.Tensor:
 
 
 def round_trip(matrix: torch.Tensor, residual: torch.Tensor | None = None):
-    codec, x = for_matrix(Codec(SPEC), (matrix.shape[0], matrix.shape[1])), matrix.flatten()
+    codec, x = matrix_codec(Codec(SPEC), (matrix.shape[0], matrix.shape[1])), matrix.flatten()
     assert isinstance(codec, LowRankCodec)
     message = torch.full((codec.message_bytes(len(x)),), 0xA5, dtype=torch.uint8)
     error, decoded = torch.full_like(x, 3.0), torch.full_like(x, 5.0)
@@ -113,7 +113,7 @@ def test_a_damaged_form_or_index_is_refused(byte):
 
 def test_a_thin_matrix_is_sent_in_the_quantizer():
     codec = Codec(SPEC)
-    assert for_matrix(codec, (8, 4096)) is codec
+    assert matrix_codec(codec, (8, 4096)) is codec
     assert codec.message_bytes(8 * 4096) == Codec("all|int4").message_bytes(8 * 4096)
 
 

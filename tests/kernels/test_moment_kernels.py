@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.kernels.moments import MOMENT_KERNELS, fastest
-from trainingkit.kernels.reference.moment import roots_of
+from trainingkit.kernels.reference.moment import exact_sqrt
 
 ABLE = [name for name in MOMENT_KERNELS.names() if name != "triton" and MOMENT_KERNELS.get(name).missing() is None]
 SHARE = 0.05
@@ -101,7 +101,7 @@ def test_no_elements_have_no_sum():
 @given(st.floats(min_value=0, max_value=2.0**127, width=32))
 def test_roots_are_the_nearest(value):
     """No other fp32 number's square is as near: the middle to each neighbour is on the other side of the root."""
-    root = np.float32(roots_of(torch.tensor([value])).item())
+    root = np.float32(exact_sqrt(torch.tensor([value])).item())
     if value == 0:
         assert root == 0
         return

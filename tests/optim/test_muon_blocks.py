@@ -15,7 +15,7 @@ from muon_nets import HIDDEN, ByHand, bits, channels_last, make, muon, put_gradi
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
-from trainingkit.optim.muon_update import by_gram
+from trainingkit.optim.muon_update import orthogonalize_by_gram
 from trainingkit.optim.optimizers import MuonSection
 
 BF16_SHARE = 0.03
@@ -54,7 +54,7 @@ def test_blocks_are_matrices_that_were_cut_by_hand(kind, rows, laid_out):
 def test_the_gram_form_maps_singular_values_as_the_iteration_does(rows, columns, steps, seed):
     generator = torch.Generator().manual_seed(seed)
     updates = [torch.randn(2, rows, count, generator=generator) for count in columns]
-    found = by_gram(updates, COEFFICIENTS, steps, 1e-7)
+    found = orthogonalize_by_gram(updates, COEFFICIENTS, steps, 1e-7)
     for blocks, ours in zip(updates, found, strict=True):
         for block, one in zip(blocks.double(), ours.double(), strict=True):
             u, values, vt = torch.linalg.svd(block, full_matrices=False)
@@ -69,7 +69,7 @@ def test_the_gram_form_maps_singular_values_as_the_iteration_does(rows, columns,
 def test_a_gradient_of_few_directions_stays_one_however_many_iterations_there_are(steps):
     generator = torch.Generator().manual_seed(0)
     few = torch.randn(1, 64, 3, generator=generator) @ torch.randn(1, 3, 384, generator=generator)
-    (found,) = by_gram([few], COEFFICIENTS, steps, 1e-7)
+    (found,) = orthogonalize_by_gram([few], COEFFICIENTS, steps, 1e-7)
     values = torch.linalg.svdvals(found[0])
     assert values[0] < 1.35
     assert values[3] < 1e-3 or steps > 6, "in the end any iteration makes rounding errors large"

@@ -13,11 +13,11 @@ from support.planner_rows import GPT, write
 from trainingkit.bench.suite.planner import measured_runs
 from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.error_bars import Bar, Residuals, error_bar, interval, stored_residuals
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.error_bars import ErrorBar, Residuals, error_bar, interval, stored_residuals
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import find_model
 from trainingkit.planner.score import score_file
-from trainingkit.planner.score.refit import residuals_of
+from trainingkit.planner.score.refit import group_residuals
 from trainingkit.planner.score.results import coverage
 from trainingkit.planner.search.ranking import timed_plan
 
@@ -32,7 +32,7 @@ def draw_sources(seed: int, kind: str, spread: float, count: int) -> list[Residu
 
 @pytest.mark.parametrize(("kind", "spread"), [("dense", 0.1), ("moe", 0.3)])
 def test_each_kind_covers_nine_in_ten_runs_of_new_sources(kind: str, spread: float) -> None:
-    bar = Bar(*interval(draw_sources(0, "dense", 0.1, 400) + draw_sources(1, "moe", 0.3, 400), kind))
+    bar = ErrorBar(*interval(draw_sources(0, "dense", 0.1, 400) + draw_sources(1, "moe", 0.3, 400), kind))
     assert 0.85 < fmean(bar.covers(ratio) for new in draw_sources(2, kind, spread, 1000) for ratio in new.ratios) < 0.95
 
 
@@ -64,7 +64,9 @@ def test_a_run_is_scored_with_bars_that_never_saw_its_source(tmp_path: Path) -> 
     ],
 )
 def test_a_plan_has_the_bars_of_its_kind(model: str, layout: Layout, kind: str) -> None:
-    plan = timed_plan(Job(find_model(model), 512, 8), cluster_of({"gpu": "h100", "nodes": 1, "per_node": 8}), layout)
+    plan = timed_plan(
+        TrainingJob(find_model(model), 512, 8), cluster_of({"gpu": "h100", "nodes": 1, "per_node": 8}), layout
+    )
     assert plan.kind == kind
     assert plan.bar_s == pytest.approx([end * plan.step_s for end in error_bar("time", kind)])
     total, high = plan.memory.total, plan.memory.total * error_bar("memory", kind).high
@@ -89,7 +91,7 @@ def test_the_stored_residuals_are_current_and_cover_the_published_runs() -> None
     """After a change to the cost model, regenerate them as `trainingkit.planner.score.refit` describes."""
     tuned, unseen = score_file(measured_runs()), score_file(measured_runs().with_name("unseen_runs.csv"))
     assert not {row["source"] for row in tuned.sources} & {row["source"] for row in unseen.sources}
-    current = residuals_of(tuned, tuned=True) + residuals_of(unseen, tuned=False)
+    current = group_residuals(tuned, tuned=True) + group_residuals(unseen, tuned=False)
     for now, stored in zip(current, stored_residuals(), strict=True):
         assert now._replace(ratios=()) == stored._replace(ratios=())
         assert now.ratios == pytest.approx(stored.ratios, rel=0.02), now.source

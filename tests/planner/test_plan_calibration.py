@@ -10,11 +10,11 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep, calibrate
 from trainingkit.planner.cluster.spec import fastest_hosts
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import Job, Layout, TrainerSettings
+from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob
 from trainingkit.planner.models import find_model
 from trainingkit.planner.search.ranking import timed_plan
 
-JOB = Job(find_model("gpt2"), 512, 16, trainer=TrainerSettings(balanced=False))
+JOB = TrainingJob(find_model("gpt2"), 512, 16, trainer=TrainerSettings(balanced=False))
 LAYOUT = Layout(dp=2, micro_batch=8)
 BITS = 32 * 124_439_808
 

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from trainingkit.planner.cluster import cluster_of
-from trainingkit.planner.layout import Job, Layout, Recompute, Software
+from trainingkit.planner.layout import Layout, Recompute, Software, TrainingJob
 from trainingkit.planner.memory import layer_bytes, peak_memory, stage_memory
 from trainingkit.planner.models import Transformer, find_model
 
 CLASSIC = Software(flash=False, fp32_grads=False)
 GPT = find_model("gpt3-175b")
-JOB = Job(GPT, 2048, 1536, "fp16", CLASSIC)
+JOB = TrainingJob(GPT, 2048, 1536, "fp16", CLASSIC)
 WHERE = cluster_of({"gpu": "a100-80g", "nodes": 128, "per_node": 8})
 
 
@@ -38,7 +38,7 @@ def test_activations_are_the_papers(recompute: Recompute, sequence: bool, tp: in
 def test_states_by_stage_of_sharding() -> None:
     """ZeRO: 16 bytes a parameter in all; stage 1 shards 12, stage 2 14, stage 3 16 of them."""
     model = find_model("llama3-8b")
-    job = Job(model, 4096, 64, software=Software(fp32_grads=False), state_bytes=8)
+    job = TrainingJob(model, 4096, 64, software=Software(fp32_grads=False), state_bytes=8)
     n = model.params()
     for shard, bytes_each in ((0, 16), (1, 4 + 12 / 64), (2, 2 + 14 / 64), (3, 16 / 64)):
         memory = peak_memory(job, WHERE, Layout(dp=64, shard=shard, recompute="full"))
@@ -46,7 +46,7 @@ def test_states_by_stage_of_sharding() -> None:
 
 
 def test_more_sharding_never_needs_more() -> None:
-    job = Job(find_model("llama3-8b"), 4096, 64)
+    job = TrainingJob(find_model("llama3-8b"), 4096, 64)
     states = [peak_memory(job, WHERE, Layout(dp=64, shard=shard, recompute="full")) for shard in (0, 1, 2)]
     assert states[0].total > states[1].total > states[2].total
 
@@ -77,5 +77,5 @@ def test_published_sizes_of_gpt3() -> None:
 def test_the_shards_of_a_mixture_of_experts_add_up_to_the_model(tp: int, ep: int) -> None:
     model = find_model("qwen3-30b-a3b")
     layout = Layout(tp=tp, dp=16, ep=ep, shard=3)
-    memory = peak_memory(Job(model, 4096, 64), WHERE, layout)
+    memory = peak_memory(TrainingJob(model, 4096, 64), WHERE, layout)
     assert layout.devices * (memory.weights + memory.gradients + memory.states) == pytest.approx(18 * model.params())

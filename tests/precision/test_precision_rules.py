@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.precision.operands import UNKNOWN, RoundingStats
-from trainingkit.precision.policies import FIRST_WAIT, LayerFormatState
+from trainingkit.precision.policies import INITIAL_WAIT, LayerFormatState
 
 FORMATS = ["fp8", "bf16", "fp32"]
 GOOD, BAD = RoundingStats(-31.0, 0.0, 0.0, -20.0), RoundingStats(-8.0, 0.3, 0.0, -3.0)
@@ -51,4 +51,4 @@ def test_a_bad_window_never_ends_in_the_bad_format_and_moves_become_rare(good: l
     found = windows(standing, *good)
     assert all(fine or chosen != "fp8" for fine, chosen in zip(good, found, strict=True))
     falls = sum(a != "fp8" == b for a, b in zip(["fp32", *found], found, strict=False))
-    assert falls == 0 or FIRST_WAIT * (2**falls - 1) <= len(good) + falls or falls > 6
+    assert falls == 0 or INITIAL_WAIT * (2**falls - 1) <= len(good) + falls or falls > 6

@@ -14,7 +14,7 @@ from hypothesis.extra import numpy as hnp
 
 from trainingkit.core.records import Record
 from trainingkit.report import read_run, steptable
-from trainingkit.report.figures.curves import marks_of, unit_scale
+from trainingkit.report.figures.curves import event_marks, unit_scale
 
 VALUES = hnp.arrays(np.float64, st.integers(1, 400), elements=st.floats(-1e6, 1e6) | st.just(math.nan))
 
@@ -71,7 +71,7 @@ def test_aborted_and_not_finite_steps_are_marked_once(tmp_path):
         runs.step(2, None, committed=False), runs.step(3, None), runs.event(3, "snapshot"),
     ]  # fmt: skip
     data = read_run(runs.make_run(tmp_path, {0: rows}))
-    found = sorted((m.step, m.kind) for m in marks_of(steptable.build(data.ranks), data.events))
+    found = sorted((m.step, m.kind) for m in event_marks(steptable.build(data.ranks), data.events))
     assert found == [(1, "abort"), (2, "abort"), (3, "loss not finite"), (3, "snapshot")]
 
 
@@ -84,7 +84,7 @@ def test_marks_and_evaluations_are_on_the_clock_of_the_curve(tmp_path):
     data = read_run(runs.make_run(tmp_path, {0: rows}))
     table = steptable.build(data.ranks)
     assert [steptable.elapsed_after(table, e.step) for e in data.evals] == pytest.approx([0.0, 0.6])
-    assert [m.elapsed_s for m in marks_of(table, data.events)] == pytest.approx([1.2])
+    assert [m.elapsed_s for m in event_marks(table, data.events)] == pytest.approx([1.2])
 
 
 @settings(deadline=None, max_examples=60)

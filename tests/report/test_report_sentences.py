@@ -78,7 +78,7 @@ def test_time_shares_are_of_the_step_and_add_up(tmp_path):
     assert shares is not None
     assert sum(shares.shares.values()) == pytest.approx(1.0)
     assert sentences.time_sentence(shares) == "Of each step's 600 ms: backward 50 %, forward 33 % and stall 17 %."
-    assert sentences.between_sentence(shares) == ""
+    assert sentences.between_steps_sentence(shares) == ""
 
 
 def test_only_evaluations_between_steps_are_named_between_steps(tmp_path):
@@ -95,7 +95,7 @@ def between(folder: Path, rows: list[Record]) -> str:
     data = read_run(runs.make_run(folder, {0: rows}))
     shares = summary.time_shares(data, steptable.build(data.ranks))
     assert shares is not None
-    return sentences.between_sentence(shares)
+    return sentences.between_steps_sentence(shares)
 
 
 def test_what_snapshots_cost_is_said_where_they_told_it(tmp_path):
@@ -139,7 +139,7 @@ def test_ranks_within_three_percent_are_even_and_ties_name_nobody(tmp_path):
         "The 2 ranks were balanced: their own work differed by 2 %."
     )
     tie = ranked(tmp_path / "b", 0.5, 0.5, 0.5)
-    assert tie.slowest is None and sentences.rank_figure(tie) == "balanced"
+    assert tie.slowest is None and sentences.rank_headline(tie) == "balanced"
 
 
 def test_one_rank_and_no_rank(tmp_path):

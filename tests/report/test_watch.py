@@ -13,7 +13,7 @@ from trainingkit.cli.report import watch
 from trainingkit.core.errors import ConfigError
 from trainingkit.report import read_run, steptable
 from trainingkit.report.cards import cost_card, state_card
-from trainingkit.report.page import warnings_of
+from trainingkit.report.page import collect_warnings
 
 
 def get(port, path, **headers):
@@ -57,7 +57,7 @@ def test_the_cost_does_not_depend_on_how_far_another_disk_lags(tmp_path, remote_
 
 def test_a_disk_without_rank_zero_does_not_claim_that_nothing_was_evaluated(tmp_path):
     run = read_run(runs.make_run(tmp_path / "run", {1: [runs.start(1, 2), runs.step(1)]}))
-    warnings = " ".join(warnings_of(run, steptable.build(run.ranks)))
+    warnings = " ".join(collect_warnings(run, steptable.build(run.ranks)))
     assert "rank 0 records them" in warnings and "Nothing was evaluated" not in warnings
 
 

@@ -83,6 +83,6 @@ def attach(
 
 def _conclude(run: RunFolder) -> None:
     """Write the HTML report, and print its path and that of the run folder."""
-    from trainingkit.report.page import print_where
+    from trainingkit.report.page import print_run_and_report
 
-    print_where(run)
+    print_run_and_report(run)

@@ -102,9 +102,9 @@ def _preset_or_hub_model(name: str) -> Any:
     """Return the preset that `name` refers to, or else the shape of the Hub model OWNER/NAME from its config.json."""
     from trainingkit.core import hub
     from trainingkit.planner.models import find_model
-    from trainingkit.planner.models.lookup import preset_called
+    from trainingkit.planner.models.lookup import match_preset
 
-    if "/" not in name or name.endswith(".json") or not hub.is_hub_name(name) or preset_called(name) is not None:
+    if "/" not in name or name.endswith(".json") or not hub.is_hub_name(name) or match_preset(name) is not None:
         return name
     return dataclasses.replace(find_model(hub.resolve(name, field="--model").path), name=name)
 

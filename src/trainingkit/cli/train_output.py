@@ -38,13 +38,13 @@ SAMPLE_BYTES_PER_PARAMETER = 6
 @ignore_stop_signals()
 def conclude(run: RunFolder, verdict: Verdict) -> int:
     """Print the result and the next command, write the HTML report, and return the exit code."""
-    from trainingkit.report.page import print_page, print_where
+    from trainingkit.report.page import print_run_and_report, write_and_print_path
 
     if verdict.exit_code == exitcodes.DONE:
         for line in itertools.chain(sample_lines(run), traffic_lines(run)):
             print_line(line)
         print_line(f"Next: {command_after_training(run)}")
-        print_where(run)
+        print_run_and_report(run)
         return verdict.exit_code
     if verdict.exit_code == exitcodes.PREEMPTED:
         print_line(f"{verdict.message}\n  next step: {next_step(run, 'train again')}")
@@ -58,7 +58,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
             f"  logs:      {short_path(run.root)}/logs/",
         ]
         sys.stderr.write("\n".join(lines) + "\n")
-    print_page(run)
+    write_and_print_path(run)
     return verdict.exit_code
 
 

@@ -29,13 +29,13 @@ FACTORS, ROWS = 0, 1
 """The first byte of a message says which form follows."""
 INDEX_BYTES = 4
 DROPPED_BITS = 3
-SMALLEST_SCALE, LARGEST_SCALE = (127 - 55) << 7, (127 + 50) << 7
+MIN_SCALE, MAX_SCALE = (127 - 55) << 7, (127 + 50) << 7
 """The bf16 bits of 2**-55 and 2**50. Products of scales within this range neither underflow nor overflow."""
 CPU_TILE, GPU_TILE = 1 << 17, 1 << 24
 """Elements of the product that are computed at once. On a CPU they stay in the cache."""
 
 
-def for_matrix(codec: Codec, shape: tuple[int, int] | None) -> Codec:
+def matrix_codec(codec: Codec, shape: tuple[int, int] | None) -> Codec:
     """Return the codec for one matrix: a `LowRankCodec` if `codec` factorizes this shape, and otherwise `codec`."""
     return LowRankCodec(codec, shape) if shape is not None and is_factorized(codec.spec, *shape) else codec
 
@@ -191,6 +191,6 @@ def _round_scales(blocks: Tensor, flag: Tensor) -> None:
     """Round the bf16 scale at the start of each row of `blocks` to 5 significant bits, in place."""
     bits = blocks[:, 0].int() | blocks[:, 1].int() << 8
     bits = (bits + (1 << DROPPED_BITS - 1)) >> DROPPED_BITS << DROPPED_BITS
-    flag.bitwise_or_((bits > LARGEST_SCALE).any().int())
-    bits.masked_fill_((bits < SMALLEST_SCALE) | (bits > LARGEST_SCALE), 0)
+    flag.bitwise_or_((bits > MAX_SCALE).any().int())
+    bits.masked_fill_((bits < MIN_SCALE) | (bits > MAX_SCALE), 0)
     blocks[:, 0], blocks[:, 1] = bits & 0xFF, bits >> 8

@@ -130,9 +130,9 @@ class TorchMoments:
     @staticmethod
     def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
         """See `MomentKernel.settle`."""
-        from trainingkit.kernels.reference.moment import roots_of
+        from trainingkit.kernels.reference.moment import exact_sqrt
 
-        following = roots_of(square).clamp_min_(floor)
+        following = exact_sqrt(square).clamp_min_(floor)
         unit.div_(following)
         for residual in residuals:
             residual.mul_(unit)

@@ -23,7 +23,7 @@ from trainingkit.netlab.process import HostProcess, open_streams
 from trainingkit.netlab.relay import RELAY_BPS, RELAY_LOSSY_BPS, RelayCounters
 from trainingkit.netlab.spec import LabSpec, format_rate, host_address, host_name, parse_rate, plan_links
 
-CLOSE_S = 10.0
+CLOSE_TIMEOUT_S = 10.0
 FIRST_PORT = 29500
 
 
@@ -87,7 +87,7 @@ class Lab:
         """Kill the lab's programs and remove its hosts and links. Safe to call twice."""
         self._socket.close()
         try:
-            self._holder.wait(CLOSE_S)
+            self._holder.wait(CLOSE_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._holder.kill()
             self._holder.wait()

@@ -15,9 +15,9 @@ from trainingkit.netlab.process import HostProcess
 
 PROBE = "trainingkit.cluster.probe.tcp"
 PINGS = 5
-WARM_S = 0.1
-WARM_ROUND_TRIPS = 8
-SETTLE_S = 30.0
+WARMUP_S = 0.1
+WARMUP_ROUND_TRIPS = 8
+TIMEOUT_MARGIN_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -42,8 +42,8 @@ def measure_pair(lab: Lab, source: int, target: int, *, seconds: float = 0.5, pi
         ClusterError: If the sender or the receiver fails. It includes that process's stderr.
     """
     round_trip_s = 2 * (lab.spec.delay_s + lab.spec.between_delay_s)
-    warm_s = WARM_S + WARM_ROUND_TRIPS * round_trip_s
-    limit_s = SETTLE_S + warm_s + seconds + pings * round_trip_s
+    warm_s = WARMUP_S + WARMUP_ROUND_TRIPS * round_trip_s
+    limit_s = TIMEOUT_MARGIN_S + warm_s + seconds + pings * round_trip_s
     sender, receiver = start_stream(lab, source, target, warm_s=warm_s, seconds=seconds, pings=pings)
     try:
         lab.wait([receiver], limit_s)
@@ -71,7 +71,7 @@ def start_stream(
     lab: Lab, source: int, target: int, *, warm_s: float, seconds: float, pings: int
 ) -> tuple[HostProcess, HostProcess]:
     """Start the sender and the receiver of a measurement. The sender runs until it is killed."""
-    sender = _start(lab, source, "serve", lab.address(source), SETTLE_S + warm_s + seconds)
+    sender = _start(lab, source, "serve", lab.address(source), TIMEOUT_MARGIN_S + warm_s + seconds)
     assert sender.stdout is not None
     if not (port_and_token := sender.stdout.readline().decode().split()):
         raise _measurement_error(sender)

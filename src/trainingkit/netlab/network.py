@@ -58,7 +58,7 @@ RELAY_NICE = -15
 
 
 @dataclass(frozen=True)
-class HostSpace:
+class HostNamespaces:
     """Open files of one host's network and UTS namespaces."""
 
     net: int
@@ -88,7 +88,7 @@ class Network:
 
     spec: LabSpec
     links: tuple[Link, ...]
-    hosts: tuple[HostSpace, ...]
+    hosts: tuple[HostNamespaces, ...]
     netem: bool
     relays: dict[int, RelayProcess]
 
@@ -172,12 +172,12 @@ def write_hosts_file(spec: LabSpec, own: int) -> None:
     linux.unmount("/tmp", linux.MNT_DETACH)
 
 
-def _make_host(host: int) -> HostSpace:
+def _make_host(host: int) -> HostNamespaces:
     home_net, home_uts = linux.open_namespace("net"), linux.open_namespace("uts")
     try:
         linux.unshare(linux.CLONE_NEWNET | linux.CLONE_NEWUTS)
         linux.set_host_name(host_name(host))
-        return HostSpace(linux.open_namespace("net"), linux.open_namespace("uts"))
+        return HostNamespaces(linux.open_namespace("net"), linux.open_namespace("uts"))
     finally:
         linux.setns(home_net)
         linux.setns(home_uts)
@@ -249,7 +249,7 @@ def impair_commands(device: str, *, delay_s: float, loss: float) -> list[str]:
     return [f"qdisc replace dev {device} root handle 1: netem limit {NETEM_FRAMES} delay {delay_s * 1e6:.0f}us{drops}"]
 
 
-def _run_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None) -> None:
+def _run_batch(program: str, lines: Sequence[str], namespaces: HostNamespaces | None) -> None:
     """Run the commands in a host or in the parent namespace. Raise ClusterError with their stderr if they fail."""
     if not lines:
         return
@@ -264,7 +264,9 @@ def _run_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None)
         )
 
 
-def _try_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None) -> subprocess.CompletedProcess[bytes]:
+def _try_batch(
+    program: str, lines: Sequence[str], namespaces: HostNamespaces | None
+) -> subprocess.CompletedProcess[bytes]:
     try:
         return subprocess.run(
             [program, "-batch", "-"],
@@ -283,7 +285,7 @@ def _try_batch(program: str, lines: Sequence[str], namespaces: HostSpace | None)
         ) from error
 
 
-def _open_taps(link: Link, hosts: Sequence[HostSpace]) -> tuple[int, int]:
+def _open_taps(link: Link, hosts: Sequence[HostNamespaces]) -> tuple[int, int]:
     segments = link.loss == 0
     try:
         if link.host is None:

@@ -20,7 +20,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_seconds, parse_share
 
 UNSHAPED = "unshaped"
-LOWEST_BPS = 10_000
+MIN_RATE_BPS = 10_000
 """Below this a single frame takes longer than a second, and TCP does not start."""
 
 MAX_HOSTS = 64
@@ -192,12 +192,12 @@ def parse_rate(text: str, *, field: str) -> int | None:
     """Return the rate in bits per second, or None for "unshaped".
 
     Raises:
-        ConfigError: If the text is not a rate, has an unknown unit, or is below `LOWEST_BPS`.
+        ConfigError: If the text is not a rate, has an unknown unit, or is below `MIN_RATE_BPS`.
     """
     if text.strip().lower() == UNSHAPED:
         return None
     rate_bps = round(units.parse_rate(text, field=field))
-    if rate_bps < LOWEST_BPS:
+    if rate_bps < MIN_RATE_BPS:
         raise ConfigError(
             "This link is too slow for TCP.",
             field=field,

@@ -20,7 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from trainingkit.compat.tensors import version
 from trainingkit.kernels.adamw import Coefficients, adamw_check
-from trainingkit.kernels.reference.adamw import BLOCK, PER_BLOCK, ZERO, encoded_bytes, key_of, phases
+from trainingkit.kernels.reference.adamw import BLOCK, PER_BLOCK, ZERO, block_key, encoded_bytes, phases
 
 CPU_SETTINGS = {"amsgrad": False, "maximize": False, "differentiable": False}
 """The parameter group settings that the Numba kernel supports."""
@@ -68,7 +68,7 @@ def cpu_tasks(
             if first < stop:
                 values, codes = slice(first, stop), slice(encoded_bytes(first), encoded_bytes(stop))
                 part = [array[where] for array, where in zip(arrays, (values, values, codes, codes), strict=True)]
-                keys = (key_of(first, step, square=False), key_of(first, step, square=True), PER_BLOCK)
+                keys = (block_key(first, step, square=False), block_key(first, step, square=True), PER_BLOCK)
                 yield functools.partial(_run_kernel, part, scalars, tuple(np.uint32(key) for key in keys))
 
 
@@ -146,7 +146,7 @@ def try_gpu_step(
     kernel = adamw_check(str(weight.device)).fastest if supported else None
     if kernel is None:
         return False
-    step = _advance(state["step"])
+    step = _increment_step(state["step"])
     scalars = Coefficients.at(step, float(group["lr"]), group["betas"], group["eps"], group["weight_decay"])
     kernel.step(weight, gradient, state["exp_avg"], state["exp_avg_sq"], scalars, step)
     return True
@@ -156,7 +156,7 @@ def _has_encoded_moments(state: Mapping[str, Any]) -> bool:
     return all(name in state and state[name].dtype == torch.uint8 for name in ("exp_avg", "exp_avg_sq"))
 
 
-def _advance(counter: Tensor) -> int:
+def _increment_step(counter: Tensor) -> int:
     """Increment a step counter and return its value. The GPU is read only if other code has written the counter."""
     last_version, value = _host_counters.get(counter) or (None, 0)
     value = (value if last_version == version(counter) else int(counter)) + 1

@@ -182,10 +182,10 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
         elif group.get("ns_form") == "gram":
             batches.setdefault(min(matrix.shape), []).append(index)
         else:
-            results[index] = iterated(matrix, *settings)
+            results[index] = orthogonalize_iterated(matrix, *settings)
     for height, indices in batches.items():
         wide = [matrices[index] if height < 0 else _transpose_if_tall(matrices[index]) for index in indices]
-        stacks = by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
+        stacks = orthogonalize_by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
         for index, matrix, stack in zip(indices, wide, stacks, strict=True):
             whole = stack.flatten(0, 1)[: len(matrix)]
             results[index] = whole if whole.shape == matrices[index].shape else whole.T
@@ -203,7 +203,7 @@ def _blocks(update: Tensor, rows: int) -> Tensor:
     return update.float().reshape(-1, rows, update.shape[1])
 
 
-def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
+def orthogonalize_iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:
     """Normalize a [rows, columns] matrix and orthogonalize it in bf16.
 
     Args:
@@ -221,7 +221,9 @@ def iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float)
     return wide.T if tall else wide
 
 
-def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, eps: float) -> Sequence[Tensor]:
+def orthogonalize_by_gram(
+    updates: Sequence[Tensor], coefficients: Coefficients, steps: int, eps: float
+) -> Sequence[Tensor]:
     """Normalize stacks of matrices and orthogonalize them through their Gram matrices.
 
     Args:
@@ -234,7 +236,7 @@ def by_gram(updates: Sequence[Tensor], coefficients: Coefficients, steps: int, e
     gram.div_(norm).div_(norm)
     for done in range(0, steps, ITERATIONS_PER_GRAM):
         gram = _gram(updates) if done else gram
-        factors = _product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
+        factors = _polynomial_product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
         factors = factors if done else factors.div_(norm)
         parts = factors.split([len(matrices) for matrices in updates])
         updates = [torch.bmm(factor, matrices) for factor, matrices in zip(parts, updates, strict=True)]
@@ -246,7 +248,7 @@ def _gram(updates: Sequence[Tensor]) -> Tensor:
     return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
 
 
-def _product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
+def _polynomial_product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
     """Return the product of the polynomials of one or more iterations."""
     a, b, c = coefficients
     total: Tensor | None = None

@@ -28,14 +28,14 @@ from torch.optim import Optimizer
 from trainingkit.core.errors import ConfigError
 from trainingkit.kernels.choice import pick
 from trainingkit.kernels.interface import Kernel, RowPlan, new_flag
-from trainingkit.kernels.reference.adamw import BLOCK, SCALE_BYTES, encoded_bytes, key_of, write_roots
+from trainingkit.kernels.reference.adamw import BLOCK, SCALE_BYTES, block_key, encoded_bytes, write_roots
 from trainingkit.models.parameters import parameter_of
 from trainingkit.optim import fused_adamw
 
-SQUARES = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
+SECOND_MOMENTS = frozenset(("exp_avg_sq", "max_exp_avg_sq", "square_avg"))
 """torch's names for second-moment states."""
 
-SMALLEST = 4096
+MIN_8BIT_ELEMENTS = 4096
 """Minimum parameter size for 8-bit states. Smaller parameters are sensitive to rounding and use little memory."""
 CPU_CHUNK, GPU_CHUNK = 1 << 18, 1 << 22
 """Elements dequantized at a time, a multiple of the block size that fits the CPU cache. Each needs about 50 temporary
@@ -130,8 +130,8 @@ class SmallStates(Optimizer):
             chunk = flat[start:stop].float()
             chunk.grad = gradient[start:stop].float()
             state = {name: _read_chunk(name, value, count, start, stop) for name, value in stored.items()}
-            for name in SQUARES & state.keys():
-                for other in state.keys() - SQUARES:
+            for name in SECOND_MOMENTS & state.keys():
+                for other in state.keys() - SECOND_MOMENTS:
                     if _is_elementwise_state(state[other], chunk):
                         # Never divide by a second moment that was rounded to zero.
                         state[other].mul_(state[name].sign())
@@ -148,7 +148,7 @@ class SmallStates(Optimizer):
                     size = encoded_bytes(count)
                     new[name] = previous if is_encoded else torch.empty(size, dtype=torch.uint8, device=flat.device)
                 code = new[name][encoded_bytes(start) : encoded_bytes(stop)]
-                encode_state(value, code, square=name in SQUARES, step=roundings, start=start)
+                encode_state(value, code, square=name in SECOND_MOMENTS, step=roundings, start=start)
         stored.update(new)
 
 
@@ -168,7 +168,7 @@ def small_states(optimizer: Optimizer) -> SmallStates:
     return SmallStates(optimizer)
 
 
-def can_be_small(optimizer: Optimizer) -> bool:
+def supports_small_states(optimizer: Optimizer) -> bool:
     """Return whether `small_states` supports this optimizer."""
     return type(optimizer).__name__ in ELEMENTWISE and not _is_sharded(optimizer)
 
@@ -197,7 +197,7 @@ def _is_large(parameter: Tensor) -> bool:
     """Return whether the parameter's states are stored in 8 bits. A sparse gradient has no flat view."""
     dense = parameter.grad is not None and parameter.grad.layout is torch.strided
     count = parameter_of(parameter).numel()  # all shards of a parameter store their states in the same format
-    return dense and count >= SMALLEST and parameter.dtype in (torch.float32, torch.bfloat16, torch.float16)
+    return dense and count >= MIN_8BIT_ELEMENTS and parameter.dtype in (torch.float32, torch.bfloat16, torch.float16)
 
 
 def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any:
@@ -205,7 +205,9 @@ def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any
     if not isinstance(value, Tensor):
         return value
     if value.dtype == torch.uint8:
-        return decode_state(value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SQUARES)
+        return decode_state(
+            value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SECOND_MOMENTS
+        )
     return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
 
 
@@ -226,7 +228,7 @@ def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, s
     for first, stop in ((0, whole), (whole, len(values))):
         if first < stop:
             width = min(BLOCK, stop - first)
-            key = key_of(start + first, step, square=square)
+            key = block_key(start + first, step, square=square)
             part, part_code = values[first:stop].view(-1, width), code[encoded_bytes(first) : encoded_bytes(stop)]
             roots = part.abs().sqrt_()
             roots = roots.sqrt_() if square else roots

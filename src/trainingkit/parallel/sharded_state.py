@@ -37,7 +37,7 @@ from trainingkit.compat.modules import buffer_table, parameter_table
 from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.core.errors import CheckpointError
 from trainingkit.kernels.reference.adamw import encoded_bytes
-from trainingkit.optim.small_states import SQUARES, decode_state, encode_state
+from trainingkit.optim.small_states import SECOND_MOMENTS, decode_state, encode_state
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.recovery import training_state
 from trainingkit.recovery.reading import materialize
@@ -283,7 +283,7 @@ def reshard_state(name: str, stored: Mapping[Region, Tensor], region: Region) ->
     """
     if region in stored:
         return stored[region]
-    square = name.rpartition("/")[2] in SQUARES
+    square = name.rpartition("/")[2] in SECOND_MOMENTS
     values = torch.empty(region.shape)
     missing = values.numel()
     for source, code in stored.items():

@@ -21,17 +21,17 @@ from trainingkit.planner.cluster.spec import (
     Cluster,
     Gpu,
     Host,
-    hosts_of,
+    list_hosts,
     typical_workers,
     with_hosts,
     with_link,
 )
 from trainingkit.planner.cost.stages import pipe_costs, scale_pass_times
-from trainingkit.planner.cost.step import StepTime, assemble, predict
+from trainingkit.planner.cost.step import StepTime, assemble_step, predict
 from trainingkit.planner.cost.update import codec_seconds, optimizer_seconds, trained_params
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Layout, TrainingJob
 
-MIN_WAIT = 0.2
+MIN_WAIT_SHARE = 0.2
 """A shorter wait, as a fraction of the step, may be jitter and does not replace a stated link rate."""
 MAX_STRETCH = 1.25
 """A compressed exchange does not quite saturate a link. Within this factor, the stated rate is kept."""
@@ -79,7 +79,7 @@ class ObservedHost:
 class ObservedRun:
     """What a run trained, and its steps after warm-up. `notes` name gaps in the measurements."""
 
-    job: Job
+    job: TrainingJob
     layout: Layout
     hosts: tuple[ObservedHost, ...]
     notes: tuple[str, ...] = ()
@@ -149,7 +149,7 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
     costs = scale_pass_times(costs, compute_s / costs.busiest_s / layout.micro_batches(job.global_batch))
 
     def step_time(candidate: Cluster) -> StepTime:
-        return assemble(job, candidate, layout, costs, compute_s)
+        return assemble_step(job, candidate, layout, costs, compute_s)
 
     step_s, note = run.typical(lambda step: step.step_s), "The run used one host, so the link rate is not calibrated."
     if len(run.hosts) > 1:
@@ -164,7 +164,7 @@ def _fit_link(
 ) -> tuple[Cluster, str]:
     """Attribute the rest of the step to the network, if even the last rank to arrive waits for it."""
     step_s, wait_s = run.typical(lambda step: step.step_s), run.typical(lambda step: step.wait_s, min)
-    waited, stated_gbit = wait_s > MIN_WAIT * step_s, cluster.far_gbit * cluster.per_node
+    waited, stated_gbit = wait_s > MIN_WAIT_SHARE * step_s, cluster.far_gbit * cluster.per_node
     target_s = step_s if waited else predicted_s(with_link(cluster, MAX_GBIT)) + wait_s
     gbit = _solve(lambda rate: predicted_s(with_link(cluster, rate)), target_s, MIN_GBIT, MAX_GBIT)
     if not waited and link_known and gbit < stated_gbit:
@@ -254,7 +254,7 @@ def recorded_cluster(run: ObservedRun) -> Cluster:
     Raises:
         ConfigError: If the records do not name a GPU of the catalog.
     """
-    hosts = [Host(name=host.name, gpu=_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts]
+    hosts = [Host(name=host.name, gpu=_recorded_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts]
     workers = typical_workers(run.job.precision) if run.hosts[0].device == "cpu" else None
     base = Cluster(gpu=hosts[0].gpu, nodes=1, per_node=1, island=1, far_gbit=1.0, far_share=TCP_SHARE, workers=workers)
     return with_hosts(base, hosts)
@@ -263,7 +263,7 @@ def recorded_cluster(run: ObservedRun) -> Cluster:
 def has_same_hosts(run: ObservedRun, stated: Cluster) -> bool:
     """Return whether the run used as many hosts and devices as the cluster has."""
     sizes = sorted(len(host.ranks) for host in run.hosts)
-    return len(sizes) == stated.host_count and sizes == sorted(host.devices for host in hosts_of(stated))
+    return len(sizes) == stated.host_count and sizes == sorted(host.devices for host in list_hosts(stated))
 
 
 def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
@@ -277,13 +277,13 @@ def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
         gbit = stated.far_gbit * stated.per_node
         hosts = [Host(name=host.name, gpu=stated.gpu, devices=len(host.ranks), gbit=gbit) for host in run.hosts]
         return with_hosts(stated, hosts)
-    named = {(host.name, host.devices): host for host in hosts_of(stated)}
+    named = {(host.name, host.devices): host for host in list_hosts(stated)}
     keys = [(host.name, len(host.ranks)) for host in run.hosts]
     if sorted(named) == sorted(keys):
         return with_hosts(stated, [named[key] for key in keys])
     speeds = [(len(host.ranks), run.typical(lambda s: s.samples / s.compute_s, host=host)) for host in run.hosts]
     order = sorted(range(len(speeds)), key=speeds.__getitem__)
-    ranked = dict(zip(order, sorted(hosts_of(stated), key=lambda h: (h.devices, h.device_rate)), strict=True))
+    ranked = dict(zip(order, sorted(list_hosts(stated), key=lambda h: (h.devices, h.device_rate)), strict=True))
     return with_hosts(stated, [ranked[at].model_copy(update={"name": host.name}) for at, host in enumerate(run.hosts)])
 
 
@@ -301,7 +301,7 @@ def _check_devices(run: ObservedRun, stated: Cluster) -> None:
         )
 
 
-def _device(host: ObservedHost) -> Gpu:
+def _recorded_device(host: ObservedHost) -> Gpu:
     memory_gib = host.memory_bytes / 2**30
     if host.device == "cpu":  # `Workers` gives the times, so these rates only scale the column "of peak"
         rates = {"fp32": 0.1}

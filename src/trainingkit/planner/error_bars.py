@@ -15,10 +15,10 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 
-STORED = Path(__file__).with_name("residuals.csv")
+RESIDUALS_FILE = Path(__file__).with_name("residuals.csv")
 """The residuals of the published runs, written by `python -m trainingkit.planner.score.refit`."""
 QUANTILES = (0.05, 0.95)
 POOLED_SOURCES = 3.0
@@ -40,7 +40,7 @@ KINDS = {
 }
 
 
-class Bar(NamedTuple):
+class ErrorBar(NamedTuple):
     """The range of measured / predicted that is expected to hold nine in ten runs."""
 
     low: float
@@ -51,7 +51,7 @@ class Bar(NamedTuple):
         return self.low <= ratio <= self.high
 
 
-def kind_of(job: Job, layout: Layout) -> str:
+def run_kind(job: TrainingJob, layout: Layout) -> str:
     """Return the key of `KINDS` that describes a run."""
     model = job.model
     if not isinstance(model, Transformer) or model.family != "decoder":
@@ -64,10 +64,10 @@ def kind_of(job: Job, layout: Layout) -> str:
 
 
 @lru_cache(maxsize=1000)
-def error_bar(quantity: Quantity, kind: str, *, without: str | None = None) -> Bar:
+def error_bar(quantity: Quantity, kind: str, *, without: str | None = None) -> ErrorBar:
     """Return a kind's error bar, derived from all published sources except the one named `without`."""
     others = [one for one in stored_residuals() if one.quantity == quantity and one.source != without]
-    return Bar(*interval(others, kind))
+    return ErrorBar(*interval(others, kind))
 
 
 def memory_verdict(estimate: float, high: float, capacity: float) -> Verdict:
@@ -93,7 +93,7 @@ class Residuals(NamedTuple):
 @lru_cache(maxsize=1)
 def stored_residuals() -> tuple[Residuals, ...]:
     """Read the residuals that ship with the package."""
-    _, *lines = csv.reader(STORED.read_text(encoding="utf-8").splitlines())
+    _, *lines = csv.reader(RESIDUALS_FILE.read_text(encoding="utf-8").splitlines())
     return tuple(
         Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
         for quantity, kind, source, tuned, ratios in lines

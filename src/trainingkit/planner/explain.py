@@ -13,16 +13,16 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.planner.cluster.spec import Cluster, fastest_hosts, with_link
 from trainingkit.planner.cost.step import StepTime
-from trainingkit.planner.layout import Job, Layout, TrainerSettings, lora_trainable, trainable_of
+from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob, lora_trainable, trainable_counts
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
-from trainingkit.planner.schedule.registry import Shape
+from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.planner.search import Plan, Space, search
 from trainingkit.planner.search.ranking import SearchResult, batch_shares, timed_plan
 from trainingkit.planner.search.space import FIXABLE_SETTINGS, RULES, FixedChoices, trainer_space
 
-PARTS = {
+STEP_PARTS = {
     "busy_s": "work",
     "bubble_s": "the pipeline bubble",
     "exchange_s": "communication",
@@ -56,7 +56,7 @@ def reasons(result: SearchResult) -> list[str]:
     """Return sentences on why the best plan wins, what it costs, and which rules excluded other layouts."""
     plan = result.plans[0]
     time = plan.time
-    share = {word: getattr(time, name) / time.step_s for name, word in PARTS.items()}
+    share = {word: getattr(time, name) / time.step_s for name, word in STEP_PARTS.items()}
     breakdown = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
     text = [f"Step time breakdown: {breakdown}."]
     text += [*plan.cluster.calibration.notes, *_cautions(result)]
@@ -160,14 +160,14 @@ def find_violated_rule(plan: Plan, layout: Layout) -> str:
         checks["ep"] = (layout.dp * layout.cp) % layout.ep != 0
     else:
         checks["pp layers"] = layout.pp > 1 or layout.tp > 1
-    shape = Shape(layout.pp, layout.micro_batches(job.global_batch), layout.virtual)
+    shape = PipeShape(layout.pp, layout.micro_batches(job.global_batch), layout.virtual)
     checks["interleaved"] = layout.pp > 1 and not SCHEDULES.get(layout.schedule).legal(shape)
     return next((RULES[name] for name, broken in checks.items() if broken), "")
 
 
 def _describe_slowdown(best: StepTime, other: StepTime) -> str:
     """Describe the part of the step whose time increased most."""
-    increase = {word: getattr(other, name) - getattr(best, name) for name, word in PARTS.items()}
+    increase = {word: getattr(other, name) - getattr(best, name) for name, word in STEP_PARTS.items()}
     word = max(increase, key=lambda w: increase[w])
     return f"{format_seconds(increase[word])} more for {word}" if increase[word] > 0 else "the same or less memory"
 
@@ -220,7 +220,7 @@ def is_link_slow(best: Plan) -> bool:
     )
 
 
-def _space_without_recipe(job: Job, space: Space) -> Space:
+def _space_without_recipe(job: TrainingJob, space: Space) -> Space:
     """Exclude the layouts that `train` may refuse for this model, judging by its shape alone."""
     tied = getattr(job.model, "tied", False)
     has_tensor_plan = getattr(job.model, "gated", False)  # transformers has plans for the Llama-like families
@@ -232,7 +232,9 @@ def _space_without_recipe(job: Job, space: Space) -> Space:
     return replace(trainer_space(space), accepts=accepts)
 
 
-def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline: Plan | None) -> Iterator[Alternative]:
+def _low_traffic_alternatives(
+    job: TrainingJob, cluster: Cluster, space: Space, baseline: Plan | None
+) -> Iterator[Alternative]:
     """Yield the settings that send less, starting with the smallest change to the training."""
     assert job.trainer is not None
     pretrained = job.trainer.pretrained
@@ -240,7 +242,7 @@ def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline
     compressed = replace(space, codecs=(SLOW_LINK_CODEC,), everys=(1,), tau=0)
     local = replace(compressed, everys=(EVERY,), tau=TAU)
     rounds = f"averages the weights every {EVERY} steps, in 4 bits"
-    counts = trainable_of(job)
+    counts = trainable_counts(job)
     groups = [[("4-bit gradients", job, compressed, "lossy, with error feedback"), ("local steps", job, local, rounds)]]
     if counts.embeddings and not job.compress_embeddings:
         everything = replace(job, compress_embeddings=True)
@@ -261,7 +263,7 @@ def _low_traffic_alternatives(job: Job, cluster: Cluster, space: Space, baseline
 
 
 def _search_alternative(
-    name: str, job: Job, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()
+    name: str, job: TrainingJob, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()
 ) -> Alternative:
     """Search with the nearest global batch that the devices can share equally."""
     state_bytes = job.model.params() * (job.width + job.trained_share * job.state_bytes)

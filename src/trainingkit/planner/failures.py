@@ -19,7 +19,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.planner.search import Plan
 
 MAX_HOSTS = 10_000
-SCALES = (10, 100, 1000, MAX_HOSTS)
+HOST_COUNTS = (10, 100, 1000, MAX_HOSTS)
 """The host counts that are shown besides the cluster's own."""
 MODEL_NOTE = (
     "This is a model, not a measurement: its times come from at most five CPU hosts. Other host counts keep the "
@@ -36,7 +36,7 @@ START_S = 16.0
 """From the start of `trainingkit join` until the host can receive the state: `bench chaos`'s join minus its pause."""
 LINK_SHARE = 0.9
 """Assumed: the fraction of the link rate that a transfer of the state reaches."""
-PEER_S = 0.005
+PEER_CONNECT_S = 0.005
 """Assumed: five process groups each take a millisecond to connect to one more rank."""
 COPY_BYTES_S, READ_BYTES_S = 1.2e9, 0.14e9
 """`bench recovery`, on one core: staging a snapshot, and finding, verifying and reading one."""
@@ -99,7 +99,7 @@ class FailureEstimate:
 
 
 def estimate_failures(plan: Plan, mtbf_s: float) -> list[FailureEstimate]:
-    """Estimate the plan's own host count and those of `SCALES`, keeping its step time and its state per host.
+    """Estimate the plan's own host count and those of `HOST_COUNTS`, keeping its step time and its state per host.
 
     Args:
         mtbf_s: The mean time between failures of one host.
@@ -120,7 +120,7 @@ def estimate_failures(plan: Plan, mtbf_s: float) -> list[FailureEstimate]:
             expected=f"at most {MAX_HOSTS:,}",
             next_step="Omit --mtbf, or plan for fewer hosts.",
         )
-    return [each for hosts in sorted({own, *SCALES}) for each in _estimates(plan, hosts, hosts / mtbf_s)]
+    return [each for hosts in sorted({own, *HOST_COUNTS}) for each in _estimates(plan, hosts, hosts / mtbf_s)]
 
 
 def with_best_interval(downtime_s: float, step_s: float, save_s: float, failures_per_s: float) -> Recovery:
@@ -143,7 +143,7 @@ def _estimates(plan: Plan, hosts: int, rate: float) -> list[FailureEstimate]:
     job, cluster, layout = plan.job, plan.cluster, plan.layout
     whole_replicas = layout.is_plain
     state_bytes = STATE_BYTES * job.model.params() * job.trained_share / (1 if whole_replicas else cluster.host_count)
-    connect_s = PEER_S * max(0, hosts * cluster.per_node - MEASURED_HOSTS)
+    connect_s = PEER_CONNECT_S * max(0, hosts * cluster.per_node - MEASURED_HOSTS)
     copy_s = state_bytes / COPY_BYTES_S
     estimates = []
     if whole_replicas and hosts > 1:

@@ -18,7 +18,7 @@ from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
 from trainingkit.planner.cluster.spec import fastest_hosts, with_link
 from trainingkit.planner.explain import Alternative, Neighbor, alternatives, neighbors, reasons
 from trainingkit.planner.failures import FailureEstimate, estimate_failures
-from trainingkit.planner.layout import Job, Stack, lora_trainable
+from trainingkit.planner.layout import Stack, TrainingJob, lora_trainable
 from trainingkit.planner.models import Model, Transformer, find_model
 from trainingkit.planner.search import Plan, SearchResult, Space, search
 from trainingkit.planner.search.space import parse_fixed
@@ -26,7 +26,7 @@ from trainingkit.planner.search.space import parse_fixed
 MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")
 Objective = Literal["time", "cost"]
-LARGE_PARAMS, LARGE_TOKENS, SMALL_TOKENS, IMAGES = 1e10, 4_194_304, 1_048_576, 4096
+LARGE_PARAMS, LARGE_BATCH_TOKENS, SMALL_BATCH_TOKENS, IMAGE_BATCH = 1e10, 4_194_304, 1_048_576, 4096
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Answer:
         found: The full search result.
     """
 
-    job: Job
+    job: TrainingJob
     cluster: Cluster
     found: SearchResult
     space: Space = field(default_factory=Space)
@@ -89,7 +89,7 @@ def plan(
     lora: int = 0,
     compress_embeddings: bool = False,
     link: str | None = None,
-    adapt: Callable[[Job], Job] | None = None,
+    adapt: Callable[[TrainingJob], TrainingJob] | None = None,
     show: Callable[[float], None] | None = None,
 ) -> Answer:
     """Rank the layouts of a model on a cluster.
@@ -129,11 +129,11 @@ def plan(
     precision = canonical or precision
     if cluster.workers is not None:
         precision = cluster.workers.precision  # CPU workers train in the precision at which they were measured
-    _check(precision, cluster, seq, global_batch, top)
+    _check_arguments(precision, cluster, seq, global_batch, top)
     _check_length(shape, seq)
     length = seq or (shape.seq if isinstance(shape, Transformer) else 1)
     software = (stack or Stack()).software(precision)
-    job = Job(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
+    job = TrainingJob(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
     job, space = adapt(job) if adapt else job, space or Space()
     run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
@@ -173,7 +173,9 @@ def find_cluster(source: str | Path | Mapping[str, Any] | Cluster) -> Cluster:
 def default_batch(model: Model, seq: int, devices: int) -> int:
     """Return a typical global batch size: a power of two times the odd factor of the device count."""
     large = model.params() > LARGE_PARAMS
-    wanted = (LARGE_TOKENS if large else SMALL_TOKENS) // seq if isinstance(model, Transformer) else IMAGES
+    wanted = (
+        (LARGE_BATCH_TOKENS if large else SMALL_BATCH_TOKENS) // seq if isinstance(model, Transformer) else IMAGE_BATCH
+    )
     odd = devices // (devices & -devices)
     batch = odd
     while batch * 2 <= max(wanted, devices) or batch % (devices & -devices):
@@ -181,7 +183,7 @@ def default_batch(model: Model, seq: int, devices: int) -> int:
     return batch
 
 
-def _check(precision: str, cluster: Cluster, seq: int | None, batch: int | None, top: int) -> None:
+def _check_arguments(precision: str, cluster: Cluster, seq: int | None, batch: int | None, top: int) -> None:
     if precision not in PRECISIONS:
         raise unknown_name_error("precision", precision, PRECISIONS, "--precision")
     if precision == "fp8" and not cluster.gpu.has("fp8"):
@@ -217,7 +219,7 @@ def _check_length(shape: Model, seq: int | None) -> None:
     )
 
 
-def _cheapest(job: Job, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
+def _cheapest(job: TrainingJob, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
     """Find the plan with the fewest device-seconds per sample, repeatedly halving the number of hosts."""
     if cluster.price_per_gpu_hour is None:
         raise ConfigError(

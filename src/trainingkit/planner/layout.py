@@ -15,7 +15,7 @@ from trainingkit.planner.models import ConvNet, Model, Transformer
 Recompute = Literal["none", "selective", "full"]
 Fp8Scaling = Literal["delayed", "tensorwise", "rowwise", "blockwise"]
 
-MIN_COMPRESSED = 4096
+MIN_COMPRESSED_ELEMENTS = 4096
 """Smaller tensors are sent in bf16, as in `sync.parameters`."""
 MAX_LORA_RANK = 4096
 
@@ -205,7 +205,7 @@ class TrainerSettings:
 
 
 @dataclass(frozen=True)
-class Job:
+class TrainingJob:
     """A training job: the model, the batch size and the precision.
 
     Args:
@@ -332,7 +332,7 @@ class Layout:
         return (self.shard_group or self.dp * self.cp) if self.shard else 1
 
 
-def trainable_of(job: Job) -> Trainable:
+def trainable_counts(job: TrainingJob) -> Trainable:
     """Return the job's own counts, or those of training all weights."""
     if job.trainable is not None:
         return job.trainable
@@ -360,5 +360,5 @@ def lora_trainable(model: Model, rank: int) -> Trainable:
     hidden, ffn = model.hidden, model.shared_ffn if model.experts else model.ffn
     widths = 2 * [hidden, model.heads * model.head_size] + 2 * [hidden, model.kv_heads * model.head_size]
     widths += (3 if model.gated else 2) * [hidden, ffn] if ffn else []
-    small = sum(width for width in widths if rank * width < MIN_COMPRESSED)
+    small = sum(width for width in widths if rank * width < MIN_COMPRESSED_ELEMENTS)
     return Trainable(model.layers * rank * sum(widths), small=model.layers * rank * small, lora_rank=rank)

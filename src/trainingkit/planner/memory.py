@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.stages import dense_layer_counts, last_stage, layer_counts
-from trainingkit.planner.cost.update import expert_shards, experts_on_rank, layer_on_rank
-from trainingkit.planner.error_bars import Bar, Verdict, error_bar, kind_of, memory_verdict
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.cost.update import expert_params_per_rank, expert_shards, layer_params_per_rank
+from trainingkit.planner.error_bars import ErrorBar, Verdict, error_bar, memory_verdict, run_kind
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import ConvNet, Transformer
 from trainingkit.planner.schedule import SCHEDULES
-from trainingkit.planner.schedule.registry import Shape
+from trainingkit.planner.schedule.registry import PipeShape
 
 SELECTIVE_SHARE = 0.5
 """The fraction of activations saved if every second matmul is recomputed, as in torchtitan."""
@@ -27,7 +27,7 @@ SELECTIVE_SHARE = 0.5
 WIDE_NORM_BYTES = 16
 """The bytes per value that two unfused norms save: their inputs and normalized values in fp32."""
 
-GATHERED = 4.0
+GATHERED_TENSORS = 4.0
 """The number of full-size tensors that sequence parallelism holds at once around a layer's matmuls."""
 
 GIB = 2.0**30
@@ -56,7 +56,7 @@ class Memory:
     logits: float
     buffers: float
     outside: float
-    bar: Bar
+    bar: ErrorBar
 
     @property
     def total(self) -> float:
@@ -79,13 +79,13 @@ class Memory:
         return memory_verdict(self.total, self.high, capacity_bytes)
 
 
-def peak_memory(job: Job, cluster: Cluster, layout: Layout) -> Memory:
+def peak_memory(job: TrainingJob, cluster: Cluster, layout: Layout) -> Memory:
     """Estimate the memory of the stage that needs the most."""
     candidates = (stage_memory(job, cluster, layout, stage) for stage in _peak_candidates(job, layout))
     return max(candidates, key=lambda memory: memory.total)
 
 
-def _peak_candidates(job: Job, layout: Layout) -> tuple[int, ...]:
+def _peak_candidates(job: TrainingJob, layout: Layout) -> tuple[int, ...]:
     """Return the stages that may need the most memory, because of activations, logits or layer count."""
     if not isinstance(job.model, Transformer):
         return (0,)
@@ -93,7 +93,7 @@ def _peak_candidates(job: Job, layout: Layout) -> tuple[int, ...]:
     return tuple(sorted({0, min(1, layout.pp - 1), counts.index(max(counts)), layout.pp - 1}))
 
 
-def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memory:
+def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int) -> Memory:
     """Estimate the memory of one rank in a stage."""
     params, largest = _stage_params(job, layout, stage)
     owned = _owned_params(job, layout, stage, params)
@@ -123,16 +123,16 @@ def stage_memory(job: Job, cluster: Cluster, layout: Layout, stage: int) -> Memo
         logits=logits,
         buffers=buffers + temporary_overhead * temporary + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
-        bar=error_bar("memory", kind_of(job, layout)),
+        bar=error_bar("memory", run_kind(job, layout)),
     )
 
 
-def _owned_params(job: Job, layout: Layout, stage: int, params: float) -> float:
+def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -> float:
     """Count the parameters in a rank's shard, out of the `params` that it computes with."""
     if layout.ep == 1 or not isinstance(job.model, Transformer):
         return params / layout.shard_over
     layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
-    experts = layers * experts_on_rank(job.model, layout)
+    experts = layers * expert_params_per_rank(job.model, layout)
     return (params - experts) / layout.shard_over + experts / expert_shards(layout)
 
 
@@ -143,13 +143,13 @@ def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:
     return LOCAL_STEPS_BYTES if layout.every > 1 else CODEC_BYTES
 
 
-def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
+def _stage_params(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, float]:
     """Count the parameters per rank of a stage and of its largest layer, before sharding."""
     model = job.model
     if not isinstance(model, Transformer):
         return float(model.params()), float(model.params()) / 50
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
-    layer, dense_layer = layer_on_rank(model, layout), model.dense_layer_params / layout.tp
+    layer, dense_layer = layer_params_per_rank(model, layout), model.dense_layer_params / layout.tp
     total = (layers - dense) * layer + dense * dense_layer
     if stage == 0:
         total += (model.embedding_params + model.other_params) / layout.tp
@@ -160,7 +160,7 @@ def _stage_params(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     return total, max(layer, dense_layer) if dense else layer
 
 
-def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
+def _activations(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, float]:
     """Return a stage's peak bytes of saved and of temporary activations."""
     model = job.model
     if isinstance(model, ConvNet):
@@ -168,7 +168,7 @@ def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     layer = layer_bytes(job, layout)
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
     micros = layout.micro_batches(job.global_batch)
-    in_flight = SCHEDULES.get(layout.schedule).held(Shape(layout.pp, micros, layout.virtual), stage)
+    in_flight = SCHEDULES.get(layout.schedule).held(PipeShape(layout.pp, micros, layout.virtual), stage)
     saved = in_flight * layers * layer.saved
     if dense:
         saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - layer.saved)
@@ -177,7 +177,7 @@ def _activations(job: Job, layout: Layout, stage: int) -> tuple[float, float]:
     return saved, layer.working
 
 
-def _logits(job: Job, layout: Layout, stage: int) -> float:
+def _logits(job: TrainingJob, layout: Layout, stage: int) -> float:
     model = job.model
     if not isinstance(model, Transformer) or model.family == "vit" or stage != last_stage(layout):
         return 0.0
@@ -193,7 +193,7 @@ class LayerBytes:
     working: float
 
 
-def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
+def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> LayerBytes:
     """Estimate one layer's activations on one rank. `dense` selects a layer without experts."""
     model = job.model
     assert isinstance(model, Transformer)
@@ -204,7 +204,7 @@ def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
     scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
     fp32_norms = tokens * _fp32_norm_bytes(job, model) / sequence_shards
     full = replicated + fp32_norms + split + scores
-    gathered = GATHERED * tokens * model.hidden * job.width if sequence_shards > 1 else 0.0
+    gathered = GATHERED_TENSORS * tokens * model.hidden * job.width if sequence_shards > 1 else 0.0
     if layout.recompute == "full":
         return LayerBytes(tokens * job.width * model.hidden / sequence_shards, full + gathered)
     if layout.recompute == "selective":
@@ -213,17 +213,17 @@ def layer_bytes(job: Job, layout: Layout, *, dense: bool = False) -> LayerBytes:
     return LayerBytes(full, 0.1 * full + gathered)
 
 
-def _replicated_bytes(job: Job, model: Transformer) -> float:
+def _replicated_bytes(job: TrainingJob, model: Transformer) -> float:
     """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
     return model.hidden * (4 * job.width + (2 if job.has_dropout else 0))
 
 
-def _fp32_norm_bytes(job: Job, model: Transformer) -> float:
+def _fp32_norm_bytes(job: TrainingJob, model: Transformer) -> float:
     """Return the bytes per token that unfused norms save in fp32. Selective checkpointing recomputes them."""
     return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
 
 
-def _split_bytes(job: Job, model: Transformer, dense: bool) -> float:
+def _split_bytes(job: TrainingJob, model: Transformer, dense: bool) -> float:
     """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
     q_width, kv_width = model.heads * model.head_size, model.kv_heads * model.head_size
     eager = 0 if not job.software.wide_norms or not model.rms else q_width + kv_width + model.ffn // 2

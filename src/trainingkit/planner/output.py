@@ -19,11 +19,11 @@ from trainingkit.planner.cost.stages import layer_counts
 from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.interface import Answer
 from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings
-from trainingkit.planner.layout import Job, stack_table
+from trainingkit.planner.layout import TrainingJob, stack_table
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.search.plan import Plan
 
-FORMAT = 1
+FORMAT_VERSION = 1
 
 HEADLINE_HOURS = 36.0
 
@@ -33,7 +33,7 @@ def plan_table(plan: Plan) -> dict[str, Any]:
     job, layout, cluster = plan.job, plan.layout, plan.cluster
     low, high = plan.bar_s
     table: dict[str, Any] = {
-        "format": FORMAT,
+        "format": FORMAT_VERSION,
         "runs_with_train": runs_with_train(plan),
         "model": {"name": job.model.name, "parameters": job.model.params()},
         "job": {"sequence": job.seq, "global_batch": job.global_batch, "precision": job.precision},
@@ -162,7 +162,7 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     return text
 
 
-def _peak_tokens_per_s(job: Job, cluster: Cluster) -> float:
+def _peak_tokens_per_s(job: TrainingJob, cluster: Cluster) -> float:
     if isinstance(job.model, Transformer):
         flops_per_token = (4 + 2 * job.trained_share) * job.model.params(active=True)
     else:

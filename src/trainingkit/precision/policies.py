@@ -29,7 +29,7 @@ from trainingkit.precision.matmuls import FORMATS, FormatOption
 from trainingkit.precision.operands import UNKNOWN, OperandSamples, RoundingStats
 from trainingkit.precision.override import FormatOverride
 
-FIRST_WAIT, LONGEST_WAIT = 2, 64
+INITIAL_WAIT, MAX_WAIT = 2, 64
 MAX_UNDERFLOW = 0.5
 """Fraction of values that may underflow. It is high because gradients contain many negligible values."""
 MAX_OVERFLOW = 0.0
@@ -102,7 +102,7 @@ class LayerFormatState:
     """
 
     format: str
-    wait: int = FIRST_WAIT
+    wait: int = INITIAL_WAIT
     clean: dict[str, int] = field(default_factory=dict)
 
     def record_measurement(
@@ -123,7 +123,7 @@ class LayerFormatState:
         if reason is not None and more_precise:
             self.format = next((name for name in more_precise if problems[name] is None), more_precise[-1])
             self.clean = {}
-            self.wait = min(2 * self.wait, LONGEST_WAIT)
+            self.wait = min(2 * self.wait, MAX_WAIT)
             return reason
         cheaper = formats[:place]
         self.clean = {name: 0 if problems[name] else self.clean.get(name, 0) + 1 for name in cheaper}

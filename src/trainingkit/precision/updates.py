@@ -24,10 +24,10 @@ from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.models.parameters import mark_proxy, parameter_of
 
 CHUNK = 1 << 24
-SAMPLED_EVERY, SAMPLES, ELEMENTS = 16, 4, 4096
+SAMPLED_EVERY, SAMPLES, SAMPLED_ELEMENTS = 16, 4, 4096
 LOST_WARNING_FRACTION = 0.5
 """Warn if more than this fraction of the elements with a nonzero gradient do not change."""
-HALF_BITS = 16
+DROPPED_BITS = 16
 """Number of low fp32 bits that bf16 drops."""
 
 
@@ -186,8 +186,8 @@ def round_stochastically(values: torch.Tensor, key: int) -> torch.Tensor:
     """
     bits = values.contiguous().view(torch.int32)
     noise = random_bits(bits.numel(), key, bits.device).view(bits.shape)
-    sums = noise.bitwise_and_((1 << HALF_BITS) - 1).add_(bits)
-    return sums.bitwise_and_(-1 << HALF_BITS).view(torch.float32).bfloat16()
+    sums = noise.bitwise_and_((1 << DROPPED_BITS) - 1).add_(bits)
+    return sums.bitwise_and_(-1 << DROPPED_BITS).view(torch.float32).bfloat16()
 
 
 def _bf16_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
@@ -220,7 +220,7 @@ def _chunks(parameters: Iterable[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
 
 def _sample_indices(parameters: list[nn.Parameter]) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
     """Yield each parameter with evenly spaced element indices."""
-    per_parameter = max(1, ELEMENTS // max(1, len(parameters)))
+    per_parameter = max(1, SAMPLED_ELEMENTS // max(1, len(parameters)))
     for parameter in parameters:
         stride = max(1, parameter.numel() // per_parameter)
         yield parameter, torch.arange(0, parameter.numel(), stride, device=parameter.device)[:per_parameter]

@@ -25,7 +25,7 @@ RECENT_CHANGES = 3
 
 
 @dataclass(frozen=True)
-class Strip:
+class BarSegment:
     """One segment of a card's stacked bar, with its width in percent."""
 
     name: str
@@ -40,7 +40,7 @@ class Card:
     question: str
     figure: str
     sentences: tuple[str, ...]
-    strip: tuple[Strip, ...] = ()
+    strip: tuple[BarSegment, ...] = ()
     unit: str = ""
 
 
@@ -59,15 +59,15 @@ def _loss_card(run: RunData, table: StepTable) -> Card:
     change = summary.loss_change(run, table)
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
     text = sentences.loss_sentence(change, len(table), total_s)
-    return Card("Did the loss fall?", sentences.loss_figure(change), (text,), unit=change.unit if change else "")
+    return Card("Did the loss fall?", sentences.loss_headline(change), (text,), unit=change.unit if change else "")
 
 
 def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:
-    question, figure, first = "Where did the time go?", sentences.time_figure(shares), sentences.time_sentence(shares)
+    question, figure, first = "Where did the time go?", sentences.time_headline(shares), sentences.time_sentence(shares)
     if shares is None:
         return Card(question, figure, (first,))
-    strip = tuple(Strip(name, 100 * share, phase_color(name)) for name, share in shares.shares.items())
-    more = (sentences.between_sentence(shares), sentences.snapshots_sentence(snapshots))
+    strip = tuple(BarSegment(name, 100 * share, phase_color(name)) for name, share in shares.shares.items())
+    more = (sentences.between_steps_sentence(shares), sentences.snapshots_sentence(snapshots))
     return Card(question, figure, (first, *(text for text in more if text)), strip)
 
 
@@ -81,7 +81,7 @@ def _rank_card(run: RunData, comparison: summary.Comparison) -> Card:
     slow = slow_machine(ranks) or slow_stage(run.starts, ranks)
     more = (*text, *([] if slow is None else [slow.text]))
     world_size = run.last_start.world_size if run.last_start else 1
-    figure = sentences.rank_figure(comparison, world_size)
+    figure = sentences.rank_headline(comparison, world_size)
     return Card("Which rank was slowest?", figure, (sentences.rank_sentence(comparison, world_size), *more))
 
 

@@ -49,13 +49,13 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
     return path
 
 
-def print_where(run: RunFolder) -> None:
+def print_run_and_report(run: RunFolder) -> None:
     """Print the run folder's path, then write the report and print its path."""
     sys.stdout.write(f"Run:  {short_path(run.root)}\n")
-    print_page(run)
+    write_and_print_path(run)
 
 
-def print_page(run: RunFolder) -> None:
+def write_and_print_path(run: RunFolder) -> None:
     """Write the report and print its path. A write error is only a warning."""
     try:
         sys.stdout.write(f"Page: {short_path(write(run))}\n")
@@ -73,7 +73,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
     """
     table = steptable.build(run.ranks)
     comparison = summary.compare(run)
-    plots = plots_of(run, table, comparison)
+    plots = build_plots(run, table, comparison)
     start = run.last_start
     end = summary.ending(run)
     cards = headline_cards(run, table, comparison)
@@ -92,12 +92,12 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         started=sentences.format_timestamp(run.starts[0].time_s) if run.starts else "",
         made=sentences.format_timestamp(time.time()),
         cards=cards,
-        sections=sections_of(plots),
+        sections=group_plots(plots),
         bytes_sentence=_bytes_sentence(run, table),
-        warnings=warnings_of(run, table),
-        trace=_trace(run),
+        warnings=collect_warnings(run, table),
+        trace=_trace_url(run),
         recipe=run.recipe,
-        tables=tables_of(run),
+        tables=build_tables(run),
         glossary=sentences.GLOSSARY,
         trainingkit_version=start.versions.get("trainingkit", "") if start else "",
     )
@@ -117,7 +117,7 @@ def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **
     )
 
 
-def plots_of(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
+def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
     """Return all plots in display order."""
     return [
         figures.loss_against_step(run, table),
@@ -141,7 +141,7 @@ def _ddp_bytes(run: RunData) -> dict[str, float]:
     return {wire: float(value) for wire, value in recorded.items() if isinstance(value, (int, float))}
 
 
-def sections_of(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
+def group_plots(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
     """Group the plots under headings. Related plots share a row on a wide screen."""
     loss_step, loss_time, throughput, sent, phases, ranks, *one_step = plots
     sections = [
@@ -154,7 +154,7 @@ def sections_of(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
     return [(heading, members) for heading, members in sections if members]
 
 
-def tables_of(run: RunData) -> list[tables.Table]:
+def build_tables(run: RunData) -> list[tables.Table]:
     """Return all tables in display order."""
     start = run.last_start
     tuned, formats = tables.tuning_table(run.decisions), tables.formats_table(run)
@@ -173,7 +173,7 @@ def tables_of(run: RunData) -> list[tables.Table]:
     ]
 
 
-def warnings_of(run: RunData, table: StepTable) -> list[str]:
+def collect_warnings(run: RunData, table: StepTable) -> list[str]:
     """Return the warnings shown at the top of the report."""
     warnings = list(run.warnings)
     aborted = int((~table.committed).sum())
@@ -198,7 +198,7 @@ def script_json(value: Any) -> str:
     return text
 
 
-def _trace(run: RunData) -> str:
+def _trace_url(run: RunData) -> str:
     """Return a data URL with the timelines of all ranks as one trace file."""
     text = timeline.trace(run.timelines) if run.timelines else ""
     return "data:application/json;base64," + base64.b64encode(text.encode()).decode() if text else ""

@@ -47,7 +47,7 @@ MAX_MICRO_BATCHES, MAX_STAGES = 16, 16
 def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> str:
     """Return the plan's report as HTML that loads no external resources."""
     plan = answer.best
-    plots = [timeline(plan), memory_by_stage(plan), parts_of_plans(answer.plans)]
+    plots = [timeline(plan), memory_by_stage(plan), step_time_breakdown(answer.plans)]
     tables = [plan_tables.plans_table(answer, target_tokens)]
     tables += [plan_tables.alternatives_table(answer)] if answer.alternatives() else []
     tables += [] if mtbf_s is None else [plan_tables.failures_table(answer, mtbf_s)]
@@ -63,7 +63,7 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
         command=describe(plan),
         status="done",
         status_words="predicted, not measured",
-        cards=cards_of(answer, target_tokens),
+        cards=plan_cards(answer, target_tokens),
         warnings=[*limits(answer, target_tokens), train_sentence(plan), *answer.reasons()[1:]],
         plots=plots,
         tables=[*tables, plan_tables.neighbors_table(answer), plan_tables.memory_table(plan)],
@@ -71,7 +71,7 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
     )
 
 
-def cards_of(answer: Answer, target_tokens: float | None) -> list[Card]:
+def plan_cards(answer: Answer, target_tokens: float | None) -> list[Card]:
     """Return the summary cards for speed, memory, duration and cost."""
     plan = answer.best
     low, high = plan.bar_s
@@ -179,7 +179,7 @@ def memory_by_stage(plan: Plan) -> Figure:
     return Figure("memory", "Memory by stage", caption, data, plot_layout, height=360)
 
 
-def parts_of_plans(plans: list[Plan]) -> Figure:
+def step_time_breakdown(plans: list[Plan]) -> Figure:
     """Plot the step time breakdown of the best plans."""
     names = [str(place) for place in range(1, len(plans) + 1)]
     data = [

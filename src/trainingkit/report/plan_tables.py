@@ -10,7 +10,7 @@ from trainingkit.planner.layout import stack_table
 from trainingkit.planner.search import Plan
 from trainingkit.report.tables import Table
 
-NOTE = (
+PLANS_NOTE = (
     "tp, pp, dp: tensor, pipeline, data parallelism; +sp: sequence parallel; shard: ZeRO stage. Ranges cover nine in "
     "ten published GPU runs of the same kind. Memory is tight if the estimate fits but its upper bound does not."
 )
@@ -37,7 +37,7 @@ def plans_table(answer: Answer, target_tokens: float | None) -> Table:
     )
     title += f", LoRA rank {job.lora_rank}" if job.lora_rank else ""
     title += f", {cluster.far_gbit * cluster.per_node:.4g} Gbit/s per host" if cluster.host_count > 1 else ""
-    return Table(title, tuple(columns), rows, f"{NOTE} {_stack_note(answer.best)}".strip())
+    return Table(title, tuple(columns), rows, f"{PLANS_NOTE} {_stack_note(answer.best)}".strip())
 
 
 def failures_table(answer: Answer, mtbf_s: float) -> Table:

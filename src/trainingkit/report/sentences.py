@@ -97,7 +97,7 @@ def _evaluation_sentence(change: LossChange) -> str:
     return " Held-out data was evaluated only once, so it shows no change."
 
 
-def loss_figure(change: LossChange | None) -> str:
+def loss_headline(change: LossChange | None) -> str:
     """Return the loss card's headline, such as '7.98 → 2.41'."""
     if change is None:
         return "no steps"
@@ -113,7 +113,7 @@ def time_sentence(shares: TimeShares | None) -> str:
     return f"Of each step's {format_seconds(shares.step_s)}: {join_words(parts) if parts else 'nothing was measured'}."
 
 
-def between_sentence(shares: TimeShares) -> str:
+def between_steps_sentence(shares: TimeShares) -> str:
     """Describe the time spent between steps, or return "" if it is under 2%."""
     between = shares.total_s - shares.steps_s
     if between < 0.02 * shares.total_s:
@@ -131,7 +131,7 @@ def snapshots_sentence(cost: SnapshotCost) -> str:
     return f"Training waited {format_seconds(cost.waited_s)} in total for {plural(cost.count, 'snapshot')} to disk."
 
 
-def time_figure(shares: TimeShares | None) -> str:
+def time_headline(shares: TimeShares | None) -> str:
     """Return the time card's headline, such as 'backward 48 %'."""
     if shares is None or not shares.shares:
         return "no steps"
@@ -162,7 +162,7 @@ def rank_sentence(comparison: Comparison, world_size: int = 1) -> str:
     return f"{text}, {verb} {format_seconds(waited)} per step for it and the network."
 
 
-def rank_figure(comparison: Comparison, world_size: int = 1) -> str:
+def rank_headline(comparison: Comparison, world_size: int = 1) -> str:
     """Return the rank card's headline, such as 'rank 1 · 1.08x'."""
     if comparison.slowest is not None:
         return f"rank {comparison.slowest.rank} · {comparison.ratio:.2f}x"

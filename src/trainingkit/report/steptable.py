@@ -113,7 +113,7 @@ def elapsed_after(table: StepTable, step: int) -> float:
     return float(table.elapsed_s[row]) if row >= 0 else 0.0
 
 
-def is_between(table: StepTable, record: EvalRecord | EventRecord) -> bool:
+def is_between_steps(table: StepTable, record: EvalRecord | EventRecord) -> bool:
     """Return whether an event lies between two steps of the table, so that `elapsed_s` includes its time."""
     row = int(np.searchsorted(table.step, record.step))
     around = table.attempt[row : row + 2]

@@ -11,7 +11,7 @@ import numpy as np
 
 from trainingkit.core.outcome import verdict
 from trainingkit.report.rundata import RankData, RunData
-from trainingkit.report.steptable import StepTable, complete_phases, is_between
+from trainingkit.report.steptable import StepTable, complete_phases, is_between_steps
 
 FLAT_TOLERANCE = 0.01
 """The loss counts as flat if its relative change is below this."""
@@ -178,7 +178,7 @@ def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
         shares=shares,
         total_s=float(table.elapsed_s[-1]),
         steps_s=steps_s,
-        evaluation_s=sum(e.seconds for e in run.evals if is_between(table, e)),
+        evaluation_s=sum(e.seconds for e in run.evals if is_between_steps(table, e)),
     )
 
 

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, gpu_names
 from trainingkit.planner.cost import predict
-from trainingkit.planner.cost.chip import chip_of, gemm_seconds
-from trainingkit.planner.cost.network import BUCKET_BYTES, HOP_S, Group, gather_seconds, group_of, reduce_seconds
+from trainingkit.planner.cost.chip import gemm_seconds, job_chip
+from trainingkit.planner.cost.network import BUCKET_BYTES, HOP_S, Group, axis_group, gather_seconds, reduce_seconds
 from trainingkit.planner.cost.stages import assign_layers
-from trainingkit.planner.layout import Job, Layout, Software
+from trainingkit.planner.layout import Layout, Software, TrainingJob
 from trainingkit.planner.models import find_model
 
 A100 = gpu_named("a100-80g")
-GPT3 = Job(find_model("gpt3-175b"), 2048, 1536)
+GPT3 = TrainingJob(find_model("gpt3-175b"), 2048, 1536)
 CLASSIC = Software(flash=False, overlap=False, tp_overlap=0.0, blocking_p2p=True, fp32_grads=False)
 
 
@@ -28,7 +28,7 @@ def cluster(nodes: int, **more: object) -> Cluster:
 @given(st.integers(1, 20000), st.integers(1, 20000), st.integers(8, 20000), st.integers(1, 8))
 @settings(deadline=None, max_examples=100)
 def test_no_product_is_faster_than_rate_or_memory(m: int, n: int, k: int, batch: int) -> None:
-    chip = chip_of(GPT3, A100)
+    chip = job_chip(GPT3, A100)
     seconds = gemm_seconds(chip, m, n, k, batch)
     assert seconds * chip.rate >= 2.0 * m * n * k * batch
     assert seconds * chip.memory >= 2.0 * batch * (m * k + k * n + m * n)
@@ -36,27 +36,27 @@ def test_no_product_is_faster_than_rate_or_memory(m: int, n: int, k: int, batch:
 
 def test_a_wave_more_costs_a_wave() -> None:
     """108 tiles fill an A100 once; one row of tiles more takes nearly twice as long."""
-    chip = chip_of(GPT3, A100)
+    chip = job_chip(GPT3, A100)
     full = gemm_seconds(chip, 256 * 12, 128 * 9, 4096)
     more = gemm_seconds(chip, 256 * 12, 128 * 10, 4096)
     assert 1.05 < more / full <= 2.0
 
 
 def test_odd_lengths_miss_the_matrix_units() -> None:
-    chip = chip_of(GPT3, A100)
+    chip = job_chip(GPT3, A100)
     assert gemm_seconds(chip, 2048, 2048, 108, 16) > 5 * gemm_seconds(chip, 2048, 2048, 112, 16)
 
 
 def test_ring_formulas() -> None:
     where = cluster(4)
-    group = group_of(where, 8, 1)
+    group = axis_group(where, 8, 1)
     assert group == Group(8, 8)
     big = 1e12
     hops = big / BUCKET_BYTES * 8 * HOP_S
     assert gather_seconds(where, group, big) == pytest.approx(7 / 8 * big / 235e9 + hops, rel=1e-6)
     assert reduce_seconds(where, group, big) == pytest.approx(2 * 7 / 8 * big / 235e9, rel=1e-3)
-    assert group_of(where, 4, 8) == Group(4, 1)
-    assert reduce_seconds(where, group_of(where, 32, 1), big) > reduce_seconds(where, group, big)
+    assert axis_group(where, 4, 8) == Group(4, 1)
+    assert reduce_seconds(where, axis_group(where, 32, 1), big) > reduce_seconds(where, group, big)
 
 
 @given(st.sampled_from([50.0, 200.0, 800.0, 1600.0]), st.sampled_from([1, 2, 4, 8]), st.sampled_from([0, 1, 3]))

@@ -14,7 +14,7 @@ from trainingkit.planner import plan
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.cluster.spec import typical_workers, with_link
 from trainingkit.planner.explain import FASTEST_ALONE, SLOW_LINK_CODEC, WITHOUT_SLOWEST
-from trainingkit.planner.layout import Job, Layout, TrainerSettings, lora_trainable
+from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob, lora_trainable
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
 from trainingkit.planner.search import Space
@@ -41,9 +41,9 @@ KINDS = [
 SMALL = Space(schedules=("1f1b",), recomputes=("none",))
 
 
-def case(kind: str, hosts: int, per_host: int) -> tuple[Job, Layout, float]:
+def case(kind: str, hosts: int, per_host: int) -> tuple[TrainingJob, Layout, float]:
     """Return a job, a layout, and the bytes per step that some host must send with any algorithm."""
-    job, ranks, remote = Job(MODEL, SEQ, BATCH), hosts * per_host, 1 - 1 / hosts
+    job, ranks, remote = TrainingJob(MODEL, SEQ, BATCH), hosts * per_host, 1 - 1 / hosts
     ddp, int4 = Layout(dp=ranks), Layout(dp=ranks, codec=SLOW_LINK_CODEC)
     coded = 2 * remote * ((PARAMETERS - EMBEDDINGS) / 2 + 2 * EMBEDDINGS)
     activations = 2 * BATCH * SEQ * HIDDEN
@@ -62,7 +62,7 @@ def case(kind: str, hosts: int, per_host: int) -> tuple[Job, Layout, float]:
         "1f1b": (job, Layout(pp=ranks), min(2, hosts - 1) * activations),
         "zb-v": (job, Layout(pp=ranks, schedule="zb-v", virtual=2), 2 * min(2, hosts - 1) * activations),
         "expert": (experts, replace(ddp, ep=ranks), 4 * 32 * remote * activations / hosts),
-        "conv": (Job(find_model("resnet-50"), 1, BATCH), replace(ddp, shard=3), 6 * remote * 25e6),
+        "conv": (TrainingJob(find_model("resnet-50"), 1, BATCH), replace(ddp, shard=3), 6 * remote * 25e6),
     }[kind]
 
 
@@ -95,7 +95,7 @@ def test_a_very_slow_link_takes_about_as_long_as_its_bytes(kind: str) -> None:
 
 
 def test_the_trainer_keeps_a_pipeline_within_a_host_and_sends_gradients_between_hosts() -> None:
-    job = Job(MODEL, SEQ, 4, trainer=TrainerSettings())
+    job = TrainingJob(MODEL, SEQ, 4, trainer=TrainerSettings())
     cluster = cluster_of({"gpu": "h100", "nodes": 2, "per_node": 2, "node_gbit": 1})
     assert timed_plan(job, cluster, Layout(pp=2, dp=2)).step_s > 32 * PARAMETERS / 1e9
 
@@ -138,7 +138,7 @@ def test_alternatives_use_the_speed_memory_and_link_of_the_remaining_hosts() -> 
 
 
 def test_a_faster_host_takes_more_samples_as_far_as_its_memory_allows() -> None:
-    job, layout = Job(find_model("gpt2"), 1024, 32), Layout(dp=2, micro_batch=16)
+    job, layout = TrainingJob(find_model("gpt2"), 1024, 32), Layout(dp=2, micro_batch=16)
 
     def cluster(**fast: float):
         return cluster_of({"gpu": "h100", "node_gbit": 400, "hosts": [fast, {"speed": 1 / 3}]})

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.planner.schedule import SCHEDULES, PipeCosts, makespan, shared_makespan, simulate
-from trainingkit.planner.schedule.registry import Shape
+from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.planner.search.ranking import pipe_bound_s
 
 
@@ -80,7 +80,7 @@ def test_stages_that_share_cores_gain_by_waiting(schedule: str, p: int, m: int, 
 def test_every_schedule_does_all_work_once_and_never_overlaps(name: str) -> None:
     entry = SCHEDULES.get(name)
     v = 2 if entry.needs_chunks else 1
-    shape = Shape(4, 8, v)
+    shape = PipeShape(4, 8, v)
     assert entry.legal(shape)
     costs = equal(4, v, 1.0, 1.5, 0.5 if entry.splits else 0.0)
     events = simulate(name, costs, 8)
@@ -99,16 +99,16 @@ def test_the_folded_schedule_has_less_bubble_and_the_memory_of_1f1b(p: int, m: i
     assert 3.0 * m < folded <= end_s("zb-h1", equal(p, 1, 1.0, 1.0, 1.0), m)
     for stage in range(p):
         held = most = 0
-        for work in SCHEDULES.get("zb-v").order(Shape(p, m, 2), stage):
+        for work in SCHEDULES.get("zb-v").order(PipeShape(p, m, 2), stage):
             held += {"F": 1, "B": 0, "W": -1}[work.kind]
             most = max(most, held)
-        assert most <= 2 * SCHEDULES.get("zb-v").held(Shape(p, m, 2), stage)
+        assert most <= 2 * SCHEDULES.get("zb-v").held(PipeShape(p, m, 2), stage)
 
 
 def test_held_micro_batches_are_those_of_the_order() -> None:
     """1F1B and interleaved: the most forwards without their backward, in whole stages."""
     for name, v in (("1f1b", 1), ("interleaved", 3)):
-        entry, shape = SCHEDULES.get(name), Shape(4, 12, v)
+        entry, shape = SCHEDULES.get(name), PipeShape(4, 12, v)
         for stage in range(4):
             held = most = 0
             for work in entry.order(shape, stage):

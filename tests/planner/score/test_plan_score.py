@@ -10,9 +10,16 @@ import pytest
 from support.planner_rows import GPT, write
 from trainingkit.core.errors import DataError
 from trainingkit.planner.score import score_file
-from trainingkit.planner.score.configurations import list_configurations, model_of
-from trainingkit.planner.score.rows import Row, plain_cells, read_rows
-from trainingkit.planner.score.scoring import Sample, fit_corrections, leave_one_out, mean_regret, repeat_floor, sweeps
+from trainingkit.planner.score.configurations import infer_model, list_configurations
+from trainingkit.planner.score.rows import Row, normalize_cells, read_rows
+from trainingkit.planner.score.scoring import (
+    RegressionSample,
+    fit_corrections,
+    leave_one_out,
+    mean_regret,
+    noise_floor,
+    sweeps,
+)
 
 
 def test_a_whole_row_has_one_reading_and_a_good_prediction(tmp_path: Path) -> None:
@@ -54,10 +61,10 @@ def test_what_cannot_be_predicted_is_listed_with_its_reason(tmp_path: Path) -> N
 def test_gated_and_experts_are_read_off_the_published_size() -> None:
     llama = Row({**GPT, "hidden": "4096", "layers": "32", "ffn_hidden": "14336", "heads": "32", "kv_heads": "8",
                  "vocab": "128256", "params_b": "8.03"})  # fmt: skip
-    model = model_of(llama)
+    model = infer_model(llama)
     assert getattr(model, "gated", None) is True
     mixtral = Row({**llama.cells, "vocab": "32000", "params_b": "46.7", "params_active_b": "12.9"})
-    model = model_of(mixtral)
+    model = infer_model(mixtral)
     assert (getattr(model, "experts", 0), getattr(model, "experts_per_token", 0)) == (8, 2)
 
 
@@ -71,7 +78,7 @@ def test_a_plan_that_ran_out_of_memory_is_not_called_a_fit(tmp_path: Path) -> No
 def test_the_floor_is_the_spread_of_repeats() -> None:
     rows = [(Row(GPT), 10.0), (Row(GPT), 12.0), (Row({**GPT, "tp": "4"}), 5.0)]
     rows.append((Row({**GPT, "tp_overlap": "yes"}), 8.0))
-    floor, widest, count = repeat_floor(rows)
+    floor, widest, count = noise_floor(rows)
     assert (floor, widest, count) == (pytest.approx((1 / 10 + 1 / 12) / 2), pytest.approx(1.2), 2)
 
 
@@ -86,9 +93,13 @@ def test_regret_by_hand() -> None:
 
 def test_left_out_factors_never_see_their_source() -> None:
     traits = {"one": 1.0}
-    samples = [Sample("a", 0.4, traits), Sample("b", 0.2, traits), Sample("c", 0.3, traits)]
+    samples = [
+        RegressionSample("a", 0.4, traits),
+        RegressionSample("b", 0.2, traits),
+        RegressionSample("c", 0.3, traits),
+    ]
     shifts = leave_one_out(samples)
-    changed = leave_one_out([Sample("a", 9.0, traits), *samples[1:]])
+    changed = leave_one_out([RegressionSample("a", 9.0, traits), *samples[1:]])
     assert shifts[0] == changed[0]
     assert shifts[1] != changed[1]
     assert fit_corrections(samples, ridge=0.0)["one"] == pytest.approx(0.3)
@@ -131,12 +142,12 @@ def test_a_cell_in_another_spelling_gives_the_same(tmp_path: Path, column: str, 
 
 @pytest.mark.parametrize("words", [("zero2", "ZeRO-2", "ZeRO stage 2", "2"), ("fsdp", "FSDP"), ("zero3", "stage-3")])
 def test_sharding_is_read_in_any_spelling(words: tuple[str, ...]) -> None:
-    rows = [Row(plain_cells({**GPT, "pp": "1", "zero_or_fsdp": word}, ".")) for word in words]
+    rows = [Row(normalize_cells({**GPT, "pp": "1", "zero_or_fsdp": word}, ".")) for word in words]
     assert len({row.text("zero_or_fsdp") for row in rows}) == 1
 
 
 def test_points_group_thousands_where_commas_begin_decimals() -> None:
-    cells = plain_cells({"n_gpus": "1.024", "step_time_s": "14,45", "peak_mem_gib": "60.5"}, ",")
+    cells = normalize_cells({"n_gpus": "1.024", "step_time_s": "14,45", "peak_mem_gib": "60.5"}, ",")
     assert [float(cells[column]) for column in ("n_gpus", "step_time_s", "peak_mem_gib")] == [1024, 14.45, 60.5]
 
 

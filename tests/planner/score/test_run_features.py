@@ -4,11 +4,11 @@ import pytest
 
 from trainingkit.planner.cluster import gpu_named
 from trainingkit.planner.score.rows import Row
-from trainingkit.planner.score.software import softwares_of
+from trainingkit.planner.score.software import software_profiles
 
 
 def is_fused(**cells: str) -> bool:
-    return softwares_of(Row({"zero_or_fsdp": "zero2", **cells}), gpu_named("h100"))[0][0].fused
+    return software_profiles(Row({"zero_or_fsdp": "zero2", **cells}), gpu_named("h100"))[0][0].fused
 
 
 @pytest.mark.parametrize("note", ["no torch.compile", "Without compile", "uncompiled", "compile=False", "compile off"])

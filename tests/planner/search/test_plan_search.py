@@ -11,7 +11,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.planner import plan
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.explain import find_violated_rule
-from trainingkit.planner.layout import Job
+from trainingkit.planner.layout import TrainingJob
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
 from trainingkit.planner.search import Space, layouts, search
@@ -32,7 +32,7 @@ SPACES = [
 def test_search_is_brute_force(model: str, gpu: str, nodes: int, per_node: int, batch: int, space: Space) -> None:
     cluster = cluster_of({"gpu": gpu, "nodes": nodes, "per_node": per_node})
     shape = find_model(model)
-    job = Job(shape, getattr(shape, "seq", 1), batch)
+    job = TrainingJob(shape, getattr(shape, "seq", 1), batch)
     every = list(layouts(job, cluster, space, Counter()))
     fitting = [one for one in every if peak_memory(job, cluster, one).high <= cluster.gpu.memory_bytes]
     plans = [timed_plan(job, cluster, one) for one in fitting]
@@ -45,7 +45,7 @@ def test_search_is_brute_force(model: str, gpu: str, nodes: int, per_node: int, 
 
 def test_every_layout_is_legal_and_uses_every_device() -> None:
     cluster = cluster_of({"gpu": "h100", "nodes": 2, "per_node": 8})
-    job = Job(find_model("llama3-8b"), 8192, 48)
+    job = TrainingJob(find_model("llama3-8b"), 8192, 48)
     for layout in layouts(job, cluster, Space(), Counter()):
         assert layout.devices == 16
         assert find_violated_rule(timed_plan(job, cluster, layout), layout) == ""

@@ -82,7 +82,7 @@ def measured_runs() -> Path:
 def measure(settings: PlannerSettings, context: Context) -> Scores:
     """Score the files and time the search. Raise `DataError` if a file is unreadable or invalid."""
     from trainingkit.planner.cluster import cluster_of
-    from trainingkit.planner.layout import Job
+    from trainingkit.planner.layout import TrainingJob
     from trainingkit.planner.models import find_model
     from trainingkit.planner.score import score_file
     from trainingkit.planner.search import Space, search
@@ -92,7 +92,7 @@ def measure(settings: PlannerSettings, context: Context) -> Scores:
 
     main = score(settings.file or measured_runs(), "scoring")
     job, cluster = (
-        Job(find_model("gpt3-175b"), 2048, 1536),
+        TrainingJob(find_model("gpt3-175b"), 2048, 1536),
         cluster_of({"gpu": "a100-80g", "nodes": 128, "per_node": 8}),
     )
     began_s = time.process_time()

@@ -70,7 +70,7 @@ def prefetch_range(x, residual, y, start, stop):
 
 
 @inlined
-def nearest(value):
+def nearest_integer(value):
     """Round to nearest even by adding and subtracting 1.5 * 2**23. Requires |value| < 2**22."""
     return (value + ROUND) - ROUND
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from trainingkit.core.registry import Registry
 from trainingkit.kernels.numba.blocks import build
-from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, RUN, add, bf16_scale, inverse_of, nearest
+from trainingkit.kernels.numba.floats import ABSOLUTE, INFINITE, RUN, add, bf16_scale, inverse_of, nearest_integer
 from trainingkit.kernels.numba.intrinsics import bits_of, float_of, load_2, load_4, store_2, store_4
 from trainingkit.kernels.numba.options import compiled, inlined, specialize
 
@@ -123,7 +123,7 @@ def linear_scale(values, count, top):
 
 def to_linear(value, inverse):
     """Return a value's unsigned code and its signed quantization level."""
-    level = min(max(nearest(value * inverse), -LEVELS), LEVELS)
+    level = min(max(nearest_integer(value * inverse), -LEVELS), LEVELS)
     return np.uint8(np.int32(level) + OFFSET), level
 
 
@@ -195,7 +195,7 @@ _register_fp8("fp8_e5m2", fraction=2, bias=15, largest=57344.0)
 # ternary
 FIXED_POINT_BITS, SCALE_OFFSET, LARGEST_SCALE_BYTE = 12, 316, 255
 SCALE_HALF, SCALE_SHIFT = np.int32(1 << 20), np.int32(21)
-LEAST_EXPONENT = 127 - 64
+MIN_EXPONENT = 127 - 64
 ZERO, FLOAT_ONE, NEVER = np.float32(0), np.float32(1), np.float32(np.inf)
 
 
@@ -242,7 +242,7 @@ def ternary_scale(values, count, top):
     The scale is the mean of the magnitudes above 3/4 of the mean magnitude, rounded to two mantissa bits.
     """
     exponent = np.int32(top >> 23)
-    if exponent < LEAST_EXPONENT:
+    if exponent < MIN_EXPONENT:
         return ZERO, NEVER
     to_steps = float_of(np.int32((2 * 127 + FIXED_POINT_BITS - exponent) << 23))
     threshold = np.int32(3 * np.int64(sum_steps(values, to_steps)) // (4 * count))

@@ -75,7 +75,7 @@ def read_numbers(message, offset, count, width, numbers):
 
 
 @compiled
-def ascending(indices, count, limit):
+def is_ascending(indices, count, limit):
     """Return whether the indices are strictly increasing and below `limit`."""
     valid = True
     for j in range(1, count):
@@ -136,7 +136,7 @@ def pack_bits(indices, count, bits, n_bytes, message, offset):
 def unpack_bits(message, offset, count, bits, n_bytes, limit, indices, spare):
     """See `Packing.unpack`."""
     read_numbers(message, offset, count, bits, indices)
-    return ascending(indices, count, limit)
+    return is_ascending(indices, count, limit)
 
 
 PACKINGS.register("bits")(Packing(pack_bits, unpack_bits))
@@ -173,7 +173,7 @@ def unpack_elias_fano(message, offset, count, bits, n_bytes, limit, indices, pla
     read_numbers(message, offset, count, bits, indices)
     for j in range(count):
         indices[j] |= np.uint32(np.uint32(places[j] - j) << np.uint32(bits))
-    return ascending(indices, count, limit)
+    return is_ascending(indices, count, limit)
 
 
 PACKINGS.register("elias_fano")(Packing(pack_elias_fano, unpack_elias_fano))

@@ -109,7 +109,7 @@ SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile, _scratch_all, 
 
 
 @compiled
-def narrow(bits, keep, slack, low, count_low, high, guess, count, step):
+def narrow_bracket(bits, keep, slack, low, count_low, high, guess, count, step):
     """Narrow the bracket until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
 
     Args:
@@ -200,7 +200,7 @@ def _mask(bits, base, threshold):
 
 
 @compiled
-def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
+def select_candidates(bits, keep, low, count_low, high, margin, indices, kept_bits):
     """Reduce the `count_low` candidates in `indices` to the `keep` largest. Ties go to the lowest index.
 
     Args:
@@ -219,11 +219,13 @@ def resolve(bits, keep, low, count_low, high, margin, indices, kept_bits):
     if candidates > keep and high - low > 1:
         guess = min(low + margin, high - 1)
         count = count_reaching(kept_bits[:padded], np.int32(guess))
-        low, count_low, _ = narrow(kept_bits[:padded], keep, NO_SLACK, low, count_low, high, guess, count, FINE_STEP)
+        low, count_low, _ = narrow_bracket(
+            kept_bits[:padded], keep, NO_SLACK, low, count_low, high, guess, count, FINE_STEP
+        )
     if count_low == keep:
         _keep_reaching(low, candidates, indices, kept_bits)
     else:
-        _keep_first_equals(low, count_low - keep, candidates, indices, kept_bits)
+        _keep_first_ties(low, count_low - keep, candidates, indices, kept_bits)
     return low
 
 
@@ -237,7 +239,7 @@ def _keep_reaching(low, candidates, indices, kept_bits):
 
 
 @compiled
-def _keep_first_equals(low, spare, candidates, indices, kept_bits):
+def _keep_first_ties(low, spare, candidates, indices, kept_bits):
     """Keep the candidates that reach `low`, except the last `spare` that equal it."""
     equals = 0
     for j in range(candidates):
@@ -252,7 +254,7 @@ def _keep_first_equals(low, spare, candidates, indices, kept_bits):
 
 
 @compiled
-def without_nans(bits, ranked):
+def replace_nans(bits, ranked):
     """Copy `bits` to `ranked`, replacing NaN with Inf."""
     for i in range(bits.size):
         ranked[i] = bits[i] if (bits[i] & ABSOLUTE) <= INFINITE else INFINITE
@@ -274,15 +276,15 @@ def encode_topk(
         top, count = add_and_mark(part, old, y, np.int32(guess), masks)
         bits = y.view(np.int32)
         if top > INFINITE:
-            without_nans(bits, ranked[: y.size])
+            replace_nans(bits, ranked[: y.size])
             bits = ranked[: y.size]
-        low, count, high = narrow(bits, keep, keep // 2 + 8, START, width, ABOVE_ALL, guess, count, FIRST_STEP)
+        low, count, high = narrow_bracket(bits, keep, keep // 2 + 8, START, width, ABOVE_ALL, guess, count, FIRST_STEP)
         if low != guess:
             mark(bits, np.int32(low), masks)
         prefetch_range(x, residual, new_residual, next_row, next_row + ahead)
         gather_indices(masks, y.size, indices)
         prefetch_range(x, residual, new_residual, next_row + ahead, next_row + 2 * ahead)
-        low = resolve(bits, keep, low, count, high, MARGIN, indices, kept_bits)
+        low = select_candidates(bits, keep, low, count, high, MARGIN, indices, kept_bits)
         guess = max(1, low - MARGIN)
         prefetch_range(x, residual, new_residual, next_row + 2 * ahead, next_row + 3 * ahead)
         PACK(indices, keep, index_bits, index_bytes, message, offset)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.kernels.reference.formats import bf16_from_bytes, bf16_scale, inverse_of
-from trainingkit.kernels.reference.moment import roots_of
+from trainingkit.kernels.reference.moment import exact_sqrt
 
 BLOCK = 64
 SCALE_BYTES = 2
@@ -32,7 +32,7 @@ def encoded_bytes(count: int) -> int:
     return count + SCALE_BYTES * -(-count // BLOCK)
 
 
-def key_of(place: int, step: int, *, square: bool) -> int:
+def block_key(place: int, step: int, *, square: bool) -> int:
     """Return the 32-bit random key of the block at offset `place` in a parameter."""
     return (place // BLOCK * PER_BLOCK + step * PER_STEP + square * PER_MOMENT) % 2**32
 
@@ -89,8 +89,8 @@ def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scala
             each[encoded_bytes(start) : encoded_bytes(stop)].view(-1, SCALE_BYTES + width) for each in (mean, square)
         )
         first, root = _update_weights(weights, gradients.float(), read_roots(means), read_roots(squares), scalars)
-        write_roots(roots_of(first.abs()), first, means, square=False, key=key_of(start, step, square=False))
-        write_roots(roots_of(root), root, squares, square=True, key=key_of(start, step, square=True))
+        write_roots(exact_sqrt(first.abs()), first, means, square=False, key=block_key(start, step, square=False))
+        write_roots(exact_sqrt(root), root, squares, square=True, key=block_key(start, step, square=True))
 
 
 def _update_weights(
@@ -102,6 +102,6 @@ def _update_weights(
     # A second moment that was rounded to zero must not divide a nonzero first moment.
     first = torch.where(second > 0, mean_root * mean_root.abs(), 0.0)
     first = first * beta1 + gradient * one_minus_beta1
-    root = roots_of(second * beta2 + gradient * gradient * one_minus_beta2)
+    root = exact_sqrt(second * beta2 + gradient * gradient * one_minus_beta2)
     weight.copy_(weight.float() * decay - first * step_size / (root * root_correction + eps))
     return first, root

@@ -23,7 +23,7 @@ SMALLEST_NORMAL_BITS = 0x00800000
 
 FIXED_POINT_BITS = 12
 """`ternary` converts magnitudes to fixed point so that a block's largest is at least 2 to this power."""
-LEAST_EXPONENT = -64
+MIN_EXPONENT = -64
 SCALE_SHIFT = 21
 """Number of fp32 mantissa bits that a `ternary` scale discards."""
 SCALE_OFFSET = 316
@@ -300,7 +300,7 @@ class Ternary(_Blocked):
 def _scale_and_mask(magnitudes: Tensor) -> tuple[Tensor, Tensor]:
     """Return the scale bytes of [rows, blocks, n] magnitudes, and the mask of those above their block's threshold."""
     exponent = (magnitudes.amax(-1, keepdim=True).view(torch.int32).long() >> 23) - 127
-    biased = 127 + FIXED_POINT_BITS - exponent.clamp(min=LEAST_EXPONENT)
+    biased = 127 + FIXED_POINT_BITS - exponent.clamp(min=MIN_EXPONENT)
     to_steps = (biased << 23).to(torch.int32).view(torch.float32)
     steps = (magnitudes * to_steps).long()
     large = steps > 3 * steps.sum(-1, keepdim=True) // (4 * magnitudes.shape[-1])
@@ -308,7 +308,7 @@ def _scale_and_mask(magnitudes: Tensor) -> tuple[Tensor, Tensor]:
     mean = (total.float() / count.clamp(min=1).float()).view(torch.int32).long()
     scale_bits = mean + ((exponent - FIXED_POINT_BITS) << 23)
     byte = ((scale_bits + (1 << SCALE_SHIFT - 1)) >> SCALE_SHIFT) - SCALE_OFFSET
-    known = (total > 0) & (byte >= 1) & (exponent >= LEAST_EXPONENT)
+    known = (total > 0) & (byte >= 1) & (exponent >= MIN_EXPONENT)
     return torch.where(known, byte.clamp(max=255), 0), large
 
 

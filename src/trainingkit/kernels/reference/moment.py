@@ -8,7 +8,7 @@ from torch.nn import functional as F
 TILE = 1024
 
 
-def roots_of(square: Tensor) -> Tensor:
+def exact_sqrt(square: Tensor) -> Tensor:
     """Return the correctly rounded square roots of an fp32 tensor.
 
     With MKL, a fifth of the results of `torch.sqrt` in fp32 can be off by one bit. Going through fp64 is safe, because
@@ -24,7 +24,7 @@ def sum_of_roots(square: Tensor) -> float:
 
 def sum_of_roots_async(square: Tensor) -> Tensor:
     """Return `sum_of_roots` as a zero-dimensional tensor, without synchronizing with the host."""
-    roots = roots_of(square)
+    roots = exact_sqrt(square)
     tiles = F.pad(roots, (0, -roots.numel() % TILE)).view(-1, TILE)
     while tiles.shape[1] > 1:
         half = tiles.shape[1] // 2

@@ -136,6 +136,6 @@ def adamw_tile(
 def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Sequence[float], step: int) -> None:
     """See `AdamWKernel.step`. bf16 is passed as int16, because older GPUs have no instruction to convert it."""
     floats = [each.view(torch.int16) if each.dtype == torch.bfloat16 else each for each in (weight, gradient)]
-    keys = [as_int32(adamw.key_of(0, step, square=is_square)) for is_square in (False, True)]
+    keys = [as_int32(adamw.block_key(0, step, square=is_square)) for is_square in (False, True)]
     arguments = (*floats, mean, square, len(weight), *keys, *scalars)
     launch(adamw_tile, (-(-len(weight) // TILE),), TILE, *arguments, per_thread=4, BLOCKS=TILE // adamw.BLOCK)

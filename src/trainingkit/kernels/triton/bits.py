@@ -73,7 +73,7 @@ def read_bf16(place, valid):
 
 
 @triton.constexpr_function
-def group_of(bits: Any) -> Any:
+def group_size(bits: Any) -> Any:
     """Return how many `bits`-bit integers fill a whole number of bytes, for example 2 for 4 bits and 8 for 3 bits."""
     common = bits & -bits
     return 1 if common >= 8 else 8 // common
@@ -85,11 +85,11 @@ def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
 
     Args:
         numbers: [lines, lanes] int32 below 2**BITS, with zeros in unused lanes. `lanes` must be a multiple of
-            `group_of(BITS)`.
+            `group_size(BITS)`.
         place: [lines, 1] pointers to the first byte of each line.
         n_bytes: [lines, 1] byte counts. An unused line has a count of at most zero.
     """
-    GROUP: tl.constexpr = group_of(BITS)
+    GROUP: tl.constexpr = group_size(BITS)
     GROUP_BYTES: tl.constexpr = GROUP * BITS // 8
     GROUPS: tl.constexpr = numbers.shape[1] // GROUP
     parts = tl.reshape(numbers, (numbers.shape[0], GROUPS, GROUP))
@@ -109,7 +109,7 @@ def read_bits(place, number, valid, BITS: tl.constexpr):
     first = number * BITS
     byte, shift = first >> 3, first & 7
     word = tl.load(place + byte, mask=valid, other=0).to(tl.int32)
-    if group_of(BITS) * BITS > 8:
+    if group_size(BITS) * BITS > 8:
         second = valid & (shift + BITS > 8)
         word |= tl.load(place + byte + 1, mask=second, other=0).to(tl.int32) << 8
     if BITS > 9:

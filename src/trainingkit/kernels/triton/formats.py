@@ -34,7 +34,7 @@ NOT_A_NUMBER = tl.constexpr(0x7FC00000)
 
 # The constants of `ternary`
 FIXED_POINT_BITS = tl.constexpr(12)
-LEAST_EXPONENT = tl.constexpr(-64)
+MIN_EXPONENT = tl.constexpr(-64)
 SCALE_SHIFT = tl.constexpr(21)
 SCALE_HALF = tl.constexpr(1 << 20)
 SCALE_OFFSET = tl.constexpr(316)
@@ -227,7 +227,7 @@ def ternary_scale(values, top, length):
     `values` is [blocks, lanes] fp32, and `top` holds the bits of each block's largest magnitude.
     """
     exponent = (top >> 23) - 127
-    to_steps = ((-tl.maximum(exponent, LEAST_EXPONENT) + (127 + FIXED_POINT_BITS)) << 23).to(tl.float32, bitcast=True)
+    to_steps = ((-tl.maximum(exponent, MIN_EXPONENT) + (127 + FIXED_POINT_BITS)) << 23).to(tl.float32, bitcast=True)
     magnitudes = (values.to(tl.int32, bitcast=True) & ABSOLUTE).to(tl.float32, bitcast=True)
     steps = (magnitudes * to_steps).to(tl.int32)
     threshold = tl.sum(3 * steps, axis=1, keep_dims=True) // (4 * tl.maximum(length, 1))  # pyright: ignore[reportOperatorIssue]
@@ -237,7 +237,7 @@ def ternary_scale(values, top, length):
     mean = tl.div_rn(total.to(tl.float32), tl.maximum(count, 1).to(tl.float32)).to(tl.int32, bitcast=True)
     scale = mean + ((exponent - FIXED_POINT_BITS) << 23)
     byte = tl.minimum(((scale + SCALE_HALF) >> SCALE_SHIFT) - SCALE_OFFSET, 255)
-    known = (count > 0) & (byte >= 1) & (exponent >= LEAST_EXPONENT)  # pyright: ignore[reportOperatorIssue]
+    known = (count > 0) & (byte >= 1) & (exponent >= MIN_EXPONENT)  # pyright: ignore[reportOperatorIssue]
     return tl.where(known, byte, 0), large
 
 

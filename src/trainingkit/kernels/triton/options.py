@@ -19,7 +19,7 @@ from trainingkit.kernels.triton_support import is_interpreted
 MAX_THREADS = 1024
 """Maximum threads per program, on both NVIDIA and AMD GPUs."""
 VALUES_PER_THREAD = 16
-LARGEST_TILE = MAX_THREADS * VALUES_PER_THREAD
+MAX_TILE = MAX_THREADS * VALUES_PER_THREAD
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""

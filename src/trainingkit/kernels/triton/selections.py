@@ -23,7 +23,7 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.triton.bits import INFINITE, magnitude_of
 from trainingkit.kernels.triton.formats import FORMATS
-from trainingkit.kernels.triton.options import LARGEST_TILE, jit, lanes, launch
+from trainingkit.kernels.triton.options import MAX_TILE, jit, lanes, launch
 from trainingkit.kernels.triton.packings import PACKINGS
 
 UNBLOCKED_WIDTH = 1024
@@ -81,7 +81,7 @@ def tiling(plan: RowPlan, count: int, wanted: int) -> Tiling:
 
 def fits_blocks(plan: RowPlan) -> bool:
     """Return whether one block fits in a program's tile."""
-    return tiling(plan, plan.keep, 1).size <= LARGEST_TILE
+    return tiling(plan, plan.keep, 1).size <= MAX_TILE
 
 
 @jit
@@ -189,7 +189,7 @@ def kth_largest(magnitude, keep):
 
 
 @jit
-def choose(magnitude, keep):
+def select_largest(magnitude, keep):
     """Return the mask of kept lanes and their output slots, which ascend from 0 to keep - 1."""
     threshold = kth_largest(magnitude, keep)
     above = (magnitude > threshold).to(tl.int32)
@@ -247,7 +247,7 @@ def encode_row(
         y += tl.load(residual + row * width + lane, mask=inside, other=0.0)
     magnitude = tl.minimum(magnitude_of(y), INFINITE)
     tl.store(flag, 1, mask=tl.max(magnitude, axis=0) >= INFINITE)
-    chosen, slot = choose(tl.where(inside, magnitude, -1), keep)
+    chosen, slot = select_largest(tl.where(inside, magnitude, -1), keep)
     tl.store(values + row * keep + slot, y, mask=chosen)
     tl.store(indices + row * keep + slot, lane, mask=chosen)
     if HAS_NEW:
@@ -312,14 +312,14 @@ def decode_row(
 
 
 def _row_tiling(plan: RowPlan) -> Tiling:
-    return tiling(plan, plan.keep, LARGEST_TILE)
+    return tiling(plan, plan.keep, MAX_TILE)
 
 
 def fits_topk(plan: RowPlan) -> bool:
     """Return whether one program can hold the row, its kept values and its index bitmap."""
     tiles, flags = _row_tiling(plan), PACKINGS.get(plan.packing).flags(plan)
     whole_row = tiles.BLOCKS * tiles.block >= plan.keep
-    return fits_blocks(plan) and whole_row and max(lanes(plan.width), lanes(flags)) <= LARGEST_TILE
+    return fits_blocks(plan) and whole_row and max(lanes(plan.width), lanes(flags)) <= MAX_TILE
 
 
 def _constants(plan: RowPlan, tiles: Tiling) -> dict[str, Any]:

@@ -22,12 +22,24 @@ from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.spec import Gpu
 from trainingkit.planner.spelling import correct_spelling
 
-NOISE = {"nvidia", "corporation", "amd", "instinct", "radeon", "tesla", "geforce", "gpu", "gpus", "tensor", "core"}
-NOISE |= {"card", "cards", "graphics", "accelerator", "accelerators", "generation", "edition", "founders"}
-NOISE |= {"workstation", "server", "memory", "vram", "ram", "oam", "vf", "with", "of", "and"}
+IGNORED_WORDS = {
+    "nvidia",
+    "corporation",
+    "amd",
+    "instinct",
+    "radeon",
+    "tesla",
+    "geforce",
+    "gpu",
+    "gpus",
+    "tensor",
+    "core",
+}
+IGNORED_WORDS |= {"card", "cards", "graphics", "accelerator", "accelerators", "generation", "edition", "founders"}
+IGNORED_WORDS |= {"workstation", "server", "memory", "vram", "ram", "oam", "vf", "with", "of", "and"}
 ARCHITECTURES = {"pascal", "volta", "turing", "ampere", "ada", "lovelace", "hopper", "blackwell"}
-FORMS = {"sxm": "sxm", "hgx": "sxm", "dgx": "sxm", "pcie": "pcie", "nvl": "nvl"}
-PER_GB = {"g": 1.0, "gb": 1.0, "gib": 1.0, "mb": 1024.0, "mib": 1024.0}
+FORM_FACTORS = {"sxm": "sxm", "hgx": "sxm", "dgx": "sxm", "pcie": "pcie", "nvl": "nvl"}
+UNITS_PER_GB = {"g": 1.0, "gb": 1.0, "gib": 1.0, "mb": 1024.0, "mib": 1024.0}
 _SPELLINGS = (
     (r"\u00d7|\*", "x"),
     (r"\((?:r|tm|c)\)|[®™©]", " "),
@@ -41,9 +53,9 @@ _SPELLINGS = (
 _GB = re.compile(r"(\d+(?:\.\d+)?)(gi?b?|mi?b)")
 _COUNT = re.compile(r"(\d+)x|x(\d+)")
 _FORM = re.compile(r"(sxm|hgx|dgx|pcie|nvl)s?\d?")
-_SILENT = re.compile(r"hbm\d?e?|g?ddr\d+x?|nvl\d\d|nvlink\d?")
+_IGNORED_WORD = re.compile(r"hbm\d?e?|g?ddr\d+x?|nvl\d\d|nvlink\d?")
 
-NAMED_BY = ("family", "arch", "form", "sizes", "clouds", "also")
+NAMING_KEYS = ("family", "arch", "form", "sizes", "clouds", "also")
 SIZE_SLACK = 0.07
 """The fraction of a GPU's nominal memory that drivers and ECC may reserve."""
 
@@ -157,14 +169,14 @@ def parse_gpu_name(name: str) -> ParsedName:
     form, arch, gb, count = "", "", 0.0, 0
     family = []
     for word in _words(name):
-        if word in NOISE or _SILENT.fullmatch(word):
+        if word in IGNORED_WORDS or _IGNORED_WORD.fullmatch(word):
             continue
         if word in ARCHITECTURES and not arch:
             arch = "ada" if word == "lovelace" else word
-        elif (match := _FORM.fullmatch(word)) and form in ("", FORMS[match[1]]):
-            form = FORMS[match[1]]
+        elif (match := _FORM.fullmatch(word)) and form in ("", FORM_FACTORS[match[1]]):
+            form = FORM_FACTORS[match[1]]
         elif (match := _GB.fullmatch(word)) and not gb:
-            gb = float(match[1]) / PER_GB[match[2]]
+            gb = float(match[1]) / UNITS_PER_GB[match[2]]
         elif (match := _COUNT.fullmatch(word)) and not count:
             count = int(match[1] or match[2])
         elif word not in ARCHITECTURES:
@@ -200,7 +212,7 @@ def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) ->
 
 
 def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
-    gpu = {key: value for key, value in values.items() if key not in NAMED_BY or key == "also"}
+    gpu = {key: value for key, value in values.items() if key not in NAMING_KEYS or key == "also"}
     families = values["family"]
     return CatalogEntry(
         gpu=check(Gpu, {"name": name, **gpu}),

@@ -33,17 +33,17 @@ from trainingkit.planner.cluster.catalog import find_gpu, gpu_named
 from trainingkit.planner.cluster.spec import (
     LOCAL_MESSAGES,
     TCP_SHARE,
-    WIDER,
+    WIDER_PRECISION,
     Cluster,
     Gpu,
     Host,
+    probed_workers,
     with_hosts,
-    workers_of,
 )
 
-SAME_KEY = {"hosts": "nodes", "num_nodes": "nodes", "n_nodes": "nodes", "machines": "nodes", "gpu_type": "gpu"}
-SAME_KEY |= dict.fromkeys(("gpus_per_node", "devices_per_node", "gpus_per_host", "devices_per_host"), "per_node")
-PRECISIONS = (*WIDER, "fp32")
+KEY_ALIASES = {"hosts": "nodes", "num_nodes": "nodes", "n_nodes": "nodes", "machines": "nodes", "gpu_type": "gpu"}
+KEY_ALIASES |= dict.fromkeys(("gpus_per_node", "devices_per_node", "gpus_per_host", "devices_per_host"), "per_node")
+PRECISIONS = (*WIDER_PRECISION, "fp32")
 _CURRENCY = re.compile(r"[$\u20ac\u00a3]|\b(?:usd|eur|gbp)\b|/\s*h(?:our|r)?\b|per hour", re.IGNORECASE)
 
 Reader = Callable[[str, str], float]
@@ -54,7 +54,7 @@ MAX_LISTED_HOSTS = 256
 SHORTHAND_FORM = "GPU:HOSTSxDEVICES, for example h100:16x8"
 DEFAULT_PER_HOST = 8
 """The assumed number of GPUs per host if only the total is given."""
-_SPELLED = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
+_HOST_COUNT = re.compile(r"(\d+)\s*(?:nodes?|hosts?|machines?|servers?)\b\s*(?:of|with|x|,)?\s*", re.IGNORECASE)
 _SHORTHANDS = tuple(
     re.compile(form, re.IGNORECASE)
     for form in (
@@ -67,7 +67,7 @@ _SHORTHANDS = tuple(
 )
 
 
-def _rate(scale: float) -> Reader:
+def _rate_reader(scale: float) -> Reader:
     return lambda text, field: parse_rate(text, field=field) / scale
 
 
@@ -80,10 +80,10 @@ def _price(text: str, field: str) -> float:
 
 
 READERS: dict[str, Reader] = {
-    "node_gbit": _rate(1e9),
-    "far_gbit": _rate(1e9),
-    "near_gbps": _rate(8e9),
-    "memory_gbps": _rate(8e9),
+    "node_gbit": _rate_reader(1e9),
+    "far_gbit": _rate_reader(1e9),
+    "near_gbps": _rate_reader(8e9),
+    "memory_gbps": _rate_reader(8e9),
     "memory_gib": lambda text, field: parse_device_gib(text, field=field),
     **dict.fromkeys(("latency_us", "near_latency_us", "host_us"), _microseconds),
     "price_per_gpu_hour": _price,
@@ -140,10 +140,10 @@ def cluster_of(table: Mapping[str, Any]) -> Cluster:
     """
     if isinstance(table.get("hosts"), list):
         common = {key: value for key, value in table.items() if key != "hosts"}
-        return _listed_cluster(table["hosts"], plain_values(common, "cluster"))
+        return _listed_cluster(table["hosts"], normalize_table(common, "cluster"))
     values = {
         k: float(v) if k.endswith(("gbit", "_us", "hour")) and isinstance(v, int) else v
-        for k, v in plain_values(table, "cluster").items()
+        for k, v in normalize_table(table, "cluster").items()
     }
     if "gpu" not in values:
         _validate(ClusterFile, {"gpu": "any", **values}, "cluster")  # a misspelled key is the likely cause
@@ -176,7 +176,7 @@ def _listed_cluster(entries: list[Any], common: Mapping[str, Any]) -> Cluster:
     hosts = []
     for index, entry in enumerate(entries):
         field = f"cluster.hosts[{index}]"
-        settings = _validate(HostEntry, defaults | plain_values(entry, field), field)
+        settings = _validate(HostEntry, defaults | normalize_table(entry, field), field)
         changes = settings.device | ({"memory_gib": settings.memory_gib} if settings.memory_gib else {})
         gpu = _with_overrides(gpu_named(settings.gpu, field=f"{field}.gpu"), changes)
         name = settings.name or f"host {index} ({gpu.name})"
@@ -189,7 +189,7 @@ def _with_overrides(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
     if not changes:
         return gpu
     values = gpu.model_dump()
-    for key, value in plain_values(changes, "cluster.device").items():
+    for key, value in normalize_table(changes, "cluster.device").items():
         known = values.get(key)
         if isinstance(known, dict) and isinstance(value, dict):
             values[key] = {**known, **{name: float(x) if isinstance(x, int) else x for name, x in value.items()}}
@@ -198,7 +198,7 @@ def _with_overrides(gpu: Gpu, changes: Mapping[str, Any]) -> Gpu:
     return _validate(Gpu, values, "cluster.device")
 
 
-def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
+def normalize_table(table: Mapping[str, Any], field: str) -> dict[str, Any]:
     """Return the table with canonical keys and with quantities converted to numbers.
 
     Raises:
@@ -207,7 +207,7 @@ def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for typed, value in table.items():
         plain = re.sub(r"[\s-]", "_", typed.strip().lower())
-        key = SAME_KEY.get(plain, plain)
+        key = KEY_ALIASES.get(plain, plain)
         if key in values:
             raise ConfigError(
                 "A setting is given twice.",
@@ -218,11 +218,11 @@ def plain_values(table: Mapping[str, Any], field: str) -> dict[str, Any]:
             )
         if key != plain:
             report_reading(typed, key)
-        values[key] = _value(key, value, f"{field}.{typed}")
+        values[key] = _parse_value(key, value, f"{field}.{typed}")
     return values
 
 
-def _value(key: str, value: Any, field: str) -> Any:
+def _parse_value(key: str, value: Any, field: str) -> Any:
     if isinstance(value, str) and key in READERS:
         number = parse_number(value)
         parsed = float(number) if number is not None else READERS[key](value, field)
@@ -280,7 +280,7 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
         cores = max(1, min(int(host.get("threads", 1)) for host in hosts))
         workers_per_core = max(1.0, *(ranks * cores / host.get("cores", ranks * cores) for host in hosts))
         training = table.get("training")
-        workers = workers_of(training, table.get("collectives", []), workers_per_core) if training else None
+        workers = probed_workers(training, table.get("collectives", []), workers_per_core) if training else None
     except (LookupError, TypeError, ValueError) as error:
         raise ConfigError(
             "The probed cluster file lacks measurements that the planner needs.",
@@ -354,7 +354,7 @@ def from_shorthand(text: str) -> Cluster | None:
     Raises:
         ConfigError: If the GPU is unknown or a count is zero.
     """
-    plain = _SPELLED.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
+    plain = _HOST_COUNT.sub(r"\1x", re.sub("[\u00d7*]", "x", text.strip()))
     matches = [match for form in _SHORTHANDS if (match := form.fullmatch(plain))]
     known = [match for match in matches if find_gpu(match["gpu"])]
     if not matches or (not known and "nodes" not in matches[0].groupdict()):

@@ -21,7 +21,7 @@ Rate = Annotated[float, Field(gt=0)]
 BOARD_GPUS = 8
 """GPUs on one server board. A catalog entry with a larger island is a rack, such as the GB200 NVL72."""
 
-WIDER = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
+WIDER_PRECISION = {"fp8": "bf16", "bf16": "fp16", "fp16": "tf32", "tf32": "fp32"}
 """The precision that is used instead if a GPU lacks one."""
 
 ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
@@ -86,8 +86,8 @@ class Gpu(Section):
 
 
 def _rate_or_wider(rates: dict[str, float], precision: str) -> float:
-    while precision not in rates and precision in WIDER:
-        precision = WIDER[precision]
+    while precision not in rates and precision in WIDER_PRECISION:
+        precision = WIDER_PRECISION[precision]
     return rates[precision]
 
 
@@ -146,7 +146,7 @@ def typical_workers(precision: str) -> Workers:
     )
 
 
-def workers_of(
+def probed_workers(
     training: Sequence[Mapping[str, Any]], collectives: Sequence[Mapping[str, Any]], alone: float
 ) -> Workers:
     """Aggregate the probe's per-rank measurements.
@@ -238,7 +238,7 @@ class Cluster(Section):
         return self.far_gbit * 1e9 / 8
 
 
-def hosts_of(cluster: Cluster) -> tuple[Host, ...]:
+def list_hosts(cluster: Cluster) -> tuple[Host, ...]:
     """Return the hosts in rank order, also for a cluster that does not list them."""
     gbit = cluster.far_gbit * cluster.per_node
     return cluster.hosts or tuple(

@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from trainingkit.planner.cluster.spec import Gpu
-from trainingkit.planner.layout import Fp8Scaling, Job
+from trainingkit.planner.layout import Fp8Scaling, TrainingJob
 
 TILES = ((256, 128, 1.0), (128, 128, 0.96), (128, 64, 0.8), (64, 64, 0.6))
 """Rows, columns, and the share of a multiprocessor's rate that a tile of that size reaches."""
@@ -28,10 +28,10 @@ KERNEL_START_S = 3e-6
 MEMORY_SHARE = 0.82
 """Share of the data-sheet memory bandwidth that streaming kernels reach."""
 
-ALIGNED = {32: 1.0, 16: 0.95, 8: 0.85}
+ALIGNED_SHARES = {32: 1.0, 16: 0.95, 8: 0.85}
 """Relative throughput by the largest of these numbers that divides both n and k."""
 
-RAGGED = 0.4
+UNALIGNED_SHARE = 0.4
 """Relative throughput if k is a multiple of 8 but n is not."""
 
 SCALAR_SHARE = 0.45
@@ -66,7 +66,7 @@ class Chip:
     scalar: float
 
 
-def chip_of(job: Job, gpu: Gpu, *, attention: bool = False) -> Chip:
+def job_chip(job: TrainingJob, gpu: Gpu, *, attention: bool = False) -> Chip:
     """Return the device's rates at the job's precision. Under fp8, attention and the head stay in 16 bits."""
     precision = job.precision
     if attention and precision == "fp8":
@@ -104,7 +104,9 @@ def aligned_rate(chip: Chip, n: int, k: int) -> float:
     """Return the matmul throughput that the alignment of `n` and `k` allows."""
     if k % 8:
         return min(chip.scalar, chip.rate)
-    return chip.rate * next((share for step, share in ALIGNED.items() if n % step == 0 and k % step == 0), RAGGED)
+    return chip.rate * next(
+        (share for step, share in ALIGNED_SHARES.items() if n % step == 0 and k % step == 0), UNALIGNED_SHARE
+    )
 
 
 def stream_seconds(chip: Chip, n_bytes: float, kernels: float = 1.0) -> float:

@@ -12,17 +12,17 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.chip import FP8_COSTS, Chip, chip_of, gemm_seconds, stream_seconds
-from trainingkit.planner.cost.network import exchange_seconds, group_of, reduce_seconds, send_seconds
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.cost.chip import FP8_COSTS, Chip, gemm_seconds, job_chip, stream_seconds
+from trainingkit.planner.cost.network import all_to_all_seconds, axis_group, reduce_seconds, send_seconds
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.models.shapes import Conv, ConvNet
 
-BACKWARD_STREAM = 1.8
+BACKWARD_TRAFFIC = 1.8
 """The memory traffic of elementwise operations in backward, relative to forward."""
-FLASH_FORWARD, FLASH_BACKWARD = 0.66, 0.52
+FLASH_FORWARD_SHARE, FLASH_BACKWARD_SHARE = 0.66, 0.52
 """Share of the achievable matrix rate that fused attention reaches (FlashAttention-2 and -3, head size 128)."""
-EAGER_BYTES = 1.7
+UNFUSED_TRAFFIC = 1.7
 """The memory traffic of unfused elementwise operations, relative to fused ones."""
 EXPERT_KERNELS = 90
 """The number of kernels and host operations that route, sort, dispatch and combine tokens."""
@@ -32,7 +32,7 @@ EXPERT_SHARE = 0.8
 """The efficiency of expert matmuls, whose groups are small, unequal and sized at run time."""
 FORWARD_KERNELS = {True: 16, False: 28}
 BACKWARD_KERNELS = {True: 30, False: 46}
-BACKWARD_HOST = 0.7
+BACKWARD_HOST_SHARE = 0.7
 """The host time per kernel in backward, which bypasses Python, relative to forward."""
 
 Matmul = tuple[int, int, int, int, float]
@@ -44,7 +44,7 @@ FORWARD_PASSES = 4.0
 BACKWARD_PASSES = 7.0
 LAYOUT_PASSES = 3.0
 """Memory passes that convert to channels-last and back, which tensor cores need in TF32 code."""
-WINOGRAD = 2.0
+WINOGRAD_SPEEDUP = 2.0
 """The speedup of 3x3 convolutions without tensor cores from Winograd's algorithm (Lavin and Gray 2015)."""
 KERNELS_PER_CONV = 5
 
@@ -76,17 +76,17 @@ class LayerSettings(NamedTuple):
     sequence_parallel: bool
 
 
-def layer_time(job: Job, cluster: Cluster, layout: Layout, *, dense: bool = False) -> LayerTime:
+def layer_time(job: TrainingJob, cluster: Cluster, layout: Layout, *, dense: bool = False) -> LayerTime:
     """Estimate the time of one layer. `dense` selects a layer without experts."""
     values = layout.tp, layout.cp, layout.ep, layout.micro_batch, layout.recompute, layout.sequence_parallel
     return _layer_time(job, cluster, LayerSettings(*values), dense)
 
 
 @lru_cache(maxsize=50_000)
-def _layer_time(job: Job, cluster: Cluster, layout: LayerSettings, dense: bool) -> LayerTime:
+def _layer_time(job: TrainingJob, cluster: Cluster, layout: LayerSettings, dense: bool) -> LayerTime:
     model = job.model
     assert isinstance(model, Transformer)
-    linear_chip, attention_chip = chip_of(job, cluster.gpu), chip_of(job, cluster.gpu, attention=True)
+    linear_chip, attention_chip = job_chip(job, cluster.gpu), job_chip(job, cluster.gpu, attention=True)
     tokens = layout.micro_batch * job.seq // layout.cp
     matmuls = _matmuls(job, model, layout, tokens, dense)
     width = 1 if job.precision == "fp8" else 2
@@ -95,7 +95,7 @@ def _layer_time(job: Job, cluster: Cluster, layout: LayerSettings, dense: bool) 
     wgrad = sum(count * gemm_seconds(linear_chip, k, n, m, b, width) for m, n, k, b, count in matmuls)
     attention_f, attention_b = _attention(job, model, layout, attention_chip)
     stream_f = _elementwise_seconds(job, model, layout, tokens, attention_chip, dense)
-    stream_b = BACKWARD_STREAM * stream_f
+    stream_b = BACKWARD_TRAFFIC * stream_f
     forward, backward = linear_f + attention_f + stream_f, dgrad + wgrad + attention_b + stream_b
     exchange_s = _exposed_collectives(job, model, layout, tokens, cluster, dense)
     recompute, exchange_recompute = _recompute_seconds(job, layout, (linear_f, attention_f, stream_f), exchange_s)
@@ -103,7 +103,7 @@ def _layer_time(job: Job, cluster: Cluster, layout: LayerSettings, dense: bool) 
     extra_kernels = 4 if layout.tp > 1 else 0
     extra_kernels += EXPERT_KERNELS if model.experts and not dense else 0
     host_f = (FORWARD_KERNELS[fused] + extra_kernels) * host_s
-    host_b = (BACKWARD_KERNELS[fused] + extra_kernels) * host_s * BACKWARD_HOST
+    host_b = (BACKWARD_KERNELS[fused] + extra_kernels) * host_s * BACKWARD_HOST_SHARE
     return LayerTime(
         forward_s=max(forward, host_f - exchange_s),
         backward_s=max(backward, host_b - exchange_s) + job.software.layer_wait_s,
@@ -114,7 +114,7 @@ def _layer_time(job: Job, cluster: Cluster, layout: LayerSettings, dense: bool) 
     )
 
 
-def _matmuls(job: Job, model: Transformer, layout: LayerSettings, tokens: int, dense: bool) -> list[Matmul]:
+def _matmuls(job: TrainingJob, model: Transformer, layout: LayerSettings, tokens: int, dense: bool) -> list[Matmul]:
     """List the layer's matmuls on one rank as (m, n, k, batch, count)."""
     h, tp = model.hidden, layout.tp
     q, kv = model.heads * model.head_size // tp, max(model.head_size, model.kv_heads * model.head_size // tp)
@@ -142,7 +142,7 @@ def _matmuls(job: Job, model: Transformer, layout: LayerSettings, tokens: int, d
     return matmuls
 
 
-def _attention(job: Job, model: Transformer, layout: LayerSettings, chip: Chip) -> tuple[float, float]:
+def _attention(job: TrainingJob, model: Transformer, layout: LayerSettings, chip: Chip) -> tuple[float, float]:
     """Estimate the forward and backward time of the attention scores, softmax and weighted sum."""
     heads, size, seq = max(1, model.heads // layout.tp), model.head_size, job.seq
     rows, b = seq // layout.cp, layout.micro_batch
@@ -151,7 +151,7 @@ def _attention(job: Job, model: Transformer, layout: LayerSettings, chip: Chip) 
         ragged = 1 + 256 / seq
         head_size_share = 1.0 if size >= 128 else 0.85 if size >= 64 else 0.6
         rate = chip.rate * head_size_share * job.software.attention_share
-        return flops * ragged / (rate * FLASH_FORWARD), 2.5 * flops * ragged / (rate * FLASH_BACKWARD)
+        return flops * ragged / (rate * FLASH_FORWARD_SHARE), 2.5 * flops * ragged / (rate * FLASH_BACKWARD_SHARE)
     scores = gemm_seconds(chip, rows, seq, size, b * heads)
     weighted_sum = gemm_seconds(chip, rows, size, seq, b * heads)
     score_bytes = b * heads * rows * float(seq)
@@ -160,12 +160,12 @@ def _attention(job: Job, model: Transformer, layout: LayerSettings, chip: Chip) 
     return scores + weighted_sum + softmax, backward_matmuls + softmax * 1.3
 
 
-def _unfused_factor(job: Job) -> float:
-    return 1.0 if job.software.fused else EAGER_BYTES
+def _unfused_factor(job: TrainingJob) -> float:
+    return 1.0 if job.software.fused else UNFUSED_TRAFFIC
 
 
 def _elementwise_seconds(
-    job: Job, model: Transformer, layout: LayerSettings, tokens: int, chip: Chip, dense: bool
+    job: TrainingJob, model: Transformer, layout: LayerSettings, tokens: int, chip: Chip, dense: bool
 ) -> float:
     """Estimate the forward time of norms, residuals, activations, rotary embeddings, casts and token routing."""
     hidden_values = model.hidden * tokens / (layout.tp if layout.sequence_parallel else 1)
@@ -186,21 +186,21 @@ def _elementwise_seconds(
 
 
 def _exposed_collectives(
-    job: Job, model: Transformer, layout: LayerSettings, tokens: int, cluster: Cluster, dense: bool
+    job: TrainingJob, model: Transformer, layout: LayerSettings, tokens: int, cluster: Cluster, dense: bool
 ) -> float:
     """Estimate the time of collectives that do not overlap with compute, which is equal in forward and backward."""
     total = 0.0
     if layout.tp > 1:
-        group = group_of(cluster, layout.tp, 1)
+        group = axis_group(cluster, layout.tp, 1)
         reduce_s = reduce_seconds(cluster, group, tokens * model.hidden * job.width)
         total += 2 * reduce_s * (1 - job.software.tp_overlap * (1 if layout.sequence_parallel else 0))
     if model.experts and not dense and layout.ep > 1:
-        group = group_of(cluster, layout.ep, layout.tp)
+        group = axis_group(cluster, layout.ep, layout.tp)
         copies = group.islands * (1 - (1 - 1 / group.islands) ** model.experts_per_token)
         copies = min(copies, model.expert_islands or copies)
         width = 1.5 if job.precision == "fp8" else float(job.width)
         sent = tokens * model.hidden * width / layout.tp
-        all_to_all_s = exchange_seconds(cluster, group, sent * copies, sent * model.experts_per_token)
+        all_to_all_s = all_to_all_seconds(cluster, group, sent * copies, sent * model.experts_per_token)
         total += 2 * all_to_all_s * (1 - job.software.expert_overlap)
     if layout.cp > 1:
         keys = 2 * layout.micro_batch * job.seq // layout.cp * model.kv_heads * model.head_size // layout.tp * job.width
@@ -210,7 +210,7 @@ def _exposed_collectives(
 
 
 def _recompute_seconds(
-    job: Job, layout: LayerSettings, parts: tuple[float, float, float], exchange_s: float
+    job: TrainingJob, layout: LayerSettings, parts: tuple[float, float, float], exchange_s: float
 ) -> tuple[float, float]:
     """Estimate the compute and communication time that activation checkpointing adds."""
     linear, attention, stream = parts
@@ -221,9 +221,9 @@ def _recompute_seconds(
     return 0.0, 0.0
 
 
-def conv_time(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:
+def conv_time(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float, float]:
     """Estimate the forward and backward time of one micro-batch."""
-    model, images, chip = job.model, layout.micro_batch, chip_of(job, cluster.gpu)
+    model, images, chip = job.model, layout.micro_batch, job_chip(job, cluster.gpu)
     assert isinstance(model, ConvNet)
     matmuls = [_conv(chip, conv, images, job) for conv in model.convs]
     values = sum(conv.side**2 * conv.outside for conv in model.convs) * images * float(job.width)
@@ -235,10 +235,10 @@ def conv_time(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]
     return max(forward, host), max(backward, 1.5 * host)
 
 
-def _conv(chip: Chip, conv: Conv, images: int, job: Job) -> float:
+def _conv(chip: Chip, conv: Conv, images: int, job: TrainingJob) -> float:
     rows = images * conv.side**2
     share = CONV_SHARE if conv.kernel > 1 else 0.8
-    share *= WINOGRAD if job.precision == "fp32" and conv.kernel == 3 else 1.0
+    share *= WINOGRAD_SPEEDUP if job.precision == "fp32" and conv.kernel == 3 else 1.0
     slower = Chip(chip.rate * share, chip.units, chip.memory, chip.scalar)
     inner = max(32, -(-conv.inner // 32) * 32)
     return gemm_seconds(slower, rows, conv.outside, inner, 1, job.width if conv.kernel == 1 else 1)

@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
 
@@ -38,7 +38,7 @@ class Group:
         return math.ceil(self.size / self.near)
 
 
-def group_of(cluster: Cluster, size: int, stride: int) -> Group:
+def axis_group(cluster: Cluster, size: int, stride: int) -> Group:
     """Describe the group of ranks `0, stride, 2 * stride, ...` along one mesh axis."""
     near = max(1, min(size, cluster.island // stride))
     if near == size and cluster.island % (size * stride) and cluster.devices > cluster.island:
@@ -79,7 +79,7 @@ def reduce_seconds(cluster: Cluster, group: Group, n_bytes: float) -> float:
     return 2.0 * n_bytes * (group.size - 1) / group.size / _bandwidth(cluster, group) + _latency(cluster, group)
 
 
-def exchange_seconds(cluster: Cluster, group: Group, far_bytes: float, near_bytes: float) -> float:
+def all_to_all_seconds(cluster: Cluster, group: Group, far_bytes: float, near_bytes: float) -> float:
     """Estimate an all-to-all in which a rank sends `far_bytes` across islands and `near_bytes` within one."""
     if group.size <= 1:
         return 0.0
@@ -95,7 +95,7 @@ def send_seconds(cluster: Cluster, n_bytes: float, *, far: bool) -> float:
     return n_bytes / (cluster.gpu.near_gbps * 1e9) + cluster.gpu.near_latency_us * 1e-6
 
 
-def stage_stride(job: Job, layout: Layout) -> int:
+def stage_stride(job: TrainingJob, layout: Layout) -> int:
     """Return the distance between the ranks of adjacent stages.
 
     Megatron places replicas next to each other and stages apart. `trainingkit train` does the opposite.
@@ -103,14 +103,14 @@ def stage_stride(job: Job, layout: Layout) -> int:
     return layout.tp * (layout.shard_over if job.trainer else layout.dp * layout.cp)
 
 
-def pipeline_islands(job: Job, cluster: Cluster, layout: Layout) -> int:
+def pipeline_islands(job: TrainingJob, cluster: Cluster, layout: Layout) -> int:
     """Return the number of islands that one pipeline spans."""
     ranks = stage_stride(job, layout) * layout.pp
     straddles = ranks < cluster.island < layout.devices and cluster.island % ranks
     return min(layout.pp, 2 if straddles else -(-ranks // cluster.island))
 
 
-def boundary_bytes(job: Job, layout: Layout) -> float:
+def boundary_bytes(job: TrainingJob, layout: Layout) -> float:
     """Return the size of a rank's message to the next stage."""
     assert isinstance(job.model, Transformer)
     elements = layout.micro_batch * job.seq // layout.cp * job.model.hidden
@@ -119,7 +119,7 @@ def boundary_bytes(job: Job, layout: Layout) -> float:
     return elements * job.width / (layout.tp if job.software.scatter_sends else 1)
 
 
-def tied_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
+def tied_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Estimate the all-reduce of tied embeddings between a first and a last stage on different islands."""
     model = job.model
     if layout.pp == 1 or not isinstance(model, Transformer) or not model.tied or model.classes is not None:
@@ -130,7 +130,7 @@ def tied_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
     return send_seconds(cluster, model.vocab * model.hidden * job.grad_bytes / layout.tp, far=True)
 
 
-def link_busy_seconds(job: Job, cluster: Cluster, layout: Layout, micros: int) -> float:
+def link_busy_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, micros: int) -> float:
     """Return the time that a step's activations occupy the busiest link between islands."""
     model = job.model
     if not isinstance(model, Transformer):
@@ -141,7 +141,7 @@ def link_busy_seconds(job: Job, cluster: Cluster, layout: Layout, micros: int) -
         n_bytes += (2 if islands > 2 else 1) * layout.virtual * senders * boundary_bytes(job, layout)
     tokens = layout.micro_batch * job.seq / layout.cp / layout.tp
     if layout.ep > 1:  # dispatch and combine, in forward and in backward
-        remote = 1 - 1 / group_of(cluster, layout.ep, layout.tp).islands
+        remote = 1 - 1 / axis_group(cluster, layout.ep, layout.tp).islands
         n_bytes += 4 * (model.layers - model.dense_layers) / layout.pp * tokens * model.hidden * job.width * remote
     if layout.cp * layout.tp > cluster.island:
         keys = 2 * tokens * model.kv_heads * model.head_size * job.width

@@ -13,10 +13,10 @@ from functools import lru_cache
 from trainingkit.planner.cluster.spec import Cluster, Workers
 from trainingkit.planner.cost import network
 from trainingkit.planner.cost import workers as cost_workers
-from trainingkit.planner.cost.chip import chip_of, gemm_seconds, stream_seconds
+from trainingkit.planner.cost.chip import gemm_seconds, job_chip, stream_seconds
 from trainingkit.planner.cost.layer import LayerTime, conv_time, layer_time
 from trainingkit.planner.cost.update import trained_params
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES, PipeCosts
 
@@ -36,13 +36,13 @@ def assign_layers(layers: int, stages: int, chunks: int, folded: bool = False) -
     return tuple(tuple(counts[chunk * stages + stage] for chunk in range(chunks)) for stage in range(stages))
 
 
-def layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
+def layer_counts(job: TrainingJob, layout: Layout) -> tuple[tuple[int, ...], ...]:
     """Return a layout's layer counts by stage and chunk."""
     assert isinstance(job.model, Transformer)
     return assign_layers(job.model.layers, layout.pp, layout.virtual, SCHEDULES.get(layout.schedule).folded)
 
 
-def dense_layer_counts(job: Job, layout: Layout) -> tuple[tuple[int, ...], ...]:
+def dense_layer_counts(job: TrainingJob, layout: Layout) -> tuple[tuple[int, ...], ...]:
     """Return the number of dense layers of a mixture of experts, by stage and chunk."""
     model = job.model
     assert isinstance(model, Transformer)
@@ -70,14 +70,14 @@ def last_stage(layout: Layout) -> int:
     return 0 if SCHEDULES.get(layout.schedule).folded else layout.pp - 1
 
 
-def head_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:
+def head_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float, float]:
     """Estimate the forward and backward time of the head and the loss."""
-    return _head(job, cluster, layout.tp, layout.cp, layout.micro_batch)
+    return _head_seconds(job, cluster, layout.tp, layout.cp, layout.micro_batch)
 
 
 @lru_cache(maxsize=5000)
-def _head(job: Job, cluster: Cluster, tp: int, cp: int, micro_batch: int) -> tuple[float, float]:
-    model, chip = job.model, chip_of(job, cluster.gpu, attention=True)
+def _head_seconds(job: TrainingJob, cluster: Cluster, tp: int, cp: int, micro_batch: int) -> tuple[float, float]:
+    model, chip = job.model, job_chip(job, cluster.gpu, attention=True)
     assert isinstance(model, Transformer)
     if model.family == "vit":
         return 0.0, 0.0
@@ -89,20 +89,20 @@ def _head(job: Job, cluster: Cluster, tp: int, cp: int, micro_batch: int) -> tup
     fused = software.fused and software.flash if software.fused_loss is None else software.fused_loss
     passes = 10.0 if fused else 20.0
     loss = stream_seconds(chip, passes * tokens * rows, 4)
-    sent = network.reduce_seconds(cluster, network.group_of(cluster, tp, 1), tokens * model.hidden * job.width)
+    sent = network.reduce_seconds(cluster, network.axis_group(cluster, tp, 1), tokens * model.hidden * job.width)
     return matmul + loss + sent, (1 + job.trained_share) * matmul + loss + sent
 
 
-def embedding_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
+def embedding_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Estimate the embedding's forward time. Its backward pass takes twice as long."""
     model = job.model
     assert isinstance(model, Transformer)
     n_bytes = 4.0 * job.width * layout.micro_batch * job.seq // layout.cp * model.hidden
-    sent = network.reduce_seconds(cluster, network.group_of(cluster, layout.tp, 1), n_bytes / 4)
-    return stream_seconds(chip_of(job, cluster.gpu, attention=True), n_bytes, 3) + sent
+    sent = network.reduce_seconds(cluster, network.axis_group(cluster, layout.tp, 1), n_bytes / 4)
+    return stream_seconds(job_chip(job, cluster.gpu, attention=True), n_bytes, 3) + sent
 
 
-def send_time(job: Job, cluster: Cluster, layout: Layout) -> float:
+def send_time(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Estimate the time of one message between adjacent stages."""
     if layout.pp == 1:
         return 0.0
@@ -114,26 +114,26 @@ def send_time(job: Job, cluster: Cluster, layout: Layout) -> float:
         return sent + cost_workers.send_seconds(job, cluster.workers, layout)
     sent += (1 - far_share) * network.send_seconds(cluster, n_bytes, far=False)
     if layout.tp > 1 and job.software.scatter_sends and not layout.sequence_parallel:
-        sent += 0.5 * network.reduce_seconds(cluster, network.group_of(cluster, layout.tp, 1), n_bytes * layout.tp)
+        sent += 0.5 * network.reduce_seconds(cluster, network.axis_group(cluster, layout.tp, 1), n_bytes * layout.tp)
     return sent
 
 
-def accumulate_seconds(job: Job, cluster: Cluster, layout: Layout) -> float:
+def accumulate_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Estimate the time to accumulate one micro-batch's gradients."""
     if layout.micro_batches(job.global_batch) == 1:
         return 0.0
     n_bytes = job.software.accumulate_passes * job.grad_bytes * trained_params(job, layout)
-    return stream_seconds(chip_of(job, cluster.gpu, attention=True), n_bytes)
+    return stream_seconds(job_chip(job, cluster.gpu, attention=True), n_bytes)
 
 
-def pipe_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
+def pipe_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Estimate the time of one micro-batch by stage and chunk, on the slowest device."""
     fill = job.trainer.fill if job.trainer and layout.pp == 1 else 1.0  # a pipeline pads to the longest sample
     costs = scale_pass_times(_nominal_costs(job, cluster, layout), fill / cluster.speed)
     return replace(costs, send_s=0.0) if job.trainer and blocked_seconds(job, cluster, layout, 1) else costs
 
 
-def blocked_seconds(job: Job, cluster: Cluster, layout: Layout, micros: int) -> float:
+def blocked_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, micros: int) -> float:
     """Estimate the time that a step of PyTorch's 1F1B waits for messages between hosts.
 
     It pairs each send with a receive and waits for both, so no transfer overlaps with compute.
@@ -152,7 +152,7 @@ def scale_pass_times(costs: PipeCosts, factor: float) -> PipeCosts:
     return PipeCosts(forward, backward, weight, costs.send_s)
 
 
-def _partly_frozen(job: Job, time: LayerTime) -> LayerTime:
+def _partly_frozen(job: TrainingJob, time: LayerTime) -> LayerTime:
     """Remove the weight gradients of frozen parameters, and add the time of any adapters."""
     saved_s, factor = (1 - job.trained_share) * time.wgrad_s, 1 + (ADAPTER_SHARE if job.lora_rank else 0.0)
     return replace(
@@ -164,7 +164,7 @@ def _partly_frozen(job: Job, time: LayerTime) -> LayerTime:
     )
 
 
-def _nominal_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
+def _nominal_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCosts:
     if job.is_conv:
         forward, backward = conv_time(job, cluster, layout)
         return PipeCosts(((forward,),), ((backward,),), ((0.0,),))
@@ -183,12 +183,12 @@ def _nominal_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
     layers = layer_counts(job, layout)
     extra_s = {"F": (blocking_s,), "B": (blocking_s, accumulate_s / layout.virtual), "W": ()}
     forward, backward, weight = (
-        _table(job, layout, layers, (times, dense), edges, kind, splits, extra_s[kind]) for kind in "FBW"
+        _pass_table(job, layout, layers, (times, dense), edges, kind, splits, extra_s[kind]) for kind in "FBW"
     )
     return PipeCosts(forward, backward, weight, 0.0 if blocking_s else send)
 
 
-def _worker_costs(job: Job, workers: Workers, layout: Layout, send_s: float) -> PipeCosts:
+def _worker_costs(job: TrainingJob, workers: Workers, layout: Layout, send_s: float) -> PipeCosts:
     """Estimate pipeline costs on CPU workers, where input and weight gradients take equally long."""
     forward, backward = cost_workers.layer_seconds(job, workers, layout)
     head_f, head_b = cost_workers.head_seconds(job, workers, layout)
@@ -205,8 +205,8 @@ def _worker_costs(job: Job, workers: Workers, layout: Layout, send_s: float) -> 
     return PipeCosts(table(forward, head_f, cost_workers.CALL_S * workers.alone), rest, weight, send_s)
 
 
-def _table(
-    job: Job,
+def _pass_table(
+    job: TrainingJob,
     layout: Layout,
     layers: tuple[tuple[int, ...], ...],
     times: tuple[LayerTime, LayerTime],

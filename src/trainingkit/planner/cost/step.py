@@ -9,15 +9,15 @@ from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost import workers as cost_workers
 from trainingkit.planner.cost.network import link_busy_seconds
 from trainingkit.planner.cost.stages import blocked_seconds, pipe_costs
-from trainingkit.planner.cost.update import SHARED_SLOWDOWN, exchange, replica_group, sharded_seconds, stage_params
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.cost.update import SHARED_SLOWDOWN, exchange_time, replica_group, sharded_seconds, stage_params
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import PipeCosts, makespan, shared_makespan
 
 DEVICE_SPREAD = 0.012
 """The relative variation in speed between GPUs of one type. Every step waits for the slowest."""
 
-FLAT_ALONE = 0.25
+FLAT_EXPOSED_SHARE = 0.25
 """With per-tensor all-gathers, the fraction of the shorter of compute and communication that cannot overlap."""
 
 
@@ -45,11 +45,11 @@ class StepTime:
         return self.busy_s + self.bubble_s + self.exchange_s + self.update_s + self.straggle_s
 
 
-def predict(job: Job, cluster: Cluster, layout: Layout) -> StepTime:
+def predict(job: TrainingJob, cluster: Cluster, layout: Layout) -> StepTime:
     """Estimate the step time of a layout."""
     micros = layout.micro_batches(job.global_batch)
     costs = with_sharding(job, cluster, layout, pipe_costs(job, cluster, layout))
-    return assemble(job, cluster, layout, costs, pipe_seconds(cluster, layout, costs, micros))
+    return assemble_step(job, cluster, layout, costs, pipe_seconds(cluster, layout, costs, micros))
 
 
 def pipe_seconds(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: int) -> float:
@@ -59,14 +59,14 @@ def pipe_seconds(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: int
     return shared_makespan(layout.schedule, costs, micros, cluster.workers.alone)
 
 
-def assemble(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts, pipe_s: float) -> StepTime:
+def assemble_step(job: TrainingJob, cluster: Cluster, layout: Layout, costs: PipeCosts, pipe_s: float) -> StepTime:
     """Add exchange, update and straggler time to a pipeline that takes `pipe_s`."""
     micros = layout.micro_batches(job.global_batch)
     busy = min(pipe_s, micros * costs.busiest_s)
     link_s, devices = link_busy_seconds(job, cluster, layout, micros), layout.devices
     blocked_s = blocked_seconds(job, cluster, layout, micros)
     pipe_s = max(pipe_s + blocked_s, link_s)
-    replicas = exchange(job, cluster, layout, costs.last_backward_s, busy)
+    replicas = exchange_time(job, cluster, layout, costs.last_backward_s, busy)
     exposed_s = max(replicas.exposed_s, link_s + replicas.total_s - pipe_s)
     straggle = 0.0
     if devices > 1:  # the expected maximum of n normal deviates is about sqrt(2 ln n)
@@ -76,7 +76,7 @@ def assemble(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts, pipe_
     return StepTime(busy, pipe_s - busy - sending_s, exposed_s + sending_s, replicas.update_s, straggle)
 
 
-def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
+def with_sharding(job: TrainingJob, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
     """Add FSDP's collectives to each pass. On GPUs they mostly overlap with compute."""
     if layout.shard < 3:
         return costs
@@ -88,7 +88,7 @@ def with_sharding(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) 
             wire_f, wire_b = sharded_seconds(job, cluster, layout)
             comm_f, comm_b = comm_f + wire_f, comm_b + wire_b
     first_layer_share = 1.0 / max(1, job.model.layers) if isinstance(job.model, Transformer) else 0.1
-    exposed_share = FLAT_ALONE if job.software.flat_gathers else first_layer_share
+    exposed_share = FLAT_EXPOSED_SHARE if job.software.flat_gathers else first_layer_share
 
     def combined(work_s: float, exchange_s: float) -> float:
         if cluster.workers is not None:  # nothing overlaps on a CPU

@@ -8,14 +8,14 @@ from functools import lru_cache
 from trainingkit.codec.size import is_low_rank, matrix_bytes, message_bytes
 from trainingkit.codec.spec import parse
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.chip import chip_of, stream_seconds
-from trainingkit.planner.cost.network import Group, gather_seconds, group_of, reduce_seconds, tied_seconds
+from trainingkit.planner.cost.chip import job_chip, stream_seconds
+from trainingkit.planner.cost.network import Group, axis_group, gather_seconds, reduce_seconds, tied_seconds
 from trainingkit.planner.cost.workers import exchange_seconds
-from trainingkit.planner.layout import Job, Layout, trainable_of
+from trainingkit.planner.layout import Layout, TrainingJob, trainable_counts
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
 
-EXEMPT_BYTES = 2
+BF16_BYTES = 2
 """Embeddings, the head and small tensors are sent in bf16."""
 CPU_CODEC_S = 1.2e-8
 """Seconds per parameter that a CPU worker spends on encoding and decoding."""
@@ -36,7 +36,7 @@ MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
 
 
 @dataclass(frozen=True)
-class Exchange:
+class ExchangeTime:
     """The total exchange time, its part that does not overlap with compute, and the update time."""
 
     total_s: float
@@ -44,7 +44,7 @@ class Exchange:
     update_s: float
 
 
-def stage_params(job: Job, layout: Layout) -> float:
+def stage_params(job: TrainingJob, layout: Layout) -> float:
     """Count the parameters per rank in the largest stage, before data-parallel sharding."""
     model = job.model
     if not isinstance(model, Transformer):
@@ -54,17 +54,17 @@ def stage_params(job: Job, layout: Layout) -> float:
     ends = max(model.embedding_params, model.head_params)
     both = layout.pp == 1 or SCHEDULES.get(layout.schedule).folded
     ends = model.embedding_params + model.head_params if both else ends
-    inner = (layers - dense) * layer_on_rank(model, layout)
+    inner = (layers - dense) * layer_params_per_rank(model, layout)
     return inner + dense * model.dense_layer_params / layout.tp + ends / layout.tp
 
 
-def layer_on_rank(model: Transformer, layout: Layout) -> float:
+def layer_params_per_rank(model: Transformer, layout: Layout) -> float:
     """Count one layer's parameters per rank, including experts, before data-parallel sharding."""
     expert = model.experts * model.mlp_params(model.ffn) if model.experts else 0
-    return (model.layer_params() - expert) / layout.tp + experts_on_rank(model, layout)
+    return (model.layer_params() - expert) / layout.tp + expert_params_per_rank(model, layout)
 
 
-def experts_on_rank(model: Transformer, layout: Layout) -> float:
+def expert_params_per_rank(model: Transformer, layout: Layout) -> float:
     """Count one layer's expert parameters per rank. Experts cannot be spread over more ranks than a stage has."""
     return model.experts * model.mlp_params(model.ffn) / (min(layout.ep, layout.dp * layout.cp) * layout.tp)
 
@@ -76,24 +76,26 @@ def expert_shards(layout: Layout) -> int:
 
 def replica_group(cluster: Cluster, layout: Layout, size: int | None = None) -> Group:
     """Describe the data-parallel process group."""
-    return group_of(cluster, size or layout.dp * layout.cp, layout.tp)
+    return axis_group(cluster, size or layout.dp * layout.cp, layout.tp)
 
 
-def trained_params(job: Job, layout: Layout) -> float:
+def trained_params(job: TrainingJob, layout: Layout) -> float:
     """Count the part of `stage_params` that receives gradients."""
     return stage_params(job, layout) * job.trained_share
 
 
-def optimizer_seconds(job: Job, cluster: Cluster, layout: Layout, params: float | None = None) -> float:
+def optimizer_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, params: float | None = None) -> float:
     """Estimate the optimizer update. `params` is the result of `trained_params`, if the caller has it."""
     owned = (params or trained_params(job, layout)) / layout.shard_over
     if cluster.workers is not None:
         return cluster.workers.update_s * owned / 1e6 * cluster.calibration.update
     n_bytes = UPDATE_PASSES * owned * (2 * job.state_bytes + job.grad_bytes + job.width)
-    return stream_seconds(chip_of(job, cluster.gpu, attention=True), n_bytes, 8) * cluster.calibration.update
+    return stream_seconds(job_chip(job, cluster.gpu, attention=True), n_bytes, 8) * cluster.calibration.update
 
 
-def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float, pipe_s: float) -> Exchange:
+def exchange_time(
+    job: TrainingJob, cluster: Cluster, layout: Layout, last_backward_s: float, pipe_s: float
+) -> ExchangeTime:
     """Estimate the exchange and the update per step.
 
     Args:
@@ -119,10 +121,12 @@ def exchange(job: Job, cluster: Cluster, layout: Layout, last_backward_s: float,
         hidden = min(total * 0.95, OVERLAP_SHARE * last_backward_s * rounds) if job.software.overlap else 0.0
     exposed = (total - hidden + SHARED_SLOWDOWN * hidden) / layout.every + device_s
     tied = tied_seconds(job, cluster, layout)
-    return Exchange(total / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
+    return ExchangeTime(total / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
 
 
-def _trainer_overlap_seconds(job: Job, layout: Layout, params: float, total_s: float, backward_s: float) -> float:
+def _trainer_overlap_seconds(
+    job: TrainingJob, layout: Layout, params: float, total_s: float, backward_s: float
+) -> float:
     """Estimate the overlap of bucketed gradients with backward. The last bucket and the embedding cannot overlap."""
     if layout.pp > 1 or layout.tp > 1:
         return 0.0
@@ -131,11 +135,13 @@ def _trainer_overlap_seconds(job: Job, layout: Layout, params: float, total_s: f
     return min(total_s * (1 - max(bucket, input_embedding_share(job, layout))), backward_s * (1 - first))
 
 
-def _collective_seconds(job: Job, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int) -> float:
+def _collective_seconds(
+    job: TrainingJob, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int
+) -> float:
     """Estimate one exchange of `sent` bytes. Sharded gradients are reduce-scattered `rounds` times."""
     if layout.shard in (0, 3):  # hybrid sharding still all-reduces each shard across the replicas
         shards = layout.shard_over
-        group = group_of(cluster, layout.replicas, layout.tp * shards * (layout.pp if job.trainer else 1))
+        group = axis_group(cluster, layout.replicas, layout.tp * shards * (layout.pp if job.trainer else 1))
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
             # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
             return reduce_seconds(
@@ -149,7 +155,7 @@ def _collective_seconds(job: Job, cluster: Cluster, layout: Layout, params: floa
     return rounds * reduce_seconds(cluster, group, sent) + gather_seconds(cluster, inner, params * job.width)
 
 
-def sharded_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, float]:
+def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float, float]:
     """Estimate FSDP's communication time per micro-batch in forward and in backward."""
     group = replica_group(cluster, layout, layout.shard_over)
     params = stage_params(job, layout)
@@ -161,8 +167,11 @@ def sharded_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, 
         return gather, gather + scatter
     parts = [(group, params)]
     if layout.ep > 1 and isinstance(job.model, Transformer):
-        experts = (layers - job.model.dense_layers / layout.pp) * experts_on_rank(job.model, layout)
-        parts = [(group, params - experts), (group_of(cluster, expert_shards(layout), layout.tp * layout.ep), experts)]
+        experts = (layers - job.model.dense_layers / layout.pp) * expert_params_per_rank(job.model, layout)
+        parts = [
+            (group, params - experts),
+            (axis_group(cluster, expert_shards(layout), layout.tp * layout.ep), experts),
+        ]
     gather = sum(gather_seconds(cluster, ranks, count * width, layers) for ranks, count in parts)
     scatter = sum(
         gather_seconds(cluster, ranks, count * job.trained_share * job.grad_bytes, layers) for ranks, count in parts
@@ -172,28 +181,28 @@ def sharded_seconds(job: Job, cluster: Cluster, layout: Layout) -> tuple[float, 
     return gather, gather + scatter
 
 
-def bytes_per_parameter(job: Job, layout: Layout) -> float:
+def bytes_per_parameter(job: TrainingJob, layout: Layout) -> float:
     """Return the mean message size per trained parameter."""
     if layout.codec == "none":
         stored = job.trainer.weight_bytes if job.trainer and layout.every == 1 and not job.lora_rank else None
         return stored or job.grad_bytes
-    counts = trainable_of(job)
+    counts = trainable_counts(job)
     exempt = (counts.small + (0 if job.compress_embeddings else counts.embeddings)) / counts.parameters
     if not is_low_rank(layout.codec):
-        return exempt * EXEMPT_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
+        return exempt * BF16_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
     # A typical matrix of a transformer or adapter. All-gather sends replicas / 2 times as much as a ring.
     hidden = getattr(job.model, "hidden", TYPICAL_HIDDEN)
     rows, columns = job.lora_rank or hidden, max(1, 2 * hidden // layout.tp)
     matrices = matrix_bytes(parse(layout.codec), rows, columns) / (rows * columns)
-    return (exempt * EXEMPT_BYTES + (1 - exempt) * matrices) * max(1.0, layout.replicas / 2)
+    return (exempt * BF16_BYTES + (1 - exempt) * matrices) * max(1.0, layout.replicas / 2)
 
 
-def input_embedding_share(job: Job, layout: Layout) -> float:
+def input_embedding_share(job: TrainingJob, layout: Layout) -> float:
     """Return the fraction of the message that holds the input embedding, whose gradient is ready last."""
-    counts = trainable_of(job)
+    counts = trainable_counts(job)
     share = min(counts.embeddings, getattr(job.model, "embedding_params", 0)) / counts.parameters
     exempt = layout.codec != "none" and not job.compress_embeddings
-    return share * EXEMPT_BYTES / bytes_per_parameter(job, layout) if exempt else share
+    return share * BF16_BYTES / bytes_per_parameter(job, layout) if exempt else share
 
 
 def codec_seconds(cluster: Cluster, layout: Layout, parameters: float) -> float:

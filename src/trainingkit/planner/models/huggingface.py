@@ -81,8 +81,8 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
     """
     kind = str(config.get("model_type", ""))
     if kind not in MODEL_TYPES.names():
-        raise _unknown_type(kind, config)
-    config = whole_numbers(config)
+        raise _unknown_type_error(kind, config)
+    config = with_integer_sizes(config)
     check_sizes(config)
     try:
         shape = MODEL_TYPES.get(kind)(name, config)
@@ -99,7 +99,7 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
     return shape
 
 
-def _unknown_type(kind: str, config: Config) -> ModelError:
+def _unknown_type_error(kind: str, config: Config) -> ModelError:
     """Build the error for an unknown model type. It suggests no similar name, which would be another model."""
     parts = [key for key in ("text_config", "llm_config") if isinstance(config.get(key), dict)]
     return ModelError(
@@ -113,7 +113,7 @@ def _unknown_type(kind: str, config: Config) -> ModelError:
     )
 
 
-def whole_numbers(config: Mapping[str, Any]) -> dict[str, Any]:
+def with_integer_sizes(config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert sizes written as floats, such as 4096.0, to integers."""
     return {
         key: int(value) if type(value) is float and value.is_integer() and key in (*SIZE_KEYS, *COUNT_KEYS) else value
@@ -138,7 +138,7 @@ def check_sizes(config: Mapping[str, Any]) -> None:
         raise _size_error("num_experts_per_tok", str(active or "nothing"), f"1 to {experts}, the number of experts")
 
 
-def check_groups(heads: int, groups: int) -> None:
+def check_kv_heads(heads: int, groups: int) -> None:
     """Raise ModelError if the number of key/value heads does not divide the number of attention heads."""
     if heads % groups:
         raise _size_error("num_key_value_heads", str(groups), f"a divisor of the {heads} attention heads")
@@ -177,7 +177,7 @@ def gated_decoder(
     """
     hidden, heads, ffn = c["hidden_size"], c["num_attention_heads"], c["intermediate_size"]
     groups = c.get("num_key_value_heads", kv_heads) or heads
-    check_groups(heads, groups)
+    check_kv_heads(heads, groups)
     biases = (hidden if out_bias else 0) + (2 * ffn + hidden if mlp_bias else 0)
     return Transformer(
         name=name,
@@ -198,7 +198,7 @@ def gated_decoder(
     )
 
 
-def first_of(c: Config, *keys: str) -> int:
+def first_value(c: Config, *keys: str) -> int:
     """Return the value of the first key that is set. If none is, the error names the first key."""
     for key in keys:
         if c.get(key) is not None:
@@ -206,17 +206,17 @@ def first_of(c: Config, *keys: str) -> int:
     raise KeyError(keys[0])
 
 
-def head_norms(c: Config, head_dim: int | None = None) -> int:
+def qk_norm_params(c: Config, head_dim: int | None = None) -> int:
     """Return the parameter count of one layer's per-head query and key norms."""
     return 2 * (c.get("head_dim", head_dim) or c["hidden_size"] // c["num_attention_heads"])
 
 
-def labels_of(c: Config) -> int:
+def label_count(c: Config) -> int:
     """Return the number of classes of a classification head."""
     return int(c.get("num_labels") or len(c.get("id2label") or {}) or 2)
 
 
-def head_of(c: Config) -> str:
+def head_type(c: Config) -> str:
     """Return the head type, such as "CausalLM". "" means the default head, and "Model" means no head."""
     for name in c.get("architectures") or ():
         match = _HEAD.search(str(name))
@@ -227,7 +227,7 @@ def head_of(c: Config) -> str:
 
 def decoder_head(shape: Transformer, c: Config) -> Transformer:
     """Replace the LM head of a decoder shape with the head that the config names."""
-    head, hidden, labels = head_of(c), shape.hidden, labels_of(c)
+    head, hidden, labels = head_type(c), shape.hidden, label_count(c)
     if head in ("", *LM_HEADS):
         return shape
     sizes = {
@@ -241,7 +241,7 @@ def decoder_head(shape: Transformer, c: Config) -> Transformer:
 
 def encoder_head(shape: Transformer, c: Config) -> Transformer:
     """Add the head that the config names to a bare encoder shape."""
-    head, hidden, labels = head_of(c) or "MaskedLM", shape.hidden, labels_of(c)
+    head, hidden, labels = head_type(c) or "MaskedLM", shape.hidden, label_count(c)
     dense_layer = hidden * hidden + hidden
     is_distilbert = c["model_type"] == "distilbert"
     lm_head = dense_layer + 2 * hidden + shape.vocab * (1 if shape.tied or is_distilbert else 2)
@@ -262,12 +262,12 @@ def encoder_head(shape: Transformer, c: Config) -> Transformer:
 
 def _with_head(shape: Transformer, c: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
     if head not in sizes:
-        raise unknown_head(c)
+        raise unknown_head_error(c)
     classes, params = sizes[head]
     return replace(shape, classes=classes, other_params=shape.other_params + params)
 
 
-def unknown_head(c: Config) -> ModelError:
+def unknown_head_error(c: Config) -> ModelError:
     """Build the error for a head that the planner cannot size."""
     return ModelError(
         "The head of this model is not known to the planner.",

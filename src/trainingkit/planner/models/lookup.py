@@ -18,7 +18,7 @@ from trainingkit.planner.models.huggingface import from_config
 from trainingkit.planner.models.shapes import ConvNet, Transformer
 from trainingkit.planner.spelling import correct_spelling
 
-SAME_SHAPE = {"meta", "instruct", "chat", "it", "hf", "pt"}
+IGNORED_WORDS = {"meta", "instruct", "chat", "it", "hf", "pt"}
 """Words in a model name that indicate its publisher or training and do not affect its shape."""
 _WORD = re.compile(r"\d+(?:\.\d+)?(?:x\d+(?:\.\d+)?)?[bmkt](?![a-z0-9])|\d+(?:\.\d+)?|[a-z]+")
 
@@ -49,7 +49,7 @@ def find_model(source: Any) -> Transformer | ConvNet:
         return exact
     if path.exists():
         return _from_file(path)
-    name = preset_called(_strip_hub_url(text))
+    name = match_preset(_strip_hub_url(text))
     if name is None:
         raise _unknown_model_error(text)
     report_reading(text, name)
@@ -107,34 +107,34 @@ def _unknown_model_error(text: str) -> ModelError:
 
 
 @lru_cache(maxsize=1)
-def _table() -> dict[str, dict[str, Any]]:
+def _presets() -> dict[str, dict[str, Any]]:
     text = resources.files("trainingkit.planner.models").joinpath("presets.toml").read_text(encoding="utf-8")
     return tomllib.loads(text)
 
 
 @lru_cache(maxsize=1)
-def _by_words() -> dict[tuple[str, ...], str]:
-    return {_words(called): name for name, values in _table().items() for called in (name, *values.get("also", ()))}
+def _presets_by_words() -> dict[tuple[str, ...], str]:
+    return {_words(called): name for name, values in _presets().items() for called in (name, *values.get("also", ()))}
 
 
 def preset_names() -> list[str]:
     """Return the sorted preset names."""
-    return sorted(_table())
+    return sorted(_presets())
 
 
-def preset_called(name: str) -> str | None:
+def match_preset(name: str) -> str | None:
     """Return the preset that matches a name or Hub name, or None.
 
     All words and numbers must match, except those that do not affect the shape, such as "Instruct".
     """
-    return _by_words().get(_words(name.rpartition("/")[2]))
+    return _presets_by_words().get(_words(name.rpartition("/")[2]))
 
 
 def preset(name: str) -> Transformer | ConvNet | None:
     """Return the shape of the preset `name`, or None."""
-    if name not in _table():
+    if name not in _presets():
         return None
-    values = {key: value for key, value in _table()[name].items() if key != "also"}
+    values = {key: value for key, value in _presets()[name].items() if key != "also"}
     if "model_type" in values:
         return from_config(name, values)
     if "depth" in values:
@@ -144,5 +144,5 @@ def preset(name: str) -> Transformer | ConvNet | None:
 
 def _words(name: str) -> tuple[str, ...]:
     """Return the words that identify a shape. "base" counts in "bert-base", but not after a size ("Qwen3-8B-Base")."""
-    words = tuple(word for word in _WORD.findall(name.lower()) if word not in SAME_SHAPE)
+    words = tuple(word for word in _WORD.findall(name.lower()) if word not in IGNORED_WORDS)
     return words[:-1] if words[-1:] == ("base",) and any(word[0].isdigit() for word in words) else words

@@ -15,14 +15,14 @@ from trainingkit.planner.models.huggingface import (
     MAX_DEFAULT_SEQ,
     MODEL_TYPES,
     Config,
-    check_groups,
+    check_kv_heads,
     encoder_head,
-    first_of,
+    first_value,
     gated_decoder,
-    head_norms,
-    head_of,
-    labels_of,
-    unknown_head,
+    head_type,
+    label_count,
+    qk_norm_params,
+    unknown_head_error,
 )
 from trainingkit.planner.models.shapes import DEPTHS, EXPANSION, STAGE_WIDTHS, ConvNet, Transformer
 
@@ -63,7 +63,7 @@ def qwen2(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen3")
 def qwen3(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 config, which has QK norms."""
-    return _llama_like(name, c, kv_heads=32, head_dim=128, layer_other=head_norms(c, 128))
+    return _llama_like(name, c, kv_heads=32, head_dim=128, layer_other=qk_norm_params(c, 128))
 
 
 @MODEL_TYPES.register("gemma")
@@ -81,7 +81,7 @@ def gemma2(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("gemma3_text")
 def gemma3(name: str, c: Config) -> Transformer:
     """Read the text model of a Gemma 3 config, which adds QK norms to Gemma 2."""
-    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4, layer_other=head_norms(c, 256))
+    return _llama_like(name, c, kv_heads=4, head_dim=256, tied=True, norms=4, layer_other=qk_norm_params(c, 256))
 
 
 @MODEL_TYPES.register("olmo2")
@@ -132,7 +132,7 @@ def with_experts(
     )
 
 
-def experts_of(c: Config, default: int) -> int:
+def expert_count(c: Config, default: int) -> int:
     """Return the number of experts per layer, whichever key the config uses for it."""
     return next((c[name] for name in EXPERT_KEYS if c.get(name) is not None), default)
 
@@ -141,7 +141,7 @@ def experts_of(c: Config, default: int) -> int:
 def mixtral(name: str, c: Config) -> Transformer:
     """Read a Mixtral config, which has experts in every layer."""
     shape = gated_decoder(name, c, kv_heads=8)
-    experts, used = experts_of(c, 8), c.get("num_experts_per_tok", 2)
+    experts, used = expert_count(c, 8), c.get("num_experts_per_tok", 2)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
 
 
@@ -149,7 +149,7 @@ def mixtral(name: str, c: Config) -> Transformer:
 def olmoe(name: str, c: Config) -> Transformer:
     """Read an OLMoE config, which is OLMo 2 with experts in every layer."""
     shape = olmo2(name, c)
-    experts, used = experts_of(c, 64), c.get("num_experts_per_tok", 8)
+    experts, used = expert_count(c, 64), c.get("num_experts_per_tok", 8)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn)
 
 
@@ -159,7 +159,7 @@ def gpt_oss(name: str, c: Config) -> Transformer:
     bias = bool(c.get("attention_bias", True))
     sinks = c["num_attention_heads"]
     shape = gated_decoder(name, c, kv_heads=8, head_dim=64, qkv_bias=bias, out_bias=bias, layer_other=sinks)
-    experts, used = experts_of(c, 128), c.get("num_experts_per_tok", 4)
+    experts, used = expert_count(c, 128), c.get("num_experts_per_tok", 4)
     biases = experts * (2 * shape.ffn + shape.hidden + 1)
     return with_experts(shape, experts=experts, used=used, ffn=shape.ffn, other=biases)
 
@@ -170,7 +170,7 @@ def qwen2_moe(name: str, c: Config) -> Transformer:
     shape = gated_decoder(name, c, kv_heads=16, qkv_bias=bool(c.get("qkv_bias", True)))
     return with_experts(
         shape,
-        experts=experts_of(c, 60),
+        experts=expert_count(c, 60),
         used=c.get("num_experts_per_tok", 4),
         ffn=c.get("moe_intermediate_size", 1408),
         dense=_dense_layer_indices(c),
@@ -183,10 +183,10 @@ def qwen2_moe(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("qwen3_moe")
 def qwen3_moe(name: str, c: Config) -> Transformer:
     """Read a Qwen 3 MoE config."""
-    shape = _llama_like(name, c, kv_heads=4, layer_other=head_norms(c))
+    shape = _llama_like(name, c, kv_heads=4, layer_other=qk_norm_params(c))
     return with_experts(
         shape,
-        experts=experts_of(c, 128),
+        experts=expert_count(c, 128),
         used=c.get("num_experts_per_tok", 8),
         ffn=c.get("moe_intermediate_size", 768),
         dense=_dense_layer_indices(c),
@@ -209,7 +209,7 @@ def llama4(name: str, c: Config) -> Transformer:
     sparse = layers[step - 1 :: step] if named is None else named
     return with_experts(
         shape,
-        experts=experts_of(c, 16),
+        experts=expert_count(c, 16),
         used=c.get("num_experts_per_tok", 1),
         ffn=shape.ffn,
         dense=[layer for layer in layers if layer not in sparse],
@@ -221,7 +221,7 @@ def llama4(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("glm4_moe")
 def glm4_moe(name: str, c: Config) -> Transformer:
     """Read the config of GLM 4.5 or later, whose first layers are dense."""
-    norms = head_norms(c) if c.get("use_qk_norm") else 0
+    norms = qk_norm_params(c) if c.get("use_qk_norm") else 0
     shape = gated_decoder(name, c, kv_heads=8, qkv_bias=bool(c.get("attention_bias")), layer_other=norms)
     return _with_experts_after_dense(shape, c, first=1, experts=128, used=8, ffn=1408, shared=1)
 
@@ -252,7 +252,7 @@ def _with_experts_after_dense(
     shared_ffn = width * (c.get("n_shared_experts", shared) or 0)
     return with_experts(
         shape,
-        experts=experts_of(c, experts),
+        experts=expert_count(c, experts),
         used=c.get("num_experts_per_tok", used),
         ffn=width,
         dense=range(min(c.get("first_k_dense_replace", first) or 0, shape.layers)),
@@ -278,12 +278,12 @@ def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
 @MODEL_TYPES.register("gpt2")
 def gpt2(name: str, c: Config) -> Transformer:
     """Read a GPT-2 config."""
-    hidden, heads = first_of(c, "n_embd", "hidden_size"), first_of(c, "n_head", "num_attention_heads")
-    positions = first_of(c, "n_positions", "max_position_embeddings")
-    return _classic(
+    hidden, heads = first_value(c, "n_embd", "hidden_size"), first_value(c, "n_head", "num_attention_heads")
+    positions = first_value(c, "n_positions", "max_position_embeddings")
+    return _gpt2_like(
         name,
         c,
-        layers=first_of(c, "n_layer", "num_hidden_layers"),
+        layers=first_value(c, "n_layer", "num_hidden_layers"),
         hidden=hidden,
         ffn=c.get("n_inner") or 4 * hidden,
         heads=heads,
@@ -297,7 +297,7 @@ def gpt2(name: str, c: Config) -> Transformer:
 def gpt_neox(name: str, c: Config) -> Transformer:
     """Read a GPT-NeoX or Pythia config."""
     hidden = c["hidden_size"]
-    return _classic(
+    return _gpt2_like(
         name,
         c,
         layers=c["num_hidden_layers"],
@@ -321,7 +321,7 @@ def opt(name: str, c: Config) -> Transformer:
     projections = 0
     if embedding_width != hidden:
         projections = (embedding_width - hidden) * vocab * (1 if tied else 2) + 2 * hidden * embedding_width
-    return _classic(
+    return _gpt2_like(
         name,
         c,
         layers=layers,
@@ -340,11 +340,11 @@ def opt(name: str, c: Config) -> Transformer:
 @MODEL_TYPES.register("bloom")
 def bloom(name: str, c: Config) -> Transformer:
     """Read a BLOOM config. BLOOM uses ALiBi and a norm after the embedding."""
-    hidden, heads = first_of(c, "hidden_size", "n_embed"), first_of(c, "n_head", "num_attention_heads")
-    return _classic(
+    hidden, heads = first_value(c, "hidden_size", "n_embed"), first_value(c, "n_head", "num_attention_heads")
+    return _gpt2_like(
         name,
         c,
-        layers=first_of(c, "n_layer", "num_hidden_layers"),
+        layers=first_value(c, "n_layer", "num_hidden_layers"),
         hidden=hidden,
         ffn=4 * hidden,
         heads=heads,
@@ -358,9 +358,9 @@ def starcoder2(name: str, c: Config) -> Transformer:
     """Read a StarCoder 2 config, which has grouped-query attention."""
     hidden, heads, ffn = c["hidden_size"], c["num_attention_heads"], c["intermediate_size"]
     groups = c.get("num_key_value_heads", 2) or heads
-    check_groups(heads, groups)
+    check_kv_heads(heads, groups)
     biases = 2 * hidden + ffn + hidden + 2 * groups * (hidden // heads)
-    return _classic(
+    return _gpt2_like(
         name,
         c,
         layers=c["num_hidden_layers"],
@@ -373,7 +373,7 @@ def starcoder2(name: str, c: Config) -> Transformer:
     )
 
 
-def _classic(name: str, c: Config, *, tied: bool = True, **sizes: Any) -> Transformer:
+def _gpt2_like(name: str, c: Config, *, tied: bool = True, **sizes: Any) -> Transformer:
     """Build a shape with biases, by default a decoder with multi-head attention. `tied` is the default for `c`."""
     sizes = {"family": "decoder", "kv_heads": sizes["heads"], **sizes}
     tied = bool(c.get("tie_word_embeddings", tied))
@@ -407,7 +407,7 @@ def distilbert(name: str, c: Config) -> Transformer:
 def _encoder(name: str, c: Config, *, layers: int, hidden: int, ffn: int, heads: int, types: int) -> Transformer:
     """Build an encoder shape. Its embedding norm is counted in place of the final norm, which encoders lack."""
     positions = c.get("max_position_embeddings", 512)
-    plain = _classic(
+    plain = _gpt2_like(
         name,
         c,
         family="encoder",
@@ -427,9 +427,9 @@ def _encoder(name: str, c: Config, *, layers: int, hidden: int, ffn: int, heads:
 @MODEL_TYPES.register("vit")
 def vit(name: str, c: Config) -> Transformer:
     """Read a ViT config, with or without a classification head."""
-    hidden, patch, head = c["hidden_size"], c["patch_size"], head_of(c)
+    hidden, patch, head = c["hidden_size"], c["patch_size"], head_type(c)
     if head not in ("", "ImageClassification", "Model"):
-        raise unknown_head(c)
+        raise unknown_head_error(c)
     pooler = (hidden + 1) * (c.get("pooler_output_size") or hidden) if head == "Model" else 0
     patches = (c["image_size"] // patch) ** 2
     return Transformer(
@@ -440,7 +440,7 @@ def vit(name: str, c: Config) -> Transformer:
         ffn=c["intermediate_size"],
         heads=c["num_attention_heads"],
         kv_heads=c["num_attention_heads"],
-        vocab=0 if head == "Model" else labels_of(c),
+        vocab=0 if head == "Model" else label_count(c),
         seq=patches + 1,
         positions=patches + 1,
         bias=True,
@@ -456,17 +456,17 @@ def resnet(name: str, c: Config) -> ConvNet:
     depths = tuple(c["depths"])
     layers = next((depth for depth, blocks in DEPTHS.items() if blocks == depths), None)
     if layers is None or c.get("layer_type", "bottleneck") != "bottleneck":
-        raise _unknown_resnet(
+        raise _unknown_resnet_error(
             "depths", list(depths), "bottleneck blocks, " + ", ".join(str(list(b)) for b in DEPTHS.values())
         )
     standard = {"embedding_size": 64, "hidden_sizes": [width * EXPANSION for width in STAGE_WIDTHS], "num_channels": 3}
     for key, value in standard.items():
         if c.get(key, value) != value:
-            raise _unknown_resnet(key, c[key], str(value))
-    return ConvNet(name=name, depth=layers, classes=0 if head_of(c) == "Model" else labels_of(c))
+            raise _unknown_resnet_error(key, c[key], str(value))
+    return ConvNet(name=name, depth=layers, classes=0 if head_type(c) == "Model" else label_count(c))
 
 
-def _unknown_resnet(key: str, found: Any, expected: str) -> ModelError:
+def _unknown_resnet_error(key: str, found: Any, expected: str) -> ModelError:
     return ModelError(
         "This ResNet is not known to the planner.",
         field=f"model.{key}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from trainingkit.planner.schedule.registry import SCHEDULES, Shape, TrainerSchedule, Work, folded_dependency
+from trainingkit.planner.schedule.registry import SCHEDULES, PipeShape, TrainerSchedule, Work, folded_dependency
 
 
 class _SingleChunk:
@@ -16,7 +16,7 @@ class _SingleChunk:
     needs_chunks = False
     trained: TrainerSchedule | None = None
 
-    def legal(self, shape: Shape) -> bool:
+    def legal(self, shape: PipeShape) -> bool:
         """Return whether each stage has one chunk."""
         return shape.chunks == 1
 
@@ -27,11 +27,11 @@ class GPipe(_SingleChunk):
     The bubble is (p-1)/(m+p-1). Every stage holds the activations of all micro-batches.
     """
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return all forward passes, then all backward passes."""
         return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of micro-batches in flight, which is all of them."""
         return float(shape.micros)
 
@@ -49,7 +49,7 @@ class OneForwardOneBackward(_SingleChunk):
 
     trained = TrainerSchedule("1f1b", "Schedule1F1B", unmet_requirement=_require_full_pipeline)
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, steady state and cool-down."""
         m = shape.micros
         warmup = min(m, shape.stages - stage - 1)
@@ -58,7 +58,7 @@ class OneForwardOneBackward(_SingleChunk):
             passes += [Work("F", micro, 0), Work("B", micro - warmup, 0)]
         return passes + [Work("B", micro, 0) for micro in range(m - warmup, m)]
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of micro-batches in flight: one for this and each later stage."""
         return float(min(shape.micros, shape.stages - stage))
 
@@ -81,7 +81,7 @@ class Interleaved:
         "interleaved", "ScheduleInterleaved1F1B", chunks=2, unmet_requirement=_require_whole_rounds
     )
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""
         total = shape.micros * shape.chunks
         warmup = self._warmup_passes(shape, stage)
@@ -90,20 +90,20 @@ class Interleaved:
             passes += [self._pass_at(shape, "F", index), self._pass_at(shape, "B", index - warmup)]
         return passes + [self._pass_at(shape, "B", index) for index in range(total - warmup, total)]
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of chunks in flight, divided by the chunks per stage."""
         total = shape.micros * shape.chunks
         return min(total, self._warmup_passes(shape, stage) + 1) / shape.chunks
 
-    def legal(self, shape: Shape) -> bool:
+    def legal(self, shape: PipeShape) -> bool:
         """Return whether there are several stages and chunks, and the stage count divides the micro-batches."""
         return shape.chunks > 1 and shape.stages > 1 and shape.micros % shape.stages == 0
 
-    def _warmup_passes(self, shape: Shape, stage: int) -> int:
+    def _warmup_passes(self, shape: PipeShape, stage: int) -> int:
         p, v, m = shape.stages, shape.chunks, shape.micros
         return m * v if m == p else min(m * v, 2 * (p - stage - 1) + (v - 1) * p)
 
-    def _pass_at(self, shape: Shape, kind: str, index: int) -> Work:
+    def _pass_at(self, shape: PipeShape, kind: str, index: int) -> Work:
         p, v = shape.stages, shape.chunks
         group, within = divmod(index, p * v)
         chunk, offset = divmod(within, p)
@@ -119,7 +119,7 @@ class ZeroBubbleH1(_SingleChunk):
 
     splits = True
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return the 1F1B order, with weight gradients delayed by `stage` micro-batches."""
         m = shape.micros
         warmup = min(m, shape.stages - stage - 1)
@@ -134,7 +134,7 @@ class ZeroBubbleH1(_SingleChunk):
                 done += 1
         return passes + [Work("W", micro, 0) for micro in range(done, m)]
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak of 1F1B's first stage, which delayed weight gradients make every stage reach."""
         return float(min(shape.micros, shape.stages))
 
@@ -155,15 +155,15 @@ class ZeroBubbleV:
     needs_chunks = True
     trained = TrainerSchedule("zbv", "ScheduleZBVZeroBubble", chunks=2)
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes in the greedy order."""
         return list(_orders(shape)[stage])
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of micro-batches in flight, at most one per stage."""
         return float(min(shape.micros, shape.stages))
 
-    def legal(self, shape: Shape) -> bool:
+    def legal(self, shape: PipeShape) -> bool:
         """Return whether there are at least two stages with two chunks each."""
         return shape.chunks == 2 and shape.stages > 1
 
@@ -179,7 +179,7 @@ class _Stage:
 
 
 @lru_cache(maxsize=256)
-def _orders(shape: Shape) -> tuple[tuple[Work, ...], ...]:
+def _orders(shape: PipeShape) -> tuple[tuple[Work, ...], ...]:
     p, m = shape.stages, shape.micros
     stages = [_Stage() for _ in range(p)]
     ended: set[tuple[int, Work]] = set()
@@ -192,7 +192,7 @@ def _orders(shape: Shape) -> tuple[tuple[Work, ...], ...]:
     return tuple(tuple(stage.order) for stage in stages)
 
 
-def _next_pass(shape: Shape, index: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
+def _next_pass(shape: PipeShape, index: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
     """Return the pass that a stage runs in this tick, or None if it is idle."""
     full = stage.live >= 2 * shape.stages - 1
     for kind, chunk in (("B", 0), ("B", 1), ("F", 1), ("F", 0)):

@@ -18,7 +18,7 @@ class Work(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Shape:
+class PipeShape:
     """The numbers of stages, micro-batches and chunks of layers per stage."""
 
     stages: int
@@ -60,15 +60,15 @@ class Schedule(Protocol):
         """The settings with which `trainingkit train` runs this schedule, or None if it cannot."""
         ...
 
-    def order(self, shape: Shape, stage: int) -> list[Work]:
+    def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return one stage's passes in order."""
         ...
 
-    def held(self, shape: Shape, stage: int) -> float:
+    def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of micro-batches whose activations a stage holds. It may be fractional."""
         ...
 
-    def legal(self, shape: Shape) -> bool:
+    def legal(self, shape: PipeShape) -> bool:
         """Return whether the schedule supports this shape."""
         ...
 
@@ -82,7 +82,7 @@ def trained_schedules() -> dict[str, Schedule]:
     return {entry.trained.name: entry for entry in entries if entry.trained is not None}
 
 
-def looped_dependency(shape: Shape, stage: int, work: Work) -> tuple[int, Work] | None:
+def looped_dependency(shape: PipeShape, stage: int, work: Work) -> tuple[int, Work] | None:
     """Return the (stage, pass) that must finish first, or None. Every chunk starts on the first stage."""
     kind, micro, chunk = work
     last = shape.stages - 1
@@ -97,7 +97,7 @@ def looped_dependency(shape: Shape, stage: int, work: Work) -> tuple[int, Work] 
     return (0, Work("B", micro, chunk + 1)) if chunk < shape.chunks - 1 else (stage, Work("F", micro, chunk))
 
 
-def folded_dependency(shape: Shape, stage: int, work: Work) -> tuple[int, Work] | None:
+def folded_dependency(shape: PipeShape, stage: int, work: Work) -> tuple[int, Work] | None:
     """Return the dependency in a V-shaped pipeline, where chunk 1 runs from the last stage to the first."""
     kind, micro, chunk = work
     last = shape.stages - 1

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from operator import add
 
-from trainingkit.planner.schedule.registry import SCHEDULES, Shape, Work, folded_dependency, looped_dependency
+from trainingkit.planner.schedule.registry import SCHEDULES, PipeShape, Work, folded_dependency, looped_dependency
 
-Coded = tuple[int, int, int, int, int]
+EncodedPass = tuple[int, int, int, int, int]
 KINDS = "FBW"
 
 Seconds = tuple[tuple[float, ...], ...]
@@ -93,7 +93,7 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
         ConfigError: If the schedule is unknown.
     """
     entry = SCHEDULES.get(schedule, field="schedule")
-    shape = Shape(costs.stages, micros, costs.chunks)
+    shape = PipeShape(costs.stages, micros, costs.chunks)
     times = start_times(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
     return [
         Event(stage, work, start, start + costs.duration(stage, work))
@@ -125,10 +125,10 @@ def _extrapolate(seconds: Callable[[int], float], stages: int, groups: int, micr
 
 def _simulated_makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Simulate the schedule and return the time at which the last pass ends."""
-    shape = Shape(costs.stages, micros, costs.chunks)
+    shape = PipeShape(costs.stages, micros, costs.chunks)
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
     times = start_times(schedule, shape, seconds, costs.send_s)
-    orders = coded_orders(schedule, shape)
+    orders = encoded_orders(schedule, shape)
     lasts = ((line[-1], stage, orders[stage][-1]) for stage, line in enumerate(times))
     return max(start + seconds[work[0]][stage][work[1] % costs.chunks] for start, stage, work in lasts)
 
@@ -148,7 +148,9 @@ def shared_makespan(schedule: str, costs: PipeCosts, micros: int, alone: float) 
 
 def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
-    waiting = [list(reversed(order)) for order in coded_orders(schedule, Shape(costs.stages, micros, costs.chunks))]
+    waiting = [
+        list(reversed(order)) for order in encoded_orders(schedule, PipeShape(costs.stages, micros, costs.chunks))
+    ]
     ended: dict[tuple[int, int, int], float] = {}
     remaining: dict[int, float] = {}
     clock = 0.0
@@ -177,16 +179,16 @@ def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float)
 
 
 @lru_cache(maxsize=256)
-def coded_orders(schedule: str, shape: Shape) -> tuple[tuple[Coded, ...], ...]:
+def encoded_orders(schedule: str, shape: PipeShape) -> tuple[tuple[EncodedPass, ...], ...]:
     """Return each stage's passes in order, encoded as integer tuples."""
     entry = SCHEDULES.get(schedule, field="schedule")
     return tuple(
-        tuple(_code(shape, stage, work, entry.folded) for work in entry.order(shape, stage))
+        tuple(_encode_pass(shape, stage, work, entry.folded) for work in entry.order(shape, stage))
         for stage in range(shape.stages)
     )
 
 
-def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
+def _encode_pass(shape: PipeShape, stage: int, work: Work, folded: bool) -> EncodedPass:
     dependency = folded_dependency(shape, stage, work) if folded else looped_dependency(shape, stage, work)
     own = KINDS.index(work.kind), work.micro * shape.chunks + work.chunk
     if dependency is None:
@@ -196,7 +198,7 @@ def _code(shape: Shape, stage: int, work: Work, folded: bool) -> Coded:
 
 
 def start_times(
-    schedule: str, shape: Shape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float
+    schedule: str, shape: PipeShape, seconds: tuple[Seconds, Seconds, Seconds], send_s: float
 ) -> list[list[float]]:
     """Return the start times of each stage's passes, in order.
 
@@ -204,7 +206,7 @@ def start_times(
         seconds: The forward, backward and weight-gradient times, each indexed by stage and chunk.
         send_s: The delay between the end of a pass and the time when another stage can use its result.
     """
-    orders = coded_orders(schedule, shape)
+    orders = encoded_orders(schedule, shape)
     slots, chunks = shape.micros * shape.chunks, shape.chunks
     ends = [[[-1.0] * slots for _ in KINDS] for _ in orders]
     times: list[list[float]] = [[] for _ in orders]

@@ -15,7 +15,7 @@ from typing import Any
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner.cluster import Cluster, Gpu, gpu_named
-from trainingkit.planner.layout import Job, Layout, Recompute, Software
+from trainingkit.planner.layout import Layout, Recompute, Software, TrainingJob
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import ConvNet, Model, Transformer
 from trainingkit.planner.models.lookup import preset
@@ -24,7 +24,7 @@ from trainingkit.planner.score.rows import UNREADABLE, Row
 
 SCHEDULE_NAMES = {"": "1f1b", "none": "1f1b", "1f1b": "1f1b", "interleaved-1f1b": "interleaved", "dualpipe": "zb-h1"}
 SCHEDULE_NAMES |= {"zero-bubble": "zb-h1", "zero-bubble-1p (zbb)": "zb-h1", "zb-v": "zb-v"}
-POSITIVE = (
+POSITIVE_COLUMNS = (
     *("n_gpus", "gpus_per_node", "seq_len", "global_batch", "micro_batch", "tp", "pp", "dp", "cp", "ep"),
     *("virtual_pp", "step_time_s", "tokens_per_s_per_gpu", "samples_per_s_per_gpu", "inter_node_gbps"),
 )
@@ -48,7 +48,7 @@ class WeightedConfiguration:
     """One plausible configuration of a row, with its weight."""
 
     weight: float
-    job: Job
+    job: TrainingJob
     cluster: Cluster
     layout: Layout
 
@@ -57,7 +57,7 @@ def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
     """Return all plausible configurations of a row, or the reason why it cannot be predicted."""
     if reason := exclusion_reason(row):
         return reason
-    model = model_of(row)
+    model = infer_model(row)
     if isinstance(model, str):
         return model
     try:
@@ -77,7 +77,7 @@ def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
 
 def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfiguration]:
     choices = product(
-        software.softwares_of(row, gpu),
+        software.software_profiles(row, gpu),
         _networks(row, gpu),
         _recomputes(row, gpu),
         _micro_batch_sizes(row),
@@ -85,7 +85,9 @@ def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfig
     )
     for (profile, w1), (gbit, w2), (recompute, w3), (micro, w4), (virtual, w5) in choices:
         layout = _layout(row, profile, recompute, micro, virtual)
-        job = Job(model, _length(row, model), row.whole("global_batch") or 1, software.precision_of(row), profile)
+        job = TrainingJob(
+            model, _length(row, model), row.whole("global_batch") or 1, software.row_precision(row), profile
+        )
         yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
 
 
@@ -140,7 +142,7 @@ def _virtual_stage_counts(row: Row) -> list[tuple[int, float]]:
 def _layout(row: Row, profile: Software, recompute: Recompute, micro: int, virtual: int) -> Layout:
     tp, pp, cp, ep = (row.whole(column) or 1 for column in ("tp", "pp", "cp", "ep"))
     dp = replicas(row)
-    shard, group = software.shard_of(row)
+    shard, group = software.row_sharding(row)
     schedule = SCHEDULE_NAMES.get(row.text("schedule").lower().rstrip("?"), "1f1b")
     batch = row.whole("global_batch") or 1
     micros = max(1, round(batch / (dp * micro)))
@@ -194,7 +196,7 @@ def replicas(row: Row) -> int:
 
 
 def _invalid_number(row: Row) -> str:
-    for column in POSITIVE:
+    for column in POSITIVE_COLUMNS:
         value = row.number(column)
         if row.text(column) and (value is None or value <= 0):
             return f"{column} is {row.text(column)!r}, not a positive number"
@@ -231,12 +233,12 @@ def _exceeds_peak_flops(row: Row) -> bool:
     """Return whether the row implies more than the GPU's peak FLOP/s, which means that one of its values is wrong."""
     rate = row.number("tflops_6nd")
     try:
-        return rate is not None and rate * 1e12 > gpu_named(row.text("gpu")).peak_rate(software.precision_of(row))
+        return rate is not None and rate * 1e12 > gpu_named(row.text("gpu")).peak_rate(software.row_precision(row))
     except ConfigError:
         return False
 
 
-def model_of(row: Row) -> Model | str:
+def infer_model(row: Row) -> Model | str:
     """Return the row's model shape, or the reason why it cannot be determined."""
     name = row.text("model").lower()
     for known, preset_name in CONV_PRESETS.items():

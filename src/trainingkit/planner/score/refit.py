@@ -9,12 +9,12 @@ import argparse
 from collections import defaultdict
 from pathlib import Path
 
-from trainingkit.planner.error_bars import STORED, Residuals, write_residuals
+from trainingkit.planner.error_bars import RESIDUALS_FILE, Residuals, write_residuals
 from trainingkit.planner.score.results import Score
 from trainingkit.planner.score.scoring import score_file
 
 
-def residuals_of(score: Score, *, tuned: bool) -> list[Residuals]:
+def group_residuals(score: Score, *, tuned: bool) -> list[Residuals]:
     """Group the errors by quantity, kind and source. `tuned` says whether the constants were set on these runs."""
     ratios: dict[tuple[str, str, str], list[float]] = defaultdict(list)
     for run in score.predictions:
@@ -31,8 +31,10 @@ def main() -> None:
     parser.add_argument("tuned", type=Path, help="the runs on which the constants were set")
     parser.add_argument("unseen", type=Path, help="runs from other sources")
     files = parser.parse_args()
-    residuals = residuals_of(score_file(files.tuned), tuned=True) + residuals_of(score_file(files.unseen), tuned=False)
-    write_residuals(residuals, STORED)
+    residuals = group_residuals(score_file(files.tuned), tuned=True) + group_residuals(
+        score_file(files.unseen), tuned=False
+    )
+    write_residuals(residuals, RESIDUALS_FILE)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from trainingkit.planner.error_bars import KINDS, Bar, Verdict, error_bar, memory_verdict
+from trainingkit.planner.error_bars import KINDS, ErrorBar, Verdict, error_bar, memory_verdict
 from trainingkit.planner.score.rows import Row
 
 
@@ -66,7 +66,7 @@ class MemoryRow:
     kind: str
 
     @property
-    def bar(self) -> Bar:
+    def bar(self) -> ErrorBar:
         """The error bar, derived without the row's source."""
         return error_bar("memory", self.kind, without=self.row.source)
 

@@ -31,11 +31,11 @@ from trainingkit.core.units import (
 
 UNREADABLE = "unreadable"
 """The extra column that describes a row's first unparsable cell."""
-WHOLE = (
+INTEGER_COLUMNS = (
     *("layers", "hidden", "ffn_hidden", "heads", "kv_heads", "vocab", "seq_len", "n_gpus", "gpus_per_node"),
     *("tp", "pp", "dp", "cp", "ep", "virtual_pp", "micro_batch", "global_batch"),
 )
-NUMBERS = ("tflops_6nd", "tokens_per_s_per_gpu", "samples_per_s_per_gpu")
+FLOAT_COLUMNS = ("tflops_6nd", "tokens_per_s_per_gpu", "samples_per_s_per_gpu")
 MISSING = {"", "-", "--", "?", "n/a", "na", "null", "unknown", "\u2013", "\u2014"}
 _UNIT_PARSERS: dict[str, Callable[[str, str], float]] = {
     "params_b": lambda text, field: parse_count(text, field=field) / 1e9,
@@ -47,7 +47,7 @@ _UNIT_PARSERS: dict[str, Callable[[str, str], float]] = {
 _NOTE = re.compile(r"\s*\([^()]*\)$")
 _STAGE = re.compile(r"(?:zero|stage|deepspeed)[\s_-]*(?:stage[\s_-]*)?([0-3])\b")
 
-MEANINGS = {
+COLUMN_ALIASES = {
     "source": ("reference", "paper", "origin"),
     "model": ("model_name", "architecture"),
     "params_b": ("params", "parameters", "model_size", "n_params", "num_params"),
@@ -84,8 +84,8 @@ MEANINGS = {
     "fused_loss": ("fused_cross_entropy",),
     "outcome": ("result", "status"),
 }
-"""The aliases of each column, normalized by `plain_header`."""
-_COLUMN_OF = {other: column for column, others in MEANINGS.items() for other in others}
+"""The aliases of each column, normalized by `normalize_header`."""
+_COLUMN_OF = {other: column for column, others in COLUMN_ALIASES.items() for other in others}
 _UNIT = re.compile(r"(.*?)\s*[(\[]\s*(?:in\s+)?([^)\]]+?)\s*[)\]]\s*")
 _UNIT_AT_END = re.compile(
     r"(.+?)[\s_]+(?:in[\s_]+)?(us|ms|s|sec|secs|seconds|min|minutes|[mg]i?b|[mg]bps|[mg]bit)", re.I
@@ -93,10 +93,10 @@ _UNIT_AT_END = re.compile(
 _COLUMNS_WITH_UNIT = ("params_b", "inter_node_gbps", "step_time_s", "peak_mem_gib")
 
 SEPARATORS = ",;\t|"
-TITLES = 10
+MAX_TITLE_LINES = 10
 """The maximum number of title lines above the header."""
 
-NEEDED = ("source", "model", "gpu", "n_gpus", "seq_len", "global_batch", "step_time_s")
+REQUIRED_COLUMNS = ("source", "model", "gpu", "n_gpus", "seq_len", "global_batch", "step_time_s")
 LAYOUT_COLUMNS = (
     *("source", "model", "layers", "hidden", "heads", "seq_len", "gpu", "n_gpus", "tp", "pp", "dp", "cp", "ep"),
     *("zero_or_fsdp", "virtual_pp", "micro_batch", "global_batch", "precision", "recompute", "schedule"),
@@ -163,8 +163,10 @@ def read_rows(path: Path) -> list[Row]:
         DataError: If the file is unreadable, has no rows or lacks required columns.
     """
     try:
-        columns, lines, decimal = read_sheet(read_text(user_path(path), field="FILE"), (*NEEDED, *LAYOUT_COLUMNS))
-        rows = [Row(plain_cells(line, decimal)) for line in lines]
+        columns, lines, decimal = read_sheet(
+            read_text(user_path(path), field="FILE"), (*REQUIRED_COLUMNS, *LAYOUT_COLUMNS)
+        )
+        rows = [Row(normalize_cells(line, decimal)) for line in lines]
     except (OSError, csv.Error) as error:
         raise DataError(
             "The file of measured runs cannot be read.",
@@ -173,13 +175,13 @@ def read_rows(path: Path) -> list[Row]:
             expected="a CSV file with the columns of published_runs.csv",
             next_step="Choose another file.",
         ) from error
-    missing = [column for column in NEEDED if column not in columns]
+    missing = [column for column in REQUIRED_COLUMNS if column not in columns]
     if missing or not rows:
         raise DataError(
             "The file has no rows." if not missing else "The file lacks columns.",
             field="FILE",
             found=f"{path}: no " + (", ".join(missing) if missing else "rows"),
-            expected="the columns of published_runs.csv, at least " + ", ".join(NEEDED),
+            expected="the columns of published_runs.csv, at least " + ", ".join(REQUIRED_COLUMNS),
             next_step="Add them. Cells with unknown values may be empty.",
         )
     return rows
@@ -193,7 +195,7 @@ def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[
     """
     lines = text.lstrip("\ufeff").splitlines(keepends=True)
     best: tuple[int, int, str] = (-1, 0, ",")
-    for place, line in enumerate(lines[:TITLES]):
+    for place, line in enumerate(lines[:MAX_TITLE_LINES]):
         for separator in SEPARATORS:
             cells = next(csv.reader([line], delimiter=separator), [])
             recognized = len({column for column, _ in read_headers(cells)} & set(known))
@@ -203,7 +205,7 @@ def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[
     titles = table[0] if table else []
     headers = read_headers(titles)
     for title, (column, unit) in zip(titles, headers, strict=True):
-        if column in MEANINGS and plain_header(title) != column:
+        if column in COLUMN_ALIASES and normalize_header(title) != column:
             report_reading(title.strip(), f"{column}, in {unit}" if unit else column)
     rows = [
         {column: _with_unit(cell, unit) for (column, unit), cell in zip(headers, line, strict=False)}
@@ -219,40 +221,40 @@ def _with_unit(cell: str, unit: str) -> str:
     return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
 
 
-def plain_header(header: str) -> str:
+def normalize_header(header: str) -> str:
     """Normalize a header: 'Step time (s)' becomes 'step_time_s'."""
     return re.sub(r"[^a-z0-9]+", "_", header.strip().lower()).strip("_")
 
 
 def read_headers(headers: Sequence[str]) -> list[tuple[str, str]]:
     """Return (column, unit or "") for each header. A column's exact name takes precedence over its aliases."""
-    taken = {plain_header(header) for header in headers} & MEANINGS.keys()
+    taken = {normalize_header(header) for header in headers} & COLUMN_ALIASES.keys()
     columns: list[tuple[str, str]] = []
     for header in headers:
-        column, unit = _meaning(header)
-        if column in taken and plain_header(header) != column:
-            column, unit = plain_header(header), ""
+        column, unit = _parse_header(header)
+        if column in taken and normalize_header(header) != column:
+            column, unit = normalize_header(header), ""
         taken.add(column)
         columns.append((column, unit))
     return columns
 
 
-def _meaning(header: str) -> tuple[str, str]:
-    plain = plain_header(header)
-    if plain in MEANINGS:
+def _parse_header(header: str) -> tuple[str, str]:
+    plain = normalize_header(header)
+    if plain in COLUMN_ALIASES:
         return plain, ""
     if plain in _COLUMN_OF:
         return _COLUMN_OF[plain], ""
     split = _UNIT.fullmatch(header) or _UNIT_AT_END.fullmatch(header.strip())
-    base = plain_header(split[1]) if split else ""
-    column = base if base in MEANINGS else _COLUMN_OF.get(base, plain)
+    base = normalize_header(split[1]) if split else ""
+    column = base if base in COLUMN_ALIASES else _COLUMN_OF.get(base, plain)
     return column, split[2] if split and column in _COLUMNS_WITH_UNIT else ""
 
 
-def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
+def normalize_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
     """Return a row's cells in canonical form. `decimal` is the decimal separator assumed for ambiguous numbers."""
     plain = {column: (text or "").strip() for column, text in cells.items()}
-    for column in (*WHOLE, *NUMBERS, *_UNIT_PARSERS):
+    for column in (*INTEGER_COLUMNS, *FLOAT_COLUMNS, *_UNIT_PARSERS):
         text = plain.get(column, "")
         if text.lower() in MISSING:
             plain[column] = ""
@@ -265,7 +267,7 @@ def plain_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
     for column in ("sequence_parallel", "tp_overlap", "fp8_scaling", "fused_loss"):
         if column in plain and plain[column].lower() in MISSING:
             plain[column] = ""
-    for column, normalize in _WORDS.items():
+    for column, normalize in _NORMALIZERS.items():
         if plain.get(column):
             plain[column] = normalize(plain[column])
     return plain
@@ -280,7 +282,7 @@ def _number(column: str, text: str, decimal: str) -> str | None:
         if parsed is None:
             return None
         value, text = parsed, repr(parsed)
-    if column in WHOLE and math.isfinite(value) and value != int(value):
+    if column in INTEGER_COLUMNS and math.isfinite(value) and value != int(value):
         return None
     return text
 
@@ -293,7 +295,7 @@ def _quantity(column: str, text: str, decimal: str) -> float | None:
         if column in _UNIT_PARSERS:
             return float(_UNIT_PARSERS[column](text, column))
         split = split_quantity(text)
-        return float(parse_count(text, field=column)) if split and column in WHOLE else None
+        return float(parse_count(text, field=column)) if split and column in INTEGER_COLUMNS else None
     except ConfigError:
         return None
 
@@ -319,7 +321,7 @@ def _outcome(text: str) -> str:
     return "OOM" if normalized in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
 
 
-_WORDS: dict[str, Callable[[str], str]] = {
+_NORMALIZERS: dict[str, Callable[[str], str]] = {
     "zero_or_fsdp": _sharding,
     "precision": _precision,
     "recompute": str.lower,

@@ -26,7 +26,7 @@ import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.planner.cost import predict
-from trainingkit.planner.error_bars import kind_of
+from trainingkit.planner.error_bars import run_kind
 from trainingkit.planner.layout import Stack
 from trainingkit.planner.memory import GIB, peak_memory
 from trainingkit.planner.score.configurations import WeightedConfiguration, list_configurations
@@ -51,7 +51,7 @@ SWEEP_COLUMNS = (
 )
 MIN_LAYOUTS = 4
 """The minimum number of layouts for a sweep to be scored."""
-SWEEPS = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
+SWEEP_SOURCES = ("vTrain ground truth (multi-node)", "BigScience BLOOM")
 
 BySource = dict[str, float]
 
@@ -93,7 +93,7 @@ def _predict(row: Row, measured_s: float, candidates: Sequence[WeightedConfigura
     """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
     times = [predict(each.job, each.cluster, each.layout).step_s for each in candidates]
     middle = math.exp(sum(each.weight * math.log(t) for each, t in zip(candidates, times, strict=True)))
-    kind = kind_of(candidates[0].job, candidates[0].layout)
+    kind = run_kind(candidates[0].job, candidates[0].layout)
     return PredictedRow(row, measured_s, middle, min(times), max(times), regression_features(candidates[0]), kind)
 
 
@@ -105,7 +105,7 @@ def _memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
     total = sum(each.weight * t for each, t in zip(candidates, totals, strict=True)) / GIB
     on_device = sum(each.weight * m.total for each, m in zip(candidates, peaks, strict=True)) / GIB
     capacity = candidates[0].cluster.gpu.memory_gib
-    kind = kind_of(candidates[0].job, candidates[0].layout)
+    kind = run_kind(candidates[0].job, candidates[0].layout)
     return MemoryRow(row, row.number("peak_mem_gib"), total, on_device, capacity, row.text("outcome") == "OOM", kind)
 
 
@@ -140,7 +140,7 @@ def summarize(
         "regret_top1": mean_regret(scored_sweeps, "top1"),
         "regret_top3": mean_regret(scored_sweeps, "top3"),
     }
-    floor, widest, repeats = repeat_floor(pairs)
+    floor, widest, repeats = noise_floor(pairs)
     timed = len(predictions) + len(excluded)
     facts = {
         "rows": len(rows),
@@ -171,7 +171,7 @@ def by_source(items: Iterable[tuple[str, float]], average: Callable[[list[float]
 
 
 def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
-    samples = [Sample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
+    samples = [RegressionSample(p.row.source, math.log(p.measured_s / p.predicted_s), p.traits) for p in predictions]
     shifts = leave_one_out(samples)
     errors = (abs(p.predicted_s * math.exp(s) / p.measured_s - 1) for p, s in zip(predictions, shifts, strict=True))
     return by_source(zip((p.row.source for p in predictions), errors, strict=True))
@@ -193,7 +193,7 @@ def _mean(values: BySource) -> float:
 
 
 @dataclass(frozen=True)
-class Sample:
+class RegressionSample:
     """One regression sample: the row's source, log(measured / predicted), and its features."""
 
     source: str
@@ -213,7 +213,7 @@ def regression_features(run: WeightedConfiguration) -> dict[str, float]:
     }
 
 
-def fit_corrections(samples: Sequence[Sample], ridge: float = RIDGE) -> dict[str, float]:
+def fit_corrections(samples: Sequence[RegressionSample], ridge: float = RIDGE) -> dict[str, float]:
     """Fit the regression and return the coefficient of each feature."""
     names = sorted({name for sample in samples for name in sample.traits})
     rows_of = Counter(sample.source for sample in samples)
@@ -225,14 +225,14 @@ def fit_corrections(samples: Sequence[Sample], ridge: float = RIDGE) -> dict[str
     return dict(zip(names, solved.tolist(), strict=True))
 
 
-def leave_one_out(samples: Sequence[Sample]) -> list[float]:
+def leave_one_out(samples: Sequence[RegressionSample]) -> list[float]:
     """Return each sample's log correction factor, fitted without the sample's source."""
     sources = {sample.source for sample in samples}
     fitted = {s: fit_corrections(rest) if (rest := [x for x in samples if x.source != s]) else {} for s in sources}
     return [sum(fitted[x.source].get(name, 0.0) * value for name, value in x.traits.items()) for x in samples]
 
 
-def repeat_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
+def noise_floor(items: Iterable[tuple[Row, float]]) -> tuple[float, float, int]:
     """Measure the noise among repeated runs.
 
     Return the error of predicting each configuration's median (averaged per source, then over sources), the largest
@@ -280,7 +280,7 @@ def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
         lambda: defaultdict(list)
     )
     for row, measured, predicted in items:
-        if row.source.startswith(SWEEPS):
+        if row.source.startswith(SWEEP_SOURCES):
             groups[tuple(row.text(column) for column in SWEEP_COLUMNS)][row.key].append((measured, predicted))
     return [_score_sweep(key, layouts) for key, layouts in groups.items() if len(layouts) >= MIN_LAYOUTS]
 

@@ -18,7 +18,7 @@ from trainingkit.planner.cluster import Gpu
 from trainingkit.planner.layout import FP8_SCALINGS, Fp8Scaling, Software, Stack
 from trainingkit.planner.score.rows import Row
 
-SWITCHES = {
+FEATURE_PATTERNS = {
     "flash": "flash",
     "compile": "compile",
     "sequence_parallel": r"sequence[ _-]parallel",
@@ -72,7 +72,7 @@ def uses_feature(row: Row, feature: str) -> bool | None:
     if stated is not None:
         return stated
     for clause in _CLAUSE_END.split(row.text("notes").lower()):
-        if match := re.search(SWITCHES.get(feature, feature), clause):
+        if match := re.search(FEATURE_PATTERNS.get(feature, feature), clause):
             before, after = clause[: match.start()], clause[match.end() :]
             used = not (_NEGATED_BEFORE.search(before) or _NEGATED_AFTER.search(after))
             report_reading(f"note {clause.strip()[:60]!r}", f"{feature} = {'yes' if used else 'no'}")
@@ -80,7 +80,7 @@ def uses_feature(row: Row, feature: str) -> bool | None:
     return None
 
 
-def stack_of(row: Row, precision: str) -> Stack:
+def stated_stack(row: Row, precision: str) -> Stack:
     """Return the features that a row states. `compile` and `flash` select the framework's profile instead."""
     sequence_parallel = uses_feature(row, "sequence_parallel")
     if parse_bool(row.text("tp_overlap")):
@@ -118,7 +118,7 @@ def _fp8_scaling(row: Row) -> Fp8Scaling | None:
     return next((scaling for scaling in FP8_SCALINGS if uses_feature(row, scaling)), None)
 
 
-def precision_of(row: Row) -> str:
+def row_precision(row: Row) -> str:
     """Return the precision of the run's matmuls."""
     text = row.text("precision").lower()
     text = text.removeprefix("mx")
@@ -128,7 +128,7 @@ def precision_of(row: Row) -> str:
 def is_classic(row: Row, gpu: Gpu) -> bool:
     """Return whether the run suggests a 2019-2022 framework: fp16, tf32 or fp32 on a pre-Hopper GPU."""
     recent = gpu.has("fp8") or uses_feature(row, "flash") or _is_fsdp2(row)
-    return precision_of(row) in ("fp16", "tf32", "fp32") and not recent
+    return row_precision(row) in ("fp16", "tf32", "fp32") and not recent
 
 
 def _is_fsdp2(row: Row) -> bool:
@@ -140,10 +140,10 @@ def _year(row: Row) -> int:
     return int(match[1]) if match else 0
 
 
-def softwares_of(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
+def software_profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     """Return weighted, plausible framework profiles, each with the features that the row states."""
-    precision = precision_of(row)
-    stack = stack_of(row, precision)
+    precision = row_precision(row)
+    stack = stated_stack(row, precision)
     defaults: dict[str, Any] = dict(FSDP2) if _is_fsdp2(row) else {}
     for column, name in (("flash", "flash"), ("compile", "fused")):
         stated = uses_feature(row, column)
@@ -155,7 +155,7 @@ def _profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     if gpu.has("fp8"):
         return [(_hopper_era_profile(row), 1.0)]
     fp32_grads = "fp32 grad" in row.text("precision")
-    deepspeed = bool(shard_of(row)[0]) or not row.text("zero_or_fsdp")
+    deepspeed = bool(row_sharding(row)[0]) or not row.text("zero_or_fsdp")
     kind = DEEPSPEED if deepspeed and (row.whole("pp") or 1) > 1 else CLASSIC
     old = replace(kind, fp32_grads=fp32_grads, fused="amp" not in row.text("precision"))
     if is_classic(row, gpu) or fp32_grads:
@@ -183,7 +183,7 @@ def _hopper_era_profile(row: Row) -> Software:
     else:
         eager = not compiled
     native = "fsdp" in sharding and "megatron" not in sharding
-    has_16_bit_grads = "pure" in row.text("precision") or (precision_of(row) == "fp8" and "dist-opt" in sharding)
+    has_16_bit_grads = "pure" in row.text("precision") or (row_precision(row) == "fp8" and "dist-opt" in sharding)
     return Software(
         fused=not eager,
         fp32_grads=not has_16_bit_grads,
@@ -206,7 +206,7 @@ def _logit_bytes(row: Row) -> float:
     return 8.0
 
 
-def shard_of(row: Row) -> tuple[int, int]:
+def row_sharding(row: Row) -> tuple[int, int]:
     """Return the ZeRO stage and group size. In a pipeline, FSDP2 keeps parameters gathered and shards only states."""
     text = row.text("zero_or_fsdp").lower()
     within = re.search(r"within (\d+)", text)

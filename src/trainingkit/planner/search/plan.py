@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster, Gpu
 from trainingkit.planner.cost.step import StepTime
-from trainingkit.planner.error_bars import Verdict, error_bar, kind_of
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.error_bars import Verdict, error_bar, run_kind
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.memory import Memory
 from trainingkit.planner.models import Transformer
 
-MECHANISM_SHARE = 0.005
+COMPLEXITY_PENALTY = 0.005
 """The relative speedup that each additional technique must bring to justify its complexity."""
 
 
@@ -20,7 +20,7 @@ MECHANISM_SHARE = 0.005
 class Plan:
     """A layout and the cost model's predictions for it."""
 
-    job: Job
+    job: TrainingJob
     cluster: Cluster
     layout: Layout
     time: StepTime
@@ -45,7 +45,7 @@ class Plan:
     @property
     def kind(self) -> str:
         """The kind of run, which selects the error bars."""
-        return kind_of(self.job, self.layout)
+        return run_kind(self.job, self.layout)
 
     @property
     def verdict(self) -> Verdict:
@@ -104,4 +104,4 @@ def complexity(layout: Layout) -> float:
         layout.codec != "none",
         layout.every > 1,
     )
-    return 1.0 + MECHANISM_SHARE * sum(used)
+    return 1.0 + COMPLEXITY_PENALTY * sum(used)

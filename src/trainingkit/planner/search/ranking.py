@@ -28,12 +28,12 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.stages import pipe_costs, scale_pass_times
-from trainingkit.planner.cost.step import assemble, pipe_seconds, with_sharding
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.cost.step import assemble_step, pipe_seconds, with_sharding
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.memory import Memory, peak_memory
 from trainingkit.planner.schedule import SCHEDULES, PipeCosts
 from trainingkit.planner.search.plan import Plan, complexity
-from trainingkit.planner.search.space import FixedChoices, Space, explain_fixed, layouts, matches_fixed_settings
+from trainingkit.planner.search.space import FixedChoices, Space, fixed_setting_error, layouts, matches_fixed_settings
 
 MIN_GAIN = 0.05
 """The trainer keeps equal shares unless others save this fraction of the compute time."""
@@ -80,7 +80,7 @@ def _collector_paused() -> Iterator[None]:
 
 @_collector_paused()
 def search(
-    job: Job,
+    job: TrainingJob,
     cluster: Cluster,
     space: Space,
     *,
@@ -100,7 +100,9 @@ def search(
     cut: Counter[str] = Counter()
     bounds = _bounds(job, cluster, space, cut, fixed, show)
     if not bounds:
-        raise (explain_fixed(job, cluster, space, fixed) if fixed else None) or _no_layout(job, cluster, cut, fixed)
+        raise (fixed_setting_error(job, cluster, space, fixed) if fixed else None) or _no_layout_error(
+            job, cluster, cut, fixed
+        )
     best: list[Plan] = []
     tight: list[tuple[float, Layout]] = []
     too_big = timed = 0
@@ -118,7 +120,7 @@ def search(
     limit_s = best[0].merit_s / TIGHT_SPEEDUP if best else math.inf
     tight_plans = _find_fastest_layouts(job, cluster, tight, 1 if best else top, limit_s)
     if not best and not tight_plans:
-        raise too_little_memory(job, cluster, space, [layout for _, layout in bounds], advise=advise)
+        raise out_of_memory_error(job, cluster, space, [layout for _, layout in bounds], advise=advise)
     if show is not None:
         show(1.0)
     rules = {rule: count for rule, count in cut.items() if count}
@@ -127,7 +129,7 @@ def search(
 
 
 def _find_fastest_layouts(
-    job: Job, cluster: Cluster, bounds: list[tuple[float, Layout]], top: int, limit_s: float
+    job: TrainingJob, cluster: Cluster, bounds: list[tuple[float, Layout]], top: int, limit_s: float
 ) -> list[Plan]:
     """Return the `top` best of the layouts that beat `limit_s`, regardless of memory."""
     best: list[Plan] = []
@@ -143,23 +145,23 @@ def _insert(best: list[Plan], plan: Plan, top: int) -> None:
     del best[top:]
 
 
-def timed_plan(job: Job, cluster: Cluster, layout: Layout, memory: Memory | None = None) -> Plan:
+def timed_plan(job: TrainingJob, cluster: Cluster, layout: Layout, memory: Memory | None = None) -> Plan:
     """Simulate a layout and return its plan."""
     costs = sharded_costs(job, cluster, layout)
     micros = layout.micro_batches(job.global_batch)
     pipe_s = max(pipe_seconds(cluster, layout, costs, micros), _pipe_bound_s(cluster, layout, costs, micros))
-    time = assemble(job, cluster, layout, costs, pipe_s)
+    time = assemble_step(job, cluster, layout, costs, pipe_s)
     return Plan(job, cluster, layout, time, memory or peak_memory(job, cluster, layout))
 
 
-def bound_s(job: Job, cluster: Cluster, layout: Layout) -> float:
+def bound_s(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Return a lower bound on `Plan.merit_s` for this layout."""
-    key = _Key(job, cluster, layout)
+    key = _CostKey(job, cluster, layout)
     plain = _costs(key)
     costs = _adjust_costs(job, cluster, layout, plain)
     micros = layout.micro_batches(job.global_batch)
     pipe_s = _plain_bound_s(key) if costs is plain else _pipe_bound_s(cluster, layout, costs, micros)
-    return assemble(job, cluster, layout, costs, pipe_s).step_s * complexity(layout)
+    return assemble_step(job, cluster, layout, costs, pipe_s).step_s * complexity(layout)
 
 
 def _pipe_bound_s(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: int) -> float:
@@ -186,19 +188,19 @@ def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
     return best
 
 
-def sharded_costs(job: Job, cluster: Cluster, layout: Layout) -> PipeCosts:
+def sharded_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Return the pipeline costs including FSDP, reusing the cached costs of equivalent layouts."""
-    return _adjust_costs(job, cluster, layout, _costs(_Key(job, cluster, layout)))
+    return _adjust_costs(job, cluster, layout, _costs(_CostKey(job, cluster, layout)))
 
 
-def _adjust_costs(job: Job, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
+def _adjust_costs(job: TrainingJob, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
     """Scale the slowest device's costs to those of balanced replicas, and add FSDP's collectives."""
     if cluster.hosts:
         costs = scale_pass_times(costs, batch_shares(job, cluster, layout)[1])
     return with_sharding(job, cluster, layout, costs)
 
 
-def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
+def batch_shares(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[list[int], float]:
     """Return each rank's samples per micro-batch, and the compute time relative to that of equal shares.
 
     Time and memory are taken as linear in the samples. Each sample goes to the rank that would finish it first.
@@ -228,10 +230,10 @@ def batch_shares(job: Job, cluster: Cluster, layout: Layout) -> tuple[list[int],
     return (shares, factor) if factor < 1 - MIN_GAIN else equal
 
 
-class _Key:
+class _CostKey:
     """A cache key of everything that determines pipeline costs. The job and cluster are compared by identity."""
 
-    def __init__(self, job: Job, cluster: Cluster, layout: Layout) -> None:
+    def __init__(self, job: TrainingJob, cluster: Cluster, layout: Layout) -> None:
         self.job, self.cluster, self.layout = job, cluster, layout
         degrees = (layout.tp, layout.pp, layout.dp, layout.cp, layout.ep)
         settings = (layout.micro_batch, layout.schedule, layout.virtual, layout.recompute, layout.sequence_parallel)
@@ -242,22 +244,22 @@ class _Key:
         return hash(self.key)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Key) and self.key == other.key
+        return isinstance(other, _CostKey) and self.key == other.key
 
 
 @lru_cache(maxsize=100_000)
-def _costs(key: _Key) -> PipeCosts:
+def _costs(key: _CostKey) -> PipeCosts:
     return pipe_costs(key.job, key.cluster, key.layout)
 
 
 @lru_cache(maxsize=100_000)
-def _plain_bound_s(key: _Key) -> float:
+def _plain_bound_s(key: _CostKey) -> float:
     """Return the cached pipeline bound for layouts without parameter sharding."""
     return _pipe_bound_s(key.cluster, key.layout, _costs(key), key.layout.micro_batches(key.job.global_batch))
 
 
 def _bounds(
-    job: Job,
+    job: TrainingJob,
     cluster: Cluster,
     space: Space,
     cut: Counter[str],
@@ -274,7 +276,7 @@ def _bounds(
     return bounds
 
 
-def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoices) -> ConfigError:
+def _no_layout_error(job: TrainingJob, cluster: Cluster, cut: Counter[str], fixed: FixedChoices) -> ConfigError:
     if fixed:
         return ConfigError(
             "Each `--fix` setting is possible, but not together with the others.",
@@ -295,8 +297,8 @@ def _no_layout(job: Job, cluster: Cluster, cut: Counter[str], fixed: FixedChoice
     )
 
 
-def too_little_memory(
-    job: Job, cluster: Cluster, space: Space, candidates: list[Layout], *, advise: bool = True
+def out_of_memory_error(
+    job: TrainingJob, cluster: Cluster, space: Space, candidates: list[Layout], *, advise: bool = True
 ) -> ConfigError:
     """Build the error for a search in which no layout fits in memory. `advise` searches for enough hosts."""
     if not advise:
@@ -318,7 +320,7 @@ def too_little_memory(
     )
 
 
-def nodes_that_fit(job: Job, cluster: Cluster, space: Space) -> int | None:
+def nodes_that_fit(job: TrainingJob, cluster: Cluster, space: Space) -> int | None:
     """Return the smallest tried host count on which a plan fits, or None.
 
     Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.

@@ -19,7 +19,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.launch import obstacle
-from trainingkit.planner.layout import Job, Layout, Recompute
+from trainingkit.planner.layout import Layout, Recompute, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
 
@@ -39,8 +39,8 @@ RULES = {
 }
 """Descriptions of the rules that exclude branches of the search space."""
 
-SHARDS = {"none": "0", "ddp": "0", "no": "0", "fsdp": "3", "fullshard": "3", "shardgradop": "2"}
-SHARDS |= {f"{word}{stage}": str(stage) for stage in range(4) for word in ("zero", "stage", "zerostage")}
+SHARD_ALIASES = {"none": "0", "ddp": "0", "no": "0", "fsdp": "3", "fullshard": "3", "shardgradop": "2"}
+SHARD_ALIASES |= {f"{word}{stage}": str(stage) for stage in range(4) for word in ("zero", "stage", "zerostage")}
 """Names for the stages of sharding."""
 FixedChoices = tuple[tuple[str, str], ...]
 FIXABLE_SETTINGS = tuple(f.name for f in fields(Layout) if f.name not in ("shard_group", "codec", "every", "tau"))
@@ -72,7 +72,7 @@ def divisors(n: int) -> list[int]:
     return low + [n // d for d in reversed(low) if d * d != n]
 
 
-def layouts(job: Job, cluster: Cluster, space: Space, cut: Counter[str]) -> Iterator[Layout]:
+def layouts(job: TrainingJob, cluster: Cluster, space: Space, cut: Counter[str]) -> Iterator[Layout]:
     """Yield every valid layout that uses all devices, counting excluded branches by rule in `cut`."""
     for tp, pp, cp, dp in _degrees(job, cluster, cut):
         for ep in _expert_degrees(job, dp * cp, cut):
@@ -83,12 +83,12 @@ def layouts(job: Job, cluster: Cluster, space: Space, cut: Counter[str]) -> Iter
                     cut["train"] += 1
 
 
-def _is_trainable(job: Job, layout: Layout) -> bool:
+def _is_trainable(job: TrainingJob, layout: Layout) -> bool:
     """Return False if `trainingkit train` is to run the job and cannot run this layout."""
     return not job.trainer or (not layout.sequence_parallel and obstacle(vars(layout), job.global_batch) is None)
 
 
-def _degrees(job: Job, cluster: Cluster, cut: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
+def _degrees(job: TrainingJob, cluster: Cluster, cut: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
     for tp in _tensor_degrees(job, cluster, cut):
         rest = cluster.devices // tp
         for pp in divisors(rest):
@@ -99,7 +99,7 @@ def _degrees(job: Job, cluster: Cluster, cut: Counter[str]) -> Iterator[tuple[in
                 yield tp, pp, cp, rest // pp // cp
 
 
-def _tensor_degrees(job: Job, cluster: Cluster, cut: Counter[str]) -> Iterator[int]:
+def _tensor_degrees(job: TrainingJob, cluster: Cluster, cut: Counter[str]) -> Iterator[int]:
     model = job.model
     if not isinstance(model, Transformer):
         yield 1
@@ -115,11 +115,11 @@ def _tensor_degrees(job: Job, cluster: Cluster, cut: Counter[str]) -> Iterator[i
             yield tp
 
 
-def _layers(job: Job) -> int:
+def _layers(job: TrainingJob) -> int:
     return job.model.layers if isinstance(job.model, Transformer) else 1
 
 
-def _context_degrees(job: Job, rest: int, cut: Counter[str]) -> Iterator[int]:
+def _context_degrees(job: TrainingJob, rest: int, cut: Counter[str]) -> Iterator[int]:
     yield 1
     degrees = [cp for cp in (2, 4, 8, 16, 32) if rest % cp == 0 and not job.is_conv]
     if job.seq < LONG_SEQUENCE:
@@ -128,7 +128,7 @@ def _context_degrees(job: Job, rest: int, cut: Counter[str]) -> Iterator[int]:
     yield from (cp for cp in degrees if job.seq % (2 * cp) == 0)
 
 
-def _expert_degrees(job: Job, replicas: int, cut: Counter[str]) -> Iterator[int]:
+def _expert_degrees(job: TrainingJob, replicas: int, cut: Counter[str]) -> Iterator[int]:
     yield 1
     experts = job.model.experts if isinstance(job.model, Transformer) else 0
     for ep in divisors(experts)[1:] if experts else []:
@@ -139,7 +139,7 @@ def _expert_degrees(job: Job, replicas: int, cut: Counter[str]) -> Iterator[int]
 
 
 def _layouts_for_degrees(
-    job: Job, space: Space, degrees: tuple[int, int, int, int, int], island: int, cut: Counter[str]
+    job: TrainingJob, space: Space, degrees: tuple[int, int, int, int, int], island: int, cut: Counter[str]
 ) -> Iterator[Layout]:
     tp, pp, dp, cp, ep = degrees
     if job.global_batch % dp:
@@ -170,7 +170,7 @@ def _layouts_for_degrees(
             yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
 
 
-def _schedules(job: Job, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
+def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
     """Yield each valid schedule with its number of chunks per stage."""
     if pp == 1:
         yield "1f1b", 1
@@ -207,14 +207,14 @@ def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
                 expected="name=value with one of " + ", ".join(FIXABLE_SETTINGS),
                 next_step=f"Did you mean {close}=...?" if close else "Write for example tp=8,pp=4.",
             )
-        fixed.append((name, _value(name, value)))
+        fixed.append((name, _normalize_value(name, value)))
     return tuple(fixed)
 
 
-def _value(name: str, value: str) -> str:
+def _normalize_value(name: str, value: str) -> str:
     """Normalize a value, for example "ZeRO-3" to "3" or "FULL" to "full"."""
     known = {"recompute": get_args(Recompute), "schedule": SCHEDULES.names(), "sequence_parallel": ("true", "false")}
-    canonical = SHARDS.get(re.sub(r"[\s_-]", "", value.lower())) if name == "shard" else None
+    canonical = SHARD_ALIASES.get(re.sub(r"[\s_-]", "", value.lower())) if name == "shard" else None
     canonical = canonical or match_choice(value, known.get(name, ())) or value.lower()
     if canonical != value.lower():
         report_reading(f"{name}={value}", canonical)
@@ -226,7 +226,7 @@ def matches_fixed_settings(fixed: FixedChoices, layout: Layout) -> bool:
     return all(str(getattr(layout, name)).lower() == value for name, value in fixed)
 
 
-def explain_fixed(job: Job, cluster: Cluster, space: Space, fixed: FixedChoices) -> ConfigError | None:
+def fixed_setting_error(job: TrainingJob, cluster: Cluster, space: Space, fixed: FixedChoices) -> ConfigError | None:
     """Return an error for the first fixed setting that no valid layout has, or None."""
     valid = list(layouts(job, cluster, space, Counter()))
     for name, value in fixed:

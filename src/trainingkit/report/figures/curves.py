@@ -65,11 +65,11 @@ def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title:
     x = table.elapsed_s if against_time else table.step.astype(np.float64)
     data = _training(x, table.loss * scale, unit) + _validation(run, table, unit, against_time)
     if data:
-        data += mark_traces(marks_of(table, run.events), against_time=against_time)
+        data += mark_traces(event_marks(table, run.events), against_time=against_time)
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
     if not against_time:
         layout["xaxis"]["tickformat"] = "d"
-    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NOTHING
+    empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NO_DATA
     return Figure(name, title, _caption(table, unit, against_time), data, layout, empty)
 
 
@@ -126,7 +126,7 @@ class Mark:
     text: str
 
 
-def marks_of(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
+def event_marks(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
     marks = [
         Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events

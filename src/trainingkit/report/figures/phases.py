@@ -125,7 +125,7 @@ def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     begin = min((span.begin_s for each in drawn for span in each.spans), default=0.0)
     for each in drawn:
         for row, span in _rows(each):
-            bars.setdefault(kind_of(span.name), []).append((row, span))
+            bars.setdefault(span_phase(span.name), []).append((row, span))
     known = [kind for kind in style.PHASE_COLORS if kind in bars]
     data = [_span_bars(kind, bars[kind][:MAX_SPANS], begin) for kind in known]
     layout = axes("milliseconds", "") | {"barmode": "overlay", "bargap": 0.2}
@@ -141,7 +141,7 @@ def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     return Figure("timeline", "Timeline by rank", caption, data, layout, height=height)
 
 
-def kind_of(name: str) -> str:
+def span_phase(name: str) -> str:
     """Return the phase that determines a span's color. "weights" is the second part of a split backward."""
     first = name.partition(" ")[0]
     return "backward" if first == "weights" else first

@@ -24,7 +24,7 @@ PHASE_COLORS = {
 PHASE_PATTERNS = {"input": ".", "stall": "/"}
 """Hatching for the two phases in which a rank waits, so that they are recognizable without color."""
 UNKNOWN_COLOR = "#bbbbbb"
-NOTHING = "The run recorded nothing to draw here."
+NO_DATA = "The run recorded nothing to draw here."
 TRAIN_COLOR = "#0072b2"
 VALIDATION_COLOR = "#d55e00"
 THROUGHPUT_COLOR = "#009e73"
@@ -51,7 +51,7 @@ class Figure:
     caption: str
     data: list[dict[str, Any]]
     layout: dict[str, Any] = field(default_factory=dict)
-    empty: str = NOTHING
+    empty: str = NO_DATA
     height: int = 340
 
 

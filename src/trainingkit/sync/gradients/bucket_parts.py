@@ -31,10 +31,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from trainingkit.codec import Codec
-from trainingkit.codec.low_rank import for_matrix
+from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values
 from trainingkit.kernels.moments import fastest
-from trainingkit.kernels.reference.moment import roots_of, sum_of_roots
+from trainingkit.kernels.reference.moment import exact_sqrt, sum_of_roots
 
 MOMENT_DECAY = 0.95
 UNIT_FLOOR = 0.05
@@ -142,7 +142,7 @@ class BucketPart:
 
     def coded(self, codec: Codec) -> Part:
         """Return this part as the input of an exchange that uses `codec`."""
-        return Part(for_matrix(codec, self.matrix), self.layout, self.values, self.residuals)
+        return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals)
 
     def stage(self, bucket: torch.Tensor, scale: float) -> None:
         """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
@@ -310,7 +310,7 @@ class SecondMoment:
 def normalization_unit(square: torch.Tensor) -> torch.Tensor:
     """Return the normalization unit for a flat fp32 second moment, or ones if that is all zero or not finite."""
     floor = _floor(sum_of_roots(square), square.numel())
-    return torch.ones_like(square) if floor is None else roots_of(square).clamp_min_(floor)
+    return torch.ones_like(square) if floor is None else exact_sqrt(square).clamp_min_(floor)
 
 
 def split_bucket(

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from trainingkit.codec import Codec, Spec
-from trainingkit.codec.low_rank import for_matrix
+from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.codec.size import is_factorized
 from trainingkit.compat.ddp import GradBucket
 from trainingkit.core.logging import LOG
@@ -288,7 +288,7 @@ class Buckets:
         for plan in self._split(shape, scheme):
             codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
             layout = Layout(sum(segment.elements for segment in plan.segments), scheme.role.shards, plan.granule)
-            total += for_matrix(codec, plan.matrix).message_bytes(layout.shard)
+            total += matrix_codec(codec, plan.matrix).message_bytes(layout.shard)
         return total
 
     def _split(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:

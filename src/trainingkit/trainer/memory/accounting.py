@@ -21,7 +21,7 @@ from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import OutOfMemory, TrainingKitError, is_out_of_memory
 from trainingkit.core.units import format_bytes
-from trainingkit.optim.small_states import can_be_small
+from trainingkit.optim.small_states import supports_small_states
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.setup.prepare_model import keeps_bf16_base
@@ -108,7 +108,7 @@ class MemoryAccounting:
         if not parts[STATES] and type(self._optimizer).__name__ in ("AdamW", "Adam"):
             parts[STATES] = 2 * parts[PARAMETERS]
         blocks = len(model_blocks(self._model, outline_model(self._model)))
-        small = can_be_small(self._optimizer)
+        small = supports_small_states(self._optimizer)
         return format_remedies(
             find_remedies(parts, self._config, ranks=self._ranks, blocks=blocks, missing=missing, small_states=small)
         )

@@ -19,13 +19,13 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.kernels.reference.adamw import encoded_bytes
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, quantizable_layers
-from trainingkit.optim.small_states import SMALLEST
+from trainingkit.optim.small_states import MIN_8BIT_ELEMENTS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.schedule import trained_schedules
-from trainingkit.planner.schedule.registry import Shape
+from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
@@ -93,7 +93,7 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
         own = frozenset(index for number in numbers for index in stages.ranges[number])
         ends = [*(outline.before if 0 in own else ()), *(outline.after if len(blocks) - 1 in own else ())]
         modules = [*(blocks[index] for index in own), *map(model.get_submodule, ends)]
-        shape = Shape(degrees.pipeline, section.micro_batches, len(numbers))
+        shape = PipeShape(degrees.pipeline, section.micro_batches, len(numbers))
         shares.append(RankShare(degrees, local(modules), own, trained_schedules()[section.schedule].held(shape, place)))
     return shares
 
@@ -201,7 +201,7 @@ class _FootprintCounter:
         sizes = {}
         for name, count in self._trainable.items():
             parameter = self._parameters[name]
-            each = encoded_bytes(count) if small and parameter.numel() >= SMALLEST else 4 * count
+            each = encoded_bytes(count) if small and parameter.numel() >= MIN_8BIT_ELEMENTS else 4 * count
             sizes[name] = moments.get(parameter, 0) * each
         return sizes
 

@@ -30,7 +30,7 @@ from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import Job, Layout, Stack, Trainable, TrainerSettings
+from trainingkit.planner.layout import Layout, Stack, Trainable, TrainerSettings, TrainingJob
 from trainingkit.planner.models import find_model
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.search import Space
@@ -93,12 +93,12 @@ def plan_recipe(
     )
 
 
-def recipe_job(recipe: Recipe, global_batch: int, precision: str, stack: Stack | None = None) -> Job:
+def recipe_job(recipe: Recipe, global_batch: int, precision: str, stack: Stack | None = None) -> TrainingJob:
     """Return the planner's description of what a recipe trains."""
     corpus = open_data(recipe)
     model = _meta_model(recipe, corpus)
     shape, software = find_model(model), trainer_stack(recipe, stack).software(precision)
-    job = Job(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision, software)
+    job = TrainingJob(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision, software)
     return _with_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
 
 
@@ -141,7 +141,7 @@ def _meta_model(recipe: Recipe, corpus: Corpus) -> nn.Module:
     return model
 
 
-def _with_recipe(job: Job, recipe: Recipe, model: nn.Module, fill: float, keeps_sync: bool) -> Job:
+def _with_recipe(job: TrainingJob, recipe: Recipe, model: nn.Module, fill: float, keeps_sync: bool) -> TrainingJob:
     sizes = {name: each.numel() for name, each in model.named_parameters() if each.requires_grad}
     inner, matrices = (
         sum(sizes.get(name, 0) for name in compressed_names(model, with_embeddings=flag)) for flag in (False, True)

@@ -17,7 +17,7 @@ from trainingkit.planner.calibration import ObservedRun, calibrate
 from trainingkit.planner.cluster import Cluster, probed_cluster
 from trainingkit.planner.cluster.spec import fastest_hosts
 from trainingkit.planner.explain import FASTEST_ALONE
-from trainingkit.planner.layout import Job, Layout
+from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.search import Plan
 from trainingkit.planner.search.ranking import timed_plan
 
@@ -37,7 +37,7 @@ RESCORED = "The predictions were recomputed from stored measurements, which the 
 
 @dataclass(frozen=True)
 class _Case:
-    job: Job
+    job: TrainingJob
     layout: Layout
     measured_s: list[float]
 
