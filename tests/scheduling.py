@@ -28,7 +28,7 @@ DEAREST = (
     "trainer/checkpoint/test_replay_runs.py",
     "trainer/checkpoint/test_replay_rounds.py",
     "exchange/test_exchange_contract.py",
-    "planner/test_plan_search.py",
+    "planner/search/test_plan_search.py",
     "trainer/checkpoint/test_resume_local_steps.py",
     "trainer/checkpoint/test_run_folder_damage.py",
     "bench/suite/time_to_loss/test_time_to_loss_runs.py",
