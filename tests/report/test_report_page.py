@@ -48,7 +48,7 @@ def test_what_ran_in_which_format_and_why_has_a_table(tmp_path):
     run = runs.realistic(tmp_path / "run")
     assert "Number formats" not in outside_scripts(write(run).read_text(encoding="utf-8"))
     for at, value, reason in ((2, "fp8", "it was good enough"), (64, "bf16", "signal to noise of 3.0 dB")):
-        decisions.record(run.decisions, step=at, choice=decisions.FORMAT_OF + "up_proj", value=value, reason=reason)
+        decisions.record(run.decisions, step=at, choice=decisions.LAYER_FORMAT + "up_proj", value=value, reason=reason)
     text = outside_scripts(write(run).read_text(encoding="utf-8"))
     assert "Number formats" in text and "signal to noise of 3.0 dB" in text and "everything else" in text
     assert "it was good enough" not in text and text.count("up_proj") == 1

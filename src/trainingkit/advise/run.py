@@ -35,7 +35,7 @@ from trainingkit.config.recipe import Recipe, load_recipe, resolved_text
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import capture_output
-from trainingkit.core.status import Pace, Show
+from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
 from trainingkit.launch.jobfolder import JobFolder, job_folder
@@ -174,7 +174,9 @@ CRASH = "Fatal Python error"
 """The first words of Python's crash report."""
 
 
-def measure_on_this_host(recipe: Recipe, request: MeasurementRequest, *, workers: int, show: Show) -> ForecastInputs:
+def measure_on_this_host(
+    recipe: Recipe, request: MeasurementRequest, *, workers: int, show: ShowStatus
+) -> ForecastInputs:
     """Measure with `workers` local processes. Raise ClusterError if one fails."""
 
     def start(folder: Path) -> None:
@@ -189,7 +191,7 @@ def measure_on_this_host(recipe: Recipe, request: MeasurementRequest, *, workers
     return _launch_and_collect(recipe, request, start, show)
 
 
-def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *, show: Show) -> ForecastInputs:
+def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *, show: ShowStatus) -> ForecastInputs:
     """Measure on netlab hosts. Raise ClusterError if the lab cannot be created or a rank fails."""
 
     def start(folder: Path) -> None:
@@ -204,11 +206,11 @@ def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *
 
 
 def _launch_and_collect(
-    recipe: Recipe, request: MeasurementRequest, start: Callable[[Path], None], show: Show
+    recipe: Recipe, request: MeasurementRequest, start: Callable[[Path], None], show: ShowStatus
 ) -> ForecastInputs:
     with job_folder(json.dumps(asdict(request))) as folder:
         write_atomic(folder.path / RECIPE, resolved_text(recipe))
-        with folder.followed(Pace(show)):
+        with folder.followed(ProgressEstimator(show)):
             start(folder.path)
         if not folder.measured.exists():
             raise _worker_error("no measurements were written", folder.path, 0)

@@ -76,7 +76,7 @@ def attach(
             notes=[("optimizer", missing)] if missing else [],
         )
     except BaseException as error:
-        outcome.leave_failure(session.run, session.rank, 0, error)
+        outcome.write_failure(session.run, session.rank, 0, error)
         session.fail()
         raise
 

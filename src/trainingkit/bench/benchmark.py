@@ -24,7 +24,7 @@ from trainingkit.bench.result import Result
 from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
-from trainingkit.core.status import Show, ignore
+from trainingkit.core.status import ShowStatus, ignore_status
 
 NO_NEGATIVE = "no negative form"
 Flag = Annotated[bool, NO_NEGATIVE]
@@ -123,7 +123,7 @@ class Context:
         command: The command line that reproduces the run, without the unrecorded options.
     """
 
-    show: Show = ignore
+    show: ShowStatus = ignore_status
     command: str = ""
 
 

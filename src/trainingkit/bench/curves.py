@@ -33,7 +33,7 @@ from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
-from trainingkit.core.status import Pace, Show
+from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.job import rank_variables
 
@@ -198,9 +198,9 @@ def train_in_lab(
                 return run
 
 
-def show_progress(show: Show, part: str, steps: int, about: str = "") -> Callable[[Run], None]:
+def show_progress(show: ShowStatus, part: str, steps: int, about: str = "") -> Callable[[Run], None]:
     """Return a `watch` function that displays a run's progress and latest loss."""
-    pace = Pace(show)
+    pace = ProgressEstimator(show)
     return lambda run: pace(
         part, run.steps / steps, about + (f"loss {run.last_loss:.3f}" if run.losses else "starting")
     )

@@ -6,7 +6,7 @@ import json
 import shlex
 from pathlib import Path
 
-from trainingkit.cli.progress import shown
+from trainingkit.cli.progress import display_progress
 from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes, format_count, parse_bytes
 
@@ -55,7 +55,7 @@ def data_build(
 
     n_bytes = parse_bytes(shard_bytes, field="--shard-bytes")
     options = BuildOptions(tokenizer, train_bpe, n_bytes, validation_share, separator, text_column)
-    with shown() as show:
+    with display_progress() as show:
 
         def show_progress(stage: str, done: int, total: int) -> None:
             show(Status(stage, done / max(1, total), text=f"{format_bytes(done)} of {format_bytes(total)}"))

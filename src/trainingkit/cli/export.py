@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 
 from trainingkit.cli.options import run_folder
-from trainingkit.cli.progress import shown
+from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
 
 
@@ -87,7 +87,7 @@ def export(
         if trained.info.classes is not None and trained.recipe.lora.rank:
             _print(f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/export.md.")
     if programs is not None:
-        with shown(patience_s=0.0) as show:
+        with display_progress(patience_s=0.0) as show:
             file = write_gguf(target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=_print, show=show)
         _print(f"GGUF: {file}")
         _print(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter, validators
 
 from trainingkit.cli.output import print_table, write_json_file
-from trainingkit.cli.progress import shown
+from trainingkit.cli.progress import display_progress
 from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
 from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes
@@ -68,7 +68,7 @@ def memory(
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
     on_gpu = loaded.run.device != "cpu" and find_cuda().count >= loaded.workers
     torch.set_num_threads(threads_per_worker(loaded.workers, wanted=loaded.run.threads))
-    with shown(patience_s=0.0) as show:
+    with display_progress(patience_s=0.0) as show:
         show(Status("Tracing a few steps"))
         fit = check_fit(
             loaded, ranks=loaded.workers * hosts, hosts=hosts, device=torch.device("cuda" if on_gpu else "cpu")

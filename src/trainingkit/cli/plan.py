@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 
 from trainingkit.cli.output import print_table
-from trainingkit.cli.progress import shown
+from trainingkit.cli.progress import display_progress
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
@@ -153,7 +153,7 @@ def plan(
 
     tokens = _parse_target_tokens(target_tokens)
     mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
-    with shown() as show:
+    with display_progress() as show:
         show(Status("reading the run" if calibrate else "reading the model"))
         make_plans = bind_inputs(
             model,
@@ -278,7 +278,7 @@ def plan_score(
     """
     from trainingkit.planner.score import score_file
 
-    with shown() as show:
+    with display_progress() as show:
         score = score_file(
             file, stack=stack.build() if stack else None, show=lambda done: show(Status("scoring", done))
         )

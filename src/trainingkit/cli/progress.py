@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from trainingkit.core.units import format_seconds
 
 if TYPE_CHECKING:
-    from trainingkit.core.status import Show, Status
+    from trainingkit.core.status import ShowStatus, Status
 
 LINE_EVERY_S = 10.0
 PATIENCE_S = 1.0
@@ -21,14 +21,14 @@ PATIENCE_S = 1.0
 
 
 @contextlib.contextmanager
-def progress() -> Iterator[Show]:
+def progress() -> Iterator[ShowStatus]:
     """Yield a function that displays a benchmark's status. In this context, SIGTERM acts like Ctrl-C."""
-    with _sigterm_as_interrupt(), shown(patience_s=0.0) as show:
+    with _sigterm_as_interrupt(), display_progress(patience_s=0.0) as show:
         yield show
 
 
 @contextlib.contextmanager
-def shown(*, patience_s: float = PATIENCE_S) -> Iterator[Show]:
+def display_progress(*, patience_s: float = PATIENCE_S) -> Iterator[ShowStatus]:
     """Yield a function that displays a command's status after an initial delay."""
     begun_s = time.monotonic()
     view = _Bar() if sys.stderr.isatty() else _Lines()

@@ -74,7 +74,7 @@ def tune(
     else:
         print_table(table)
     for row in rows:
-        if row["value"] == decisions.AS_USUAL:
+        if row["value"] == decisions.KEPT_DEFAULT:
             sys.stdout.write(f"{row['choice']}: nothing to choose, because {row['reason']}\n")
     if json is not None:
         winners = [row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)]

@@ -11,13 +11,13 @@ from typing import Any
 from trainingkit.core.files import end_last_line
 from trainingkit.core.logging import LOG
 
-FORMAT_OF = "format of "
+LAYER_FORMAT = "format of "
 """Prefix of decisions about a layer's precision. The layer's name follows."""
 
 TUNED = "tuned: "
 """Prefix of decisions made by autotuning (`trainingkit.tuning`)."""
 
-AS_USUAL = "as usual"
+KEPT_DEFAULT = "as usual"
 """The recorded value when autotuning kept the default."""
 
 

@@ -79,7 +79,7 @@ def failed(rank: int, step: int, error: BaseException) -> Outcome:
     return Outcome(rank, "failed", code, step, message, trace, secondary, advised)
 
 
-def leave_failure(run: RunFolder, rank: int, step: int, error: BaseException) -> Outcome:
+def write_failure(run: RunFolder, rank: int, step: int, error: BaseException) -> Outcome:
     """Write and return the outcome of a rank that raised `error`.
 
     A failure to write, for example on a full disk, is only logged so that it does not hide `error`.
@@ -92,7 +92,7 @@ def leave_failure(run: RunFolder, rank: int, step: int, error: BaseException) ->
     return outcome
 
 
-def leave_provisional_failure(run: RunFolder, rank: int, error: BaseException) -> None:
+def write_provisional_failure(run: RunFolder, rank: int, error: BaseException) -> None:
     """Write a failure from a background thread. The training thread's outcome prevails, whenever it is written."""
     with contextlib.suppress(OSError), open(run.outcome(rank), "x", encoding="utf-8") as file:
         json.dump(dataclasses.asdict(failed(rank, 0, error)), file)

@@ -25,17 +25,17 @@ class Status:
     text: str = ""
 
 
-Show = Callable[[Status], None]
+ShowStatus = Callable[[Status], None]
 
 
-def ignore(status: Status) -> None:
+def ignore_status(status: Status) -> None:
     """Discard a progress update."""
 
 
-class Pace:
+class ProgressEstimator:
     """Displays a worker's progress reports (`launch.jobfolder`) with an estimate of the remaining time."""
 
-    def __init__(self, show: Show) -> None:
+    def __init__(self, show: ShowStatus) -> None:
         self._show = show
         self._part = ""
         self._part_began_s = 0.0

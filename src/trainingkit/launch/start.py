@@ -189,7 +189,7 @@ def _train_in_process(recipe: Recipe, run: RunFolder) -> Verdict:
     try:
         Trainer(recipe, run=run).fit(joins=True)
     except Exception as error:
-        outcomes = outcome.read(run) or {0: outcome.leave_failure(run, 0, 0, error)}
+        outcomes = outcome.read(run) or {0: outcome.write_failure(run, 0, 0, error)}
         return outcome.verdict(outcomes, 1, {})
     return outcome.verdict(outcome.read(run), 1, {})
 

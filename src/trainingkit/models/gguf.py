@@ -18,7 +18,7 @@ from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import ShowStatus, Status
 from trainingkit.models.export import patched_view
 from trainingkit.models.export_files import (
     GENERATION_CONFIG,
@@ -96,7 +96,7 @@ def find_llama_cpp(kind: str, checkout: Path | None) -> LlamaCpp:
 
 
 def write_gguf(
-    folder: Path, programs: LlamaCpp, *, end_of_turn_id: int | None, notify: Callable[[str], object], show: Show
+    folder: Path, programs: LlamaCpp, *, end_of_turn_id: int | None, notify: Callable[[str], object], show: ShowStatus
 ) -> Path:
     """Add a GGUF file and a Modelfile to the export in `folder`, and return the GGUF file.
 
@@ -128,7 +128,7 @@ def write_gguf(
     return target
 
 
-def _run(command: list[Any], part: str, folder: Path, show: Show) -> None:
+def _run(command: list[Any], part: str, folder: Path, show: ShowStatus) -> None:
     """Run a program, show that it is alive, and keep the end of its output for the error."""
     show(Status(part))
     tail: deque[str] = deque(maxlen=5)

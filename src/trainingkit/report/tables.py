@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.core.decisions import FORMAT_OF, TUNED
+from trainingkit.core.decisions import LAYER_FORMAT, TUNED
 from trainingkit.core.records import StartRecord
 from trainingkit.core.units import format_bytes, format_count
 from trainingkit.report.rundata import RunData
@@ -96,7 +96,7 @@ def decisions_table(run: RunData) -> Table:
     rows = (
         (str(d.get("step", "")), str(d.get("choice", "")), value_text("", d.get("value")), str(d.get("reason", "")))
         for d in run.decisions
-        if not str(d.get("choice", "")).startswith((FORMAT_OF, TUNED))  # these have their own tables
+        if not str(d.get("choice", "")).startswith((LAYER_FORMAT, TUNED))  # these have their own tables
     )
     columns = ("step", "choice", "value", "reason")
     return _truncated_table("Decisions", columns, rows, "No automatic choice was recorded.")
@@ -130,7 +130,7 @@ def _format_speedup(winner: Mapping[str, Any]) -> str:
 def formats_table(run: RunData) -> Table | None:
     """List each layer's final precision with the step and reason of the choice, or return None."""
     last = {str(d.get("choice", "")): d for d in run.decisions}
-    layers = {name.removeprefix(FORMAT_OF): d for name, d in last.items() if name.startswith(FORMAT_OF)}
+    layers = {name.removeprefix(LAYER_FORMAT): d for name, d in last.items() if name.startswith(LAYER_FORMAT)}
     if not layers:
         return None
     default = last.get("compute type", {})

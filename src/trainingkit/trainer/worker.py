@@ -60,7 +60,7 @@ def run_worker(run_path: str, make_trainer: Callable[[RunFolder], Trainer]) -> N
             own = next((each for each in outcome.read(run).values() if each.pid == os.getpid()), None)
             elastic.report("outcome", asdict(own or outcome.failed(rank, 0, error)))
         elif not run.outcome(rank).exists():
-            outcome.leave_failure(run, rank, 0, error)
+            outcome.write_failure(run, rank, 0, error)
         code = 0 if has_joined() else 1
     finally:
         sys.stdout.flush()

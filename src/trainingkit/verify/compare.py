@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import torch
 
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import ShowStatus, Status
 from trainingkit.data.batch import Batch
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify, Difference, Result, StepComparison
@@ -59,7 +59,7 @@ class _Gap(NamedTuple):
         return self.differs or self.allowed < MAX_NOISE * self.size
 
 
-def compare(reference: Reference, trace: Trace, result: Result, show: Show) -> None:
+def compare(reference: Reference, trace: Trace, result: Result, show: ShowStatus) -> None:
     """Add the comparison of each step to `result`, up to the first step that differs."""
     result.differences = _compare_initial(reference, trace.tensors("weights", 0))
     compared: set[str] = set()

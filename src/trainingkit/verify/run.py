@@ -22,7 +22,7 @@ from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
-from trainingkit.core.status import Show
+from trainingkit.core.status import ShowStatus
 from trainingkit.launch.pool import launch
 from trainingkit.verify.compare import compare
 from trainingkit.verify.preflight import check_model_fits, check_reference
@@ -109,7 +109,7 @@ class Verification:
         *,
         check_start: Callable[[Recipe, RunFolder], object],
         notify: Callable[[str], None],
-        progress: Callable[[], AbstractContextManager[Show]],
+        progress: Callable[[], AbstractContextManager[ShowStatus]],
     ) -> None:
         self._recipe, self._changes = short_recipe(recipe, steps)
         self._steps = steps

@@ -90,7 +90,7 @@ def test_every_nccl_group_is_aborted(pool: Pool) -> None:
 def test_the_loss_of_a_peer_does_not_replace_a_rank_s_own_failure(tmp_path: Path) -> None:
     run = RunFolder(tmp_path)
     run.create()
-    own = outcome.leave_failure(run, 0, 7, ValueError("the root cause"))
+    own = outcome.write_failure(run, 0, 7, ValueError("the root cause"))
     LostRankHandler(run, 0, torch.device("cpu"), deadline_s=None)(1)
     assert outcome.read(run) == {0: own}
 

@@ -27,7 +27,7 @@ from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.workers import Worker, run_in_lab
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
-from trainingkit.core.status import Pace
+from trainingkit.core.status import ProgressEstimator
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
 from trainingkit.sync.auto.advice import Advice, LevelForecast, advise
@@ -113,7 +113,9 @@ def measure(settings: AdviseSettings, context: Context) -> list[Comparison]:
     for link in settings.links:
         parse_rate(link, field="--link")
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
-        return run_in_lab(lab, compare_links, settings, deadline_s=DEADLINE_S, on_report=Pace(context.show))
+        return run_in_lab(
+            lab, compare_links, settings, deadline_s=DEADLINE_S, on_report=ProgressEstimator(context.show)
+        )
 
 
 def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:

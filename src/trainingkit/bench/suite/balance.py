@@ -34,7 +34,7 @@ from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.status import Pace
+from trainingkit.core.status import ProgressEstimator
 
 if TYPE_CHECKING:
     from trainingkit.bench.training import Training
@@ -238,12 +238,14 @@ def measure(settings: BalanceSettings, context: Context) -> Measurements:
     """Time the scenarios until the time limit, and then the pipeline partitions."""
     scenarios = None
     with TimeLimit(settings.scenario_minutes) as limit:
-        scenarios = run_here(time_scenarios, settings, workers=settings.ranks, on_report=Pace(context.show))
+        scenarios = run_here(
+            time_scenarios, settings, workers=settings.ranks, on_report=ProgressEstimator(context.show)
+        )
     if not (scenarios := scenarios or limit.partial):
         raise KeyboardInterrupt
     if not settings.stages or limit.stopped:
         return Measurements(limit, scenarios)
-    stages = run_here(time_stages, settings, workers=len(STAGE_SPEEDS), on_report=Pace(context.show))
+    stages = run_here(time_stages, settings, workers=len(STAGE_SPEEDS), on_report=ProgressEstimator(context.show))
     return Measurements(limit, scenarios, stages)
 
 

@@ -24,7 +24,7 @@ from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.workers import Worker, run_in_lab
-from trainingkit.core.status import Pace
+from trainingkit.core.status import ProgressEstimator
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
 
@@ -148,7 +148,9 @@ def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:
         parse_rate(rate, field="--rates")
     deadline_s = START_S + STEP_S * settings.steps * len(settings.rates)
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
-        return run_in_lab(lab, train_and_replay, settings, deadline_s=deadline_s, on_report=Pace(context.show))
+        return run_in_lab(
+            lab, train_and_replay, settings, deadline_s=deadline_s, on_report=ProgressEstimator(context.show)
+        )
 
 
 def summarize(settings: ChangesSettings, measured: ChangesMeasurements) -> Result:

@@ -27,7 +27,7 @@ from trainingkit.bench.workers import TimeLimit, Worker, gather_here
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.status import Pace
+from trainingkit.core.status import ProgressEstimator
 from trainingkit.core.units import format_bytes
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 
@@ -192,7 +192,7 @@ def measure(settings: MemorySettings, context: Context) -> MemoryMeasurements:
         ClusterError: If a worker failed.
         KeyboardInterrupt: If interrupted before the first recipe was measured.
     """
-    pace, recipes = Pace(context.show), settings.recipes
+    pace, recipes = ProgressEstimator(context.show), settings.recipes
     measured = MemoryMeasurements(TimeLimit(settings.minutes))
     peaks = measured.unconstrained
     with measured.limit:

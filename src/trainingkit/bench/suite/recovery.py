@@ -33,7 +33,7 @@ from trainingkit.bench.workers import Worker, run_here
 from trainingkit.core.errors import StepError
 from trainingkit.core.records import EvalRecord, EventRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.status import Pace, Show, Status
+from trainingkit.core.status import ProgressEstimator, ShowStatus, Status
 
 if TYPE_CHECKING:
     from trainingkit.bench.training import Training
@@ -177,7 +177,7 @@ def measure(settings: RecoverySettings, context: Context) -> RecoveryMeasurement
         ClusterError: If a worker failed.
         StepError: If a run of the loss comparison failed for a reason other than the injected kill.
     """
-    measured = run_here(time_recovery, settings, workers=settings.ranks, on_report=Pace(context.show))
+    measured = run_here(time_recovery, settings, workers=settings.ranks, on_report=ProgressEstimator(context.show))
     with tempfile.TemporaryDirectory(prefix="trainingkit-job-") as folder:
         measured.losses = _compare_losses(settings, Path(folder), context.show)
     return measured
@@ -297,7 +297,7 @@ def _records(run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[RecordT
     return [record for record in read_records(run.metrics(rank))[0] if isinstance(record, kind)]
 
 
-def _compare_losses(settings: RecoverySettings, folder: Path, show: Show) -> list[SeedLosses]:
+def _compare_losses(settings: RecoverySettings, folder: Path, show: ShowStatus) -> list[SeedLosses]:
     """Run `trainingkit train` twice per seed: uninterrupted, and killed once and resumed."""
     rng, losses = random.Random(0), []
     for seed in range(settings.seeds):

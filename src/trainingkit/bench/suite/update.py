@@ -25,7 +25,7 @@ from trainingkit.bench.result import Result, describe_aa, make_check, make_resul
 from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
-from trainingkit.core.status import Pace
+from trainingkit.core.status import ProgressEstimator
 
 if TYPE_CHECKING:
     from torch import nn
@@ -98,7 +98,7 @@ class UpdateMeasurements:
 
 def measure(settings: UpdateSettings, context: Context) -> UpdateMeasurements:
     """Run the three parts in this process."""
-    began_s, total_s, pace = time.monotonic(), 60 * settings.minutes, Pace(context.show)
+    began_s, total_s, pace = time.monotonic(), 60 * settings.minutes, ProgressEstimator(context.show)
     models, updates = [name for name in settings.models if name != NO_MODEL], {}
     for number, name in enumerate(models):
         pace(f"updates of {name}", 0.0)
@@ -257,7 +257,7 @@ def _slice_for_target_time(step: Callable[[Batch], float], batch: Batch) -> Batc
     return {name: tensor[:best] for name, tensor in batch.items()}
 
 
-def _compare_states(folder: Path, seeds: int, budget_s: float, pace: Pace) -> list[dict[str, float]]:
+def _compare_states(folder: Path, seeds: int, budget_s: float, pace: ProgressEstimator) -> list[dict[str, float]]:
     """Train on real text with 8-bit and fp32 states. Seeds after the first are skipped if they would exceed the budget.
 
     A second fp32 run, whose initial weights are perturbed by one part in a million, gives the noise level. Its loss

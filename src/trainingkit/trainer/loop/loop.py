@@ -16,7 +16,7 @@ from trainingkit.cluster.garbage_collection import freeze_gc
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
-from trainingkit.core.outcome import Outcome, leave_failure
+from trainingkit.core.outcome import Outcome, write_failure
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.trainer.balance.build import record_split
@@ -248,7 +248,7 @@ class Loop:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""
         state, events, session = self.state, self.events, self.runtime.session
         error = self._memory.explain_error(error)
-        leave_failure(session.run, session.rank, state.step, error)
+        write_failure(session.run, session.rank, state.step, error)
         LOG.error("the loop failed after step %d", state.step, exc_info=error)
         self.runtime.abort()
         try:

@@ -82,7 +82,7 @@ def watch_compression(sync: PolicyHooks, events: Dispatcher, *, resumed: bool) -
 def report_formats(changes: Sequence[FormatChange], compute: ComputePrecision, events: Dispatcher, step: int) -> None:
     """Report layers that change their number format, and update `precision.json`, from which another run can start."""
     for change in changes:
-        events.record_decision(step, decisions.FORMAT_OF + (change.module or "the model"), change.new, change.reason)
+        events.record_decision(step, decisions.LAYER_FORMAT + (change.module or "the model"), change.new, change.reason)
     events.write_shared(lambda run: write_formats(run.formats, compute.formats()))
     for (old, new), count in Counter((change.old, change.new) for change in changes).items():
         first = next(change for change in changes if (change.old, change.new) == (old, new))

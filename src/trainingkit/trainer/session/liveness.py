@@ -136,7 +136,7 @@ class LostRankHandler:
 
     def __call__(self, lost: int) -> None:
         """Record the failure, then unblock the training thread, which replaces the outcome with its own."""
-        outcome.leave_provisional_failure(self._run, self._rank, lost_rank_error(lost))
+        outcome.write_provisional_failure(self._run, self._rank, lost_rank_error(lost))
         if self._deadline_s is not None:
             # Unlike a Python timer, this also fires if the blocked call holds the GIL.
             faulthandler.dump_traceback_later(self._deadline_s, exit=True, file=STDERR)

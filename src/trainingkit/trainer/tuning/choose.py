@@ -223,4 +223,4 @@ class _RunTuner:
 
     def _record_default(self, name: str, reason: str) -> None:
         if self._session.attempt == 1:
-            self._session.record_decision(0, name, decisions.AS_USUAL, reason)
+            self._session.record_decision(0, name, decisions.KEPT_DEFAULT, reason)

@@ -27,7 +27,7 @@ from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.status import Show
+from trainingkit.core.status import ShowStatus
 from trainingkit.netlab import HostProcess, Lab, LabSpec
 from trainingkit.recovery import load_new, newest_good
 
@@ -310,7 +310,7 @@ class Experiment:
     settings: ChaosSettings
     findings: Findings
     folder: Path
-    show: Show
+    show: ShowStatus
 
     @contextlib.contextmanager
     def open_run(self, series: str, recipe: dict[str, Any], *, hosts: int = HOSTS, name: str = "") -> Iterator[LabRun]:

@@ -33,7 +33,7 @@ from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
-from trainingkit.core.status import Show, Status, ignore
+from trainingkit.core.status import ShowStatus, Status, ignore_status
 
 VERSION = 1
 """Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""
@@ -174,7 +174,7 @@ def sweep(
     cache: Path,
     steps: int | None = None,
     only_near: bool = False,
-    show: Show = ignore,
+    show: ShowStatus = ignore_status,
 ) -> list[CachedRun]:
     """Run the uncached configurations, and return all requested runs.
 
@@ -226,7 +226,7 @@ def run_one(spec: RunSpec) -> CachedRun:
     return result
 
 
-def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: Show) -> list[CachedRun]:
+def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: ShowStatus) -> list[CachedRun]:
     """Return the results in order, computing uncached ones. Data is downloaded before the workers start."""
     results = {run: cached for run in runs if (cached := read_cached(run.path, CachedRun)) is not None}
     remaining = [run for run in runs if run not in results]

@@ -62,7 +62,7 @@ from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
-from trainingkit.core.status import Pace, Show, Status
+from trainingkit.core.status import ProgressEstimator, ShowStatus, Status
 from trainingkit.data.batch import gather, select_indices
 from trainingkit.data.order import SampleOrder
 from trainingkit.netlab import Lab, LabSpec
@@ -353,7 +353,7 @@ def _link_for(job: Job, link: str) -> str:
     return FREE if job.trial.method == ALONE else link
 
 
-def measure_part(part: str, plan: Plan, cache: Cache, show: Show, *, links: Sequence[str], repeats: int) -> None:
+def measure_part(part: str, plan: Plan, cache: Cache, show: ShowStatus, *, links: Sequence[str], repeats: int) -> None:
     """Take those of a part's measurements that are not cached. The whole runs of the contenders alternate.
 
     Raises:
@@ -373,7 +373,7 @@ def measure_part(part: str, plan: Plan, cache: Cache, show: Show, *, links: Sequ
                     write_cached(cache.clock_path(job, link, repeat), _run_whole(job, link, limit_s, show))
 
 
-def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: Show) -> None:
+def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: ShowStatus) -> None:
     if plan.case.ngram_samples and cache.ngram(plan.case) is None:
         show(Status(f"{plan.case.name}: counting n-grams"))
         write_cached(cache.ngram_path(plan.case), _count_ngrams(plan.ours))
@@ -384,7 +384,7 @@ def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: Show) -> 
             write_cached(cache.curve_path(job), train_on_loopback(train, trained, ranks, _watch(job, "curve", show)))
 
 
-def _time_rivals(plan: Plan, cache: Cache, show: Show) -> None:
+def _time_rivals(plan: Plan, cache: Cache, show: ShowStatus) -> None:
     """Time a few steps of each rival in a single launch. After Ctrl-C, those that were timed are cached."""
     jobs = [job for job in plan.rivals if read_cached(cache.times_path(job), StepTimes) is None]
     if not jobs:
@@ -394,7 +394,9 @@ def _time_rivals(plan: Plan, cache: Cache, show: Show) -> None:
     try:
         with Lab(_lab_spec(plan.case, FAST)) as lab:
             request = local_jobs, time.time()
-            timed = run_in_lab(lab, time_steps, request, deadline_s=DEADLINE_S, on_report=Pace(show), env=ONE_THREAD)
+            timed = run_in_lab(
+                lab, time_steps, request, deadline_s=DEADLINE_S, on_report=ProgressEstimator(show), env=ONE_THREAD
+            )
     except Interrupted as interrupted:
         timed = interrupted.partial or []
         raise
@@ -422,7 +424,7 @@ def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) 
     return [*((plan.ours, link, DEADLINE_S) for link in links), *rivals]
 
 
-def _run_whole(job: Job, link: str, limit_s: float, show: Show) -> Run:
+def _run_whole(job: Job, link: str, limit_s: float, show: ShowStatus) -> Run:
     job = job.with_local_model()
 
     def command(run_folder: Path) -> list[str]:
@@ -438,7 +440,7 @@ def _lab_spec(case: Case, link: str) -> LabSpec:
     return LabSpec(hosts=case.hosts, link=link, delay_s=0.0 if link == FREE else DELAY_S)
 
 
-def _watch(job: Job, what: str, show: Show) -> Callable[[Run], None]:
+def _watch(job: Job, what: str, show: ShowStatus) -> Callable[[Run], None]:
     return show_progress(show, f"{job.case.name}: {LABELS[job.trial.method]}, {what}", job.trial.steps)
 
 

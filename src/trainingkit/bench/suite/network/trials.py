@@ -24,7 +24,7 @@ from trainingkit.bench.workers import STOPPED, Interrupted, Worker, run_in_lab
 from trainingkit.codec import parse
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import Section
-from trainingkit.core.status import Pace, Show
+from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
@@ -147,7 +147,7 @@ def loss_at(curve: list[list[float]], step: float) -> float | None:
     return float(np.interp(step, steps, losses))
 
 
-def time_contenders(job: NetworkJob, show: Show) -> NetworkMeasurements:
+def time_contenders(job: NetworkJob, show: ShowStatus) -> NetworkMeasurements:
     """Run the ranks in a lab. If an optional contender crashes its process, repeat the run without it.
 
     After Ctrl-C, the measurements so far are returned with the fact `STOPPED`.
@@ -161,7 +161,7 @@ def time_contenders(job: NetworkJob, show: Show) -> NetworkMeasurements:
         parse(job.codec, field="--codec")
     for name in job.contenders:
         builder_of(read_name(name).method)
-    pace, running, measured, crashed = Pace(show), "", None, dict[str, str]()
+    pace, running, measured, crashed = ProgressEstimator(show), "", None, dict[str, str]()
 
     def on_report(part: str, contender: str, **figures: Any) -> None:
         nonlocal running

@@ -17,7 +17,7 @@ from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, quiet
 from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.cluster.probe.inventory import probe_cluster
-from trainingkit.core.status import Pace, Show, Status
+from trainingkit.core.status import ProgressEstimator, ShowStatus, Status
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED
 from trainingkit.planner.explain import EVERY, FASTEST_ALONE, LORA_RANK, SLOW_LINK_CODEC, TAU
@@ -51,7 +51,7 @@ START_S = 25.0
 """Time reserved for starting and stopping the workers."""
 
 
-def measure_links(limit: TimeLimit, show: Show) -> dict[str, Any]:
+def measure_links(limit: TimeLimit, show: ShowStatus) -> dict[str, Any]:
     """Time one host alone and then two in a lab. Return the measurements as the result stores them."""
     raw: dict[str, Any] = {}
     with limit, Lab(LabSpec(hosts=HOSTS, link=UNSHAPED)) as lab:
@@ -59,7 +59,7 @@ def measure_links(limit: TimeLimit, show: Show) -> dict[str, Any]:
         raw["alone"] = run_here(time_alone, ALONE_STEPS)
         show(Status("starting two hosts"))
         budget_s, deadline_s = limit.left_s - 2 * START_S, limit.left_s + START_S
-        raw |= run_in_lab(lab, time_rates, budget_s, deadline_s=deadline_s, on_report=Pace(show))
+        raw |= run_in_lab(lab, time_rates, budget_s, deadline_s=deadline_s, on_report=ProgressEstimator(show))
     if "alone" in raw:
         raw |= limit.partial or {}
     if limit.stopped and "rates" not in raw:

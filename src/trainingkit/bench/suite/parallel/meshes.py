@@ -29,7 +29,7 @@ from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.records import StartRecord, StepRecord
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import ShowStatus, Status
 from trainingkit.models import MODELS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
@@ -138,7 +138,7 @@ class MeshMeasurements:
     layouts: Layouts = field(default_factory=Layouts)
 
 
-def measure_meshes(limit: TimeLimit, show: Show) -> MeshMeasurements:
+def measure_meshes(limit: TimeLimit, show: ShowStatus) -> MeshMeasurements:
     """Run the jobs in order. A job is skipped unless the fraction of the limit that later jobs need remains."""
 
     def budget_s(reserved: float) -> float:

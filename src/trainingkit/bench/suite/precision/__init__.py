@@ -20,7 +20,7 @@ from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
 from trainingkit.bench.workers import gather_here, run_here
 from trainingkit.cluster.machine import usable_cores
-from trainingkit.core.status import Pace, Status
+from trainingkit.core.status import ProgressEstimator, Status
 
 if TYPE_CHECKING:
     from trainingkit.bench.suite.precision.training import Costs, Pair
@@ -79,7 +79,7 @@ def measure(settings: PrecisionSettings, context: Context) -> PrecisionMeasureme
     runs = [
         (name, seed, factor * settings.steps) for name, factor in STEP_FACTORS.items() for seed in range(settings.seeds)
     ]
-    workers, pace = min(usable_cores(), len(runs)), Pace(context.show)
+    workers, pace = min(usable_cores(), len(runs)), ProgressEstimator(context.show)
     shares = gather_here(train_pairs, PairsJob(settings.scale, runs), workers=workers, on_report=pace)
     pairs = sorted((pair for share in shares for pair in share), key=lambda pair: (pair.model, pair.seed))
     costs = run_here(measure_costs, settings.scale, on_report=pace)

@@ -32,7 +32,7 @@ from trainingkit.core.files import cache_folder
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import ShowStatus, Status
 from trainingkit.sync.section import DEFAULT_CODEC, NO_CODEC, SyncSection
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ def measure(settings: QualitySettings, context: Context) -> Rows:
     return [trials.compare(trial, outcome, plain[trial.seed]) for trial, outcome in outcomes.items()]
 
 
-def _measure_recipe(settings: QualitySettings, show: Show) -> Rows:
+def _measure_recipe(settings: QualitySettings, show: ShowStatus) -> Rows:
     folder = new_run_path(settings.folder.parent.absolute(), settings.folder.name)
     codecs, rows = (NO_CODEC, *(settings.codec or (DEFAULT_CODEC, UNCHECKED_CODEC))), []
     for seed in range(settings.seeds):

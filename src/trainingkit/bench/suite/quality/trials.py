@@ -32,7 +32,7 @@ from trainingkit.cluster.allocator import keep_all_freed_memory
 from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.section import Section
-from trainingkit.core.status import Show, Status
+from trainingkit.core.status import ShowStatus, Status
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.section import NO_CODEC
 
@@ -108,7 +108,7 @@ class Outcome(Section):
     cpu_s: float
 
 
-def measure(trials: Sequence[Trial], cache: Path, show: Show) -> list[Outcome]:
+def measure(trials: Sequence[Trial], cache: Path, show: ShowStatus) -> list[Outcome]:
     """Return the outcome of each trial, and run only those that are not cached. All must share a model and text.
 
     Raises:

@@ -34,7 +34,7 @@ from trainingkit.bench.workers import TimeLimit
 from trainingkit.cluster.machine import cpu_name
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import cache_folder
-from trainingkit.core.status import Show
+from trainingkit.core.status import ShowStatus
 from trainingkit.netlab.spec import parse_rate
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def measure(settings: TimeToLossSettings, context: Context) -> tuple[Cache, Time
     return cache, limit
 
 
-def _run_parts(settings: TimeToLossSettings, cache: Cache, limit: TimeLimit, show: Show) -> None:
+def _run_parts(settings: TimeToLossSettings, cache: Cache, limit: TimeLimit, show: ShowStatus) -> None:
     """Run the selected parts. Timing comes first because it takes minutes, while curves take hours."""
     from trainingkit.bench.rank import default_compute
 

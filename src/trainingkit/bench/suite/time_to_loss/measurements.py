@@ -65,7 +65,7 @@ from trainingkit.bench.suite.time_to_loss.search import (
 from trainingkit.bench.workers import STOPPED, TimeLimit, Worker
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
-from trainingkit.core.status import Show
+from trainingkit.core.status import ShowStatus
 from trainingkit.netlab import LabSpec
 from trainingkit.optim import SCHEDULES
 
@@ -151,7 +151,9 @@ class Cache:
         groups = {group: read_cached(self.times_path(link, group), NetworkMeasurements) for group in GROUPS}
         return Times({group: trials for group, trials in groups.items() if trials and trials.seconds.get(REFERENCE)})
 
-    def train_missing(self, missing: Callable[[Search], list[CurveSpec]], minutes: float | None, show: Show) -> None:
+    def train_missing(
+        self, missing: Callable[[Search], list[CurveSpec]], minutes: float | None, show: ShowStatus
+    ) -> None:
         """Train the curves that `missing` lists until there are none. No run starts after `minutes`."""
         end_s = math.inf if minutes is None else time.monotonic() + 60 * minutes
         while (runs := missing(self.search())) and time.monotonic() < end_s:
@@ -162,7 +164,7 @@ class Cache:
             )
             write_cached(self.curve_path(spec), _as_curve(run, spec))
 
-    def run_shaped(self, names: Sequence[str], show: Show, *, whole: bool) -> None:
+    def run_shaped(self, names: Sequence[str], show: ShowStatus, *, whole: bool) -> None:
         """Repeat the named contenders' curves on a shaped link: whole, or up to where the parameters are compared."""
         search, lab = self.search(), LabSpec(hosts=self.workload.hosts, link=CONFIRMED_LINK)
         for spec in [result.curve.spec for name in names if (result := search.reach(name, 0))]:
@@ -172,7 +174,7 @@ class Cache:
                 run = train_in_lab(train, (spec, steps), lab, watch, deadline_s=START_S + SLOWEST_STEP_S * steps)
                 write_cached(self.shaped_path(spec, whole=whole), _as_curve(run, spec))
 
-    def time_group(self, link: str, group: str, limit: TimeLimit, show: Show, *, again: bool) -> None:
+    def time_group(self, link: str, group: str, limit: TimeLimit, show: ShowStatus, *, again: bool) -> None:
         """Time a group on a link, if its cached trials are incomplete or `again` is set, and if there is time."""
         was_complete = _is_complete(self.times(link).groups.get(group))
         if (was_complete and not again) or not limit.has(CURVES_SHARE):
