@@ -28,6 +28,7 @@ NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"changes": "can_lab", "network": "can_lab"}
+NEEDS |= {"headline": "cached_scratch_curve"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
 
@@ -150,6 +151,19 @@ def tiny_default_model(tmp_path: Path) -> None:
     """Put a tiny model into the folder that is named like the default model, so that nothing is downloaded."""
     (folder := tmp_path / load_benchmark("finetune").settings().model).parent.mkdir()
     tiny_chat_model(tmp_path / "tiny").rename(folder)
+
+
+@pytest.fixture
+def cached_scratch_curve(tmp_path: Path, can_lab: None) -> None:
+    """Cache a made-up loss curve, since a real one takes minutes and step times alone give the headline no row."""
+    from trainingkit.bench.curves import Run
+    from trainingkit.bench.result import write_cached
+    from trainingkit.bench.suite.headline.cases import PLANS
+    from trainingkit.bench.suite.headline.measurements import Cache
+
+    job = PLANS["scratch"].rivals[0]
+    curve = Run(losses=[[0, 5.0], [job.trial.steps, 1.0]], sent_bytes=0, clock_s=[0.0] * (job.trial.steps + 1))
+    write_cached(Cache(tmp_path / "cache").curve_path(job), curve)
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
 
 if TYPE_CHECKING:
+    from trainingkit.bench.rank import Rank
     from trainingkit.sync.auto.policy import AutoPolicy
 
 START_S, STEP_S = 300.0, 30.0
@@ -92,43 +93,47 @@ class ChangesMeasurements:
     facts: dict[str, Any] = field(default_factory=dict)
 
 
-def train_and_replay(settings: ChangesSettings, worker: Worker) -> ChangesMeasurements:
-    """Train at each rate as one rank, then replay the recorded decisions from the same seed."""
-    from trainingkit.bench.contenders import JUDGED, compressed
+def run_rank(settings: ChangesSettings, worker: Worker) -> ChangesMeasurements:
+    """Work as one rank. The models are freed before their process groups, which could otherwise deadlock."""
     from trainingkit.bench.rank import RankSettings, open_rank
+
+    with open_rank(RankSettings(settings.hosts, settings.scale, settings.seed, codec="auto")) as rank:
+        return _train_and_replay(settings, rank, worker)
+
+
+def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> ChangesMeasurements:
+    """Train at each rate, then replay the recorded decisions from the same seed."""
+    from trainingkit.bench.contenders import JUDGED, compressed
     from trainingkit.cluster.messages import all_gather_json
     from trainingkit.sync.auto.levels import write_change
     from trainingkit.sync.auto.policy import AutoPolicy, AutoSettings
 
-    with open_rank(RankSettings(settings.hosts, settings.scale, settings.seed, codec="auto")) as rank:
-        replica, phases = rank.enter(JUDGED), list[Phase]()
-        policy = replica.contender.sync.policy if replica.contender.sync is not None else None
-        assert isinstance(policy, AutoPolicy)
-        for rate in settings.rates:
-            rank.set_links(worker.files, rate)
-            first_step, earlier_changes = replica.steps, len(policy.changes)
-            for taken in range(settings.steps):
-                worker.report(f"at {rate}", taken / settings.steps, rung=str(policy.changes[-1].level))
-                rank.turn(replica, 1)
-            moves = [(move.step, move.reason) for move in policy.changes[earlier_changes:]]
-            level = str(policy.changes[-1].level)
-            phases.append(Phase(rate, first_step, replica.steps, level, *_best_level(policy, rate, level), moves))
-        decisions = all_gather_json(str([(move.step, str(move.level)) for move in policy.changes]), rank.joined.group)
+    replica, phases = rank.enter(JUDGED), list[Phase]()
+    policy = replica.contender.sync.policy if replica.contender.sync is not None else None
+    assert isinstance(policy, AutoPolicy)
+    for rate in settings.rates:
+        rank.set_links(worker.files, rate)
+        first_step, earlier_changes = replica.steps, len(policy.changes)
+        for taken in range(settings.steps):
+            worker.report(f"at {rate}", taken / settings.steps, rung=str(policy.changes[-1].level))
+            rank.turn(replica, 1)
+        moves = [(move.step, move.reason) for move in policy.changes[earlier_changes:]]
+        level = str(policy.changes[-1].level)
+        phases.append(Phase(rate, first_step, replica.steps, level, *_best_level(policy, rate, level), moves))
+    decisions = all_gather_json(str([(move.step, str(move.level)) for move in policy.changes]), rank.joined.group)
 
-        decisions_file = worker.folder / "decisions.jsonl"
-        for move in policy.changes if worker.rank == 0 else ():
-            write_change(decisions_file, move)
-        rank.set_links(worker.files, UNSHAPED)
-        replay = rank.enter("replay", partial(compressed, codec="auto", auto=AutoSettings(replay=decisions_file)))
-        while replay.steps < replica.steps:
-            worker.report("replay", replay.steps / replica.steps)
-            rank.turn(replay, 1)
-        is_same = replay.digest() == replica.digest()
-        with replay.contender.global_weights():
-            ends = all_gather_json(f"{is_same} {replay.digest()}", rank.joined.group)
-        return ChangesMeasurements(
-            phases, len(set(decisions)) == 1, is_same and len(set(ends)) == 1, rank.facts(replica)
-        )
+    decisions_file = worker.folder / "decisions.jsonl"
+    for move in policy.changes if worker.rank == 0 else ():
+        write_change(decisions_file, move)
+    rank.set_links(worker.files, UNSHAPED)
+    replay = rank.enter("replay", partial(compressed, codec="auto", auto=AutoSettings(replay=decisions_file)))
+    while replay.steps < replica.steps:
+        worker.report("replay", replay.steps / replica.steps)
+        rank.turn(replay, 1)
+    is_same = replay.digest() == replica.digest()
+    with replay.contender.global_weights():
+        ends = all_gather_json(f"{is_same} {replay.digest()}", rank.joined.group)
+    return ChangesMeasurements(phases, len(set(decisions)) == 1, is_same and len(set(ends)) == 1, rank.facts(replica))
 
 
 def _best_level(policy: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
@@ -148,9 +153,7 @@ def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:
         parse_rate(rate, field="--rates")
     deadline_s = START_S + STEP_S * settings.steps * len(settings.rates)
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
-        return run_in_lab(
-            lab, train_and_replay, settings, deadline_s=deadline_s, on_report=ProgressEstimator(context.show)
-        )
+        return run_in_lab(lab, run_rank, settings, deadline_s=deadline_s, on_report=ProgressEstimator(context.show))
 
 
 def summarize(settings: ChangesSettings, measured: ChangesMeasurements) -> Result:

@@ -191,6 +191,6 @@ BENCHMARK = Benchmark(
     HeadlineSettings,
     measure,
     summarize,
-    smallest="--cases scratch --part curves --minutes 2 --cache cache",
+    smallest="--cases scratch --part times --cache cache",
     passed=lambda result: result.holds and not result.notes,
 )

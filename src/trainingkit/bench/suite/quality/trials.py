@@ -176,30 +176,35 @@ def train(trial: Trial, worker: Worker) -> Outcome:
     keep_all_freed_memory()
     torch.set_float32_matmul_precision("medium")  # selects oneDNN, which is twice as fast as MKL on AMD CPUs
     with worker.joined(join_s=TIMEOUT_S, timeout_s=TIMEOUT_S) as joined:
-        group, (model, batches, validation) = joined.group, _load_workload(trial, worker.rank)
-        first_loss = _validation_loss(model, validation, group) if trial.contender == NO_CODEC else None
-        parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        optimizer = torch.optim.AdamW(parameters, lr=LEARNING_RATES[trial.task], fused=True)
-        ddp, sync = _wrap(model, trial, optimizer, group)
-        loop = StockLoop(
-            ddp,
-            optimizer,
-            loss=lambda module, batch: _summed_loss(module, batch) / batch[:, 1:].numel(),
-            forward_context=partial(torch.autocast, "cpu", dtype=torch.bfloat16),
-        )
-        at_start = after_start = _written_bytes(group)
-        started_s = time.process_time()
-        for batch in batches:
-            loop.step(batch)
-            if loop.steps == START_STEPS:
-                after_start, started_s = _written_bytes(group), time.process_time()
-            worker.report("training", loop.steps / trial.steps)
-        if sync is not None:
-            sync.settle()
-        cpu_s = (time.process_time() - started_s) / (trial.steps - START_STEPS)
-        start_bytes, later_bytes = after_start - at_start, _written_bytes(group) - after_start
-        loss = _validation_loss(model, validation, group)
-        return Outcome(first_loss=first_loss, loss=loss, start_bytes=start_bytes, later_bytes=later_bytes, cpu_s=cpu_s)
+        # DDP must be freed before the group is left. As the group's last owner, it can deadlock on the GIL.
+        return _train_in_group(trial, joined.group, worker)
+
+
+def _train_in_group(trial: Trial, group: dist.ProcessGroup, worker: Worker) -> Outcome:
+    model, batches, validation = _load_workload(trial, worker.rank)
+    first_loss = _validation_loss(model, validation, group) if trial.contender == NO_CODEC else None
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = torch.optim.AdamW(parameters, lr=LEARNING_RATES[trial.task], fused=True)
+    ddp, sync = _wrap(model, trial, optimizer, group)
+    loop = StockLoop(
+        ddp,
+        optimizer,
+        loss=lambda module, batch: _summed_loss(module, batch) / batch[:, 1:].numel(),
+        forward_context=partial(torch.autocast, "cpu", dtype=torch.bfloat16),
+    )
+    at_start = after_start = _written_bytes(group)
+    started_s = time.process_time()
+    for batch in batches:
+        loop.step(batch)
+        if loop.steps == START_STEPS:
+            after_start, started_s = _written_bytes(group), time.process_time()
+        worker.report("training", loop.steps / trial.steps)
+    if sync is not None:
+        sync.settle()
+    cpu_s = (time.process_time() - started_s) / (trial.steps - START_STEPS)
+    start_bytes, later_bytes = after_start - at_start, _written_bytes(group) - after_start
+    loss = _validation_loss(model, validation, group)
+    return Outcome(first_loss=first_loss, loss=loss, start_bytes=start_bytes, later_bytes=later_bytes, cpu_s=cpu_s)
 
 
 def _wrap(
