@@ -41,6 +41,10 @@ __all__ = ["Diagnosis", "HostFacts", "diagnose_alone", "diagnose_group", "inspec
 
 LOW_DISK_BYTES = 5 * 10**9
 """About three snapshots of a 135M-parameter model with AdamW."""
+SLOW_BPS = 200e6
+"""Below this rate, the fp32 gradients of a 135M-parameter model take over 20 s per step."""
+OUTLIER_RATIO = 3.0
+LINKS_NAMED = 4
 
 
 @dataclass(frozen=True)
@@ -100,10 +104,10 @@ def diagnose_hosts(hosts: Sequence[HostFacts]) -> Iterator[Finding]:
     for package in ("torch", "transformers", "peft"):
         versions = [host.versions.get(package, "") for host in hosts]
         if len({version.partition("+")[0] for version in versions}) > 1:
-            found = ", ".join(f"{version} on {host.name}" for host, version in zip(hosts, versions, strict=True))
+            listed = ", ".join(f"{version} on {host.name}" for host, version in zip(hosts, versions, strict=True))
             yield Finding(
                 "versions",
-                f"The hosts have different versions of {package}: {found}.",
+                f"The hosts have different versions of {package}: {listed}.",
                 "Install the same version on all hosts, so that replicas compute the same updates.",
                 fatal=False,
             )
@@ -166,12 +170,6 @@ def _write_error(folder: Path) -> str:
             return ""
     except OSError as error:
         return error.strerror or str(error)
-
-
-SLOW_BPS = 200e6
-"""Below this rate, the fp32 gradients of a 135M-parameter model take over 20 s per step."""
-OUTLIER_RATIO = 3.0
-LINKS_NAMED = 4
 
 
 @dataclass(frozen=True)

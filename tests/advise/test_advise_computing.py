@@ -19,7 +19,7 @@ def computing(context: Context) -> CombinedStepTimings:
     )
     first_s, last_s = (2.0, 8.0) if context.rank == 0 else (4.0, 7.0)
     timed = RankStepTimings(ready_s=[first_s, 6.0, last_s], rest_s=0.5 + context.rank, cpu_s=4.0)
-    return StepTimer(work, context.group).computing([timed])
+    return StepTimer(work, context.group).combine_over_ranks([timed])
 
 
 def test_a_bucket_is_ready_when_the_last_rank_has_it(pool: Pool) -> None:

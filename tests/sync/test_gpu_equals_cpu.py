@@ -122,7 +122,7 @@ def replay(context: Context) -> None:
         run.sync.tap = lambda messages: recorded.append(replace(messages, rows=messages.rows.clone()))
         run.step(0)
         for sync in (run.sync, on_cpu.sync):
-            means = sync.mean_again(recorded)
+            means = sync.replay_gradients(recorded)
             assert digest(means[name].cpu() for name, _ in run.model.named_parameters()) == digest(
                 each.cpu() for each in gradients(run.model)
             )

@@ -28,4 +28,4 @@ def test_data_are_reused_only_for_equal_settings_and_only_on_request(tmp_path: P
 @pytest.mark.parametrize("warmup_steps", [0, 1, 5])
 def test_exactly_the_levels_that_steps_use_are_compiled(warmup_steps: int) -> None:
     policy = FixedPolicy(Level("all|int4", False), Level("all|int8", False), warmup_steps)
-    assert set(policy.early) == {policy.at(step) for step in range(10)}
+    assert set(policy.initial_levels) == {policy.at(step) for step in range(10)}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -115,18 +115,18 @@ class CodecBenchmark:
         if level.codec == PLAIN:
             return 0.0
         picked = sample_buckets([gradient.numel() for gradient in gradients])
-        coded = sum(gradients[index].numel() for index in picked)
+        sampled_elements = sum(gradients[index].numel() for index in picked)
         sampled = [(shapes[index], gradients[index]) for index in picked]
         self._time_trial(level, sampled)
         seconds = statistics.mean(self._time_trial(level, sampled) for _ in range(TRIALS))
-        return seconds * sum(gradient.numel() for gradient in gradients) / coded
+        return seconds * sum(gradient.numel() for gradient in gradients) / sampled_elements
 
     def _time_trial(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
         """Return the CPU seconds of one round per bucket. Caches are evicted before each, as backward would do."""
-        other = torch.zeros(CACHE_BYTES // 4)
+        cache_filler = torch.zeros(CACHE_BYTES // 4)
         seconds = 0.0
         for shape, gradient in sampled:
-            other.add_(1.0)
+            cache_filler.add_(1.0)
             begin = time.process_time()
             self._round(level, shape, gradient)
             seconds += time.process_time() - begin
@@ -152,20 +152,6 @@ def sample_buckets(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[
         if sum(sizes[index] for index in picked) >= wanted:
             return picked
     return list(range(len(sizes)))
-
-
-def time_levels(
-    bench: CodecBenchmark,
-    shapes: Sequence[BucketShape],
-    gradients: Sequence[torch.Tensor],
-    before_level: Callable[[Level], None],
-) -> list[float]:
-    """Return the codec time of each level, calling `before_level` before each measurement."""
-    seconds = []
-    for level in bench.levels:
-        before_level(level)
-        seconds.append(bench.code_s(level, shapes, gradients))
-    return seconds
 
 
 @dataclass(frozen=True)

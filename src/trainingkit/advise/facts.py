@@ -23,6 +23,12 @@ from trainingkit.sync.auto.levels import Level, all_levels
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.buckets import BucketShape
 
+BACKWARD_SHARE = 2 / 3
+"""Backward's share of the compute time, assuming that it costs twice as much as forward."""
+WIDTH_PER_LAYER = 128
+"""Low-rank levels assume a transformer of 12 x layers x width^2 parameters with this aspect ratio."""
+MATRIX = "matrix"
+
 
 @dataclass(frozen=True)
 class ForecastInputs:
@@ -39,13 +45,6 @@ class ForecastInputs:
     def from_json(text: str) -> ForecastInputs:
         """Parse the result of `to_json`."""
         return TypeAdapter(ForecastInputs).validate_json(text)
-
-
-BACKWARD_SHARE = 2 / 3
-"""Backward's share of the compute time, assuming that it costs twice as much as forward."""
-WIDTH_PER_LAYER = 128
-"""Low-rank levels assume a transformer of 12 x layers x width^2 parameters with this aspect ratio."""
-MATRIX = "matrix"
 
 
 @dataclass(frozen=True)
@@ -69,27 +68,27 @@ class StatedWorkload:
     code_here: bool = False
 
 
-def estimate_inputs(numbers: StatedWorkload, levels: Sequence[Level] | None = None) -> ForecastInputs:
+def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = None) -> ForecastInputs:
     """Return the forecast inputs for `levels`, by default for all compression levels."""
     levels = all_levels() if levels is None else levels
-    elements = min(numbers.params, round(bucket_size_mb(numbers.params, numbers.bucket_mb) * (1 << 20) / 4))
-    width = min(round((numbers.params * WIDTH_PER_LAYER / 12) ** (1 / 3)), math.isqrt(elements))
+    elements = min(workload.params, round(bucket_size_mb(workload.params, workload.bucket_mb) * (1 << 20) / 4))
+    width = min(round((workload.params * WIDTH_PER_LAYER / 12) ** (1 / 3)), math.isqrt(elements))
     elements -= elements % width
-    buckets = max(1, round(numbers.params / elements))
+    buckets = max(1, round(workload.params / elements))
     shape = BucketShape((MATRIX,), {MATRIX: elements})
-    bench = CodecBenchmark.from_levels(levels, {MATRIX}, numbers.ranks, shapes={MATRIX: (elements // width, width)})
+    bench = CodecBenchmark.from_levels(levels, {MATRIX}, workload.ranks, shapes={MATRIX: (elements // width, width)})
     gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
-    scale = numbers.params / elements
+    scale = workload.params / elements
     loads = []
     for level, load in zip(levels, bench.loads([shape]), strict=True):
-        code_s = scale * bench.code_s(level, [shape], [gradient]) if numbers.code_here else 0.0
+        code_s = scale * bench.code_s(level, [shape], [gradient]) if workload.code_here else 0.0
         loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
-    shared = 1.0 if numbers.code_here else 0.0
-    window = ComputeWindow(numbers.step_s, numbers.step_s * numbers.backward_share, shared)
-    situation = JobProfile(numbers.ranks, numbers.link, window, 0.0, tuple(loads), tuple(levels))
-    codecs = "timed on this CPU" if numbers.code_here else "assumed to take no time, as on a GPU"
+    shared = 1.0 if workload.code_here else 0.0
+    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared)
+    profile = JobProfile(workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels))
+    codecs = "timed on this CPU" if workload.code_here else "assumed to take no time, as on a GPU"
     return ForecastInputs(
-        situation, {"parameters": numbers.params, "buckets": buckets, "codecs": codecs, "link": STATED}
+        profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs, "link": STATED}
     )
 
 

@@ -1,8 +1,8 @@
 """Measure a link's bandwidth, latency and CPU cost per byte with all-reduces of several sizes.
 
-ring(n) = 2 (N-1)/N n             bytes that leave a rank in an all-reduce of n bytes
+ring(n) = 2 (N-1)/N n             bytes that a rank sends in an all-reduce of n bytes
 seconds = latency + ring / rate
-byte    = processor seconds of this process / bytes that left it (adding, copying, the kernel's part of sending)
+byte    = CPU seconds of this process / bytes sent (for adding, copying and system calls)
 """
 
 from __future__ import annotations

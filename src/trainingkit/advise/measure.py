@@ -7,7 +7,6 @@ for each other, or when all-to-all messages queue at one host.
 
 from __future__ import annotations
 
-import itertools
 import statistics
 import threading
 import time
@@ -18,7 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from trainingkit.advise.codec_time import CodecBenchmark, RecipeCodec, time_levels
+from trainingkit.advise.codec_time import CodecBenchmark, RecipeCodec
 from trainingkit.advise.facts import ForecastInputs
 from trainingkit.advise.link_rate import STATED, measure_link
 from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, StepTimer
@@ -46,6 +45,12 @@ MAX_TRIALS = 5
 MAX_PROBE_BYTES = 64 << 20
 MIN_ELEMENTS = 1 << 10
 TIMEOUT_S = 300.0
+STEPS_S = 6.0
+"""The time for which steps are measured."""
+MIN_STEPS, MAX_STEPS = 3, 20
+
+ReportProgress = Callable[[str, float], None]
+"""A progress callback that takes the name of the phase and the fraction completed."""
 
 
 def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float, buckets: int) -> float:
@@ -76,16 +81,16 @@ def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int
         elements: The bucket sizes. The first two are always measured, and more if they fit the time limit.
     """
     ranks = dist.get_world_size(group)
-    taken, sent = list[torch.Tensor](), 0.0
+    buckets, sent = list[torch.Tensor](), 0.0
     for count in elements:
-        one = ring_bytes(4 * count, ranks)
-        if len(taken) >= 2 and sent + one > _limit_probe_bytes(sent + one, link):
+        bucket_bytes = ring_bytes(4 * count, ranks)
+        if len(buckets) >= 2 and sent + bucket_bytes > _limit_probe_bytes(sent + bucket_bytes, link):
             break
-        taken.append(torch.zeros(count))
-        sent += one
+        buckets.append(torch.zeros(count))
+        sent += bucket_bytes
 
     def reduce() -> None:
-        works = [dist.all_reduce(values, group=group, async_op=True) for values in taken]
+        works = [dist.all_reduce(values, group=group, async_op=True) for values in buckets]
         for work in works:
             assert work is not None
             work.wait()
@@ -122,26 +127,20 @@ def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: 
 
 def _run_rounds(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
     """Put all rounds into the queue at once, and wait for them. Raise the first error of any round."""
-    left = threading.Semaphore(0)
+    finished = threading.Semaphore(0)
     errors: list[BaseException] = []
 
     def done(error: BaseException | None) -> None:
-        errors.extend([error] if error is not None else [])
-        left.release()
+        if error is not None:
+            errors.append(error)
+        finished.release()
 
     for round_ in rounds:
         queue.put(round_.stages, done)
     for _ in rounds:
-        left.acquire()
+        finished.acquire()
     if errors:
         raise errors[0]
-
-
-STEPS_S = 6.0
-MIN_STEPS, MAX_STEPS = 3, 20
-
-ReportProgress = Callable[[str, float], None]
-"""A progress callback that takes the name of the phase and the fraction completed."""
 
 
 @dataclass(frozen=True)
@@ -161,40 +160,40 @@ class ExchangeCosts:
 
 
 def measure(
-    watch: StepTimer,
+    timer: StepTimer,
     group: dist.ProcessGroup,
     levels: Sequence[Level],
     *,
     ranks: int,
     link: Link | None,
     report: ReportProgress,
-    named: RecipeCodec | None = None,
+    recipe_codec: RecipeCodec | None = None,
     embeddings: bool = False,
 ) -> ForecastInputs:
     """Measure everything that was not given. All ranks of `group` must call this.
 
     Args:
-        watch: A stopwatch that has been warmed up.
+        timer: A timer whose warm-up steps have run.
         ranks: The world size to forecast for. It must be the size of `group` if the link is measured.
         link: The link, or None to measure it.
-        named: The recipe's codec, which is also measured if it is not among the `levels`.
+        recipe_codec: The recipe's codec, which is also measured if it is not among the `levels`.
         embeddings: Whether the `levels` compress embeddings and the output head.
     """
     report("computing", 0.0)
-    steps = _time_steps(watch, lambda done: report("computing", done))
-    model = watch.work.model
+    steps = _time_steps(timer, lambda done: report("computing", done))
+    model = timer.work.model
     compress_more = compressed_names(model, with_embeddings=embeddings) != compressed_names(model)
-    own = None if named is None else named.index_in(levels, compress_more=compress_more)
-    extra = named if own is not None and own.added else None
+    own = None if recipe_codec is None else recipe_codec.index_in(levels, compress_more=compress_more)
+    extra = recipe_codec if own is not None and own.added else None
     costs = measure_costs(
-        watch, group, levels, ranks=ranks, link=link, report=report, extra=extra, embeddings=embeddings
+        timer, group, levels, ranks=ranks, link=link, report=report, extra=extra, embeddings=embeddings
     )
-    facts = combine_measurements(watch, steps, costs, (*levels, *([extra.level] if extra else [])), ranks=ranks)
+    facts = combine_measurements(timer, steps, costs, (*levels, *([extra.level] if extra else [])), ranks=ranks)
     return replace(facts, situation=replace(facts.situation, own=own))
 
 
 def measure_costs(
-    watch: StepTimer,
+    timer: StepTimer,
     group: dist.ProcessGroup,
     levels: Sequence[Level],
     *,
@@ -205,23 +204,23 @@ def measure_costs(
     embeddings: bool = False,
 ) -> ExchangeCosts:
     """Measure the link and the codecs of `levels`, followed by `extra`. All ranks must call this."""
-    compressed = compressed_names(watch.work.model, with_embeddings=embeddings)
-    benches = [CodecBenchmark.from_levels(levels, compressed, ranks, shapes=matrix_shapes(watch.work.model))]
-    benches += [extra.bench(watch.work.model, ranks)] if extra else []
+    compressed = compressed_names(timer.work.model, with_embeddings=embeddings)
+    benches = [CodecBenchmark.from_levels(levels, compressed, ranks, shapes=matrix_shapes(timer.work.model))]
+    benches += [extra.bench(timer.work.model, ranks)] if extra else []
     levels = [level for bench in benches for level in bench.levels]
-    shapes, gradients = watch.gradients()
+    shapes, gradients = timer.gradients()
     code_s = _time_codecs(benches, shapes, gradients, group, report)
     report("link", 0.0)
     several = dist.get_world_size(group) > 1
     measured, byte_s = measure_link(group) if several else (link, 0.0)
-    known = link or measured
-    assert known is not None
+    used_link = link or measured
+    assert used_link is not None
     sent = [load for bench in benches for load in bench.loads(shapes)]
     loads = [replace(load, code_s=s) for load, s in zip(sent, code_s, strict=True)]
     if link is None:
         report("exchange", 0.0)
-        loads = _add_link_efficiency(loads, levels, shapes, known, group)
-    return ExchangeCosts(tuple(loads), known, byte_s, link is not None)
+        loads = _add_link_efficiency(loads, levels, shapes, used_link, group)
+    return ExchangeCosts(tuple(loads), used_link, byte_s, link is not None)
 
 
 def _add_link_efficiency(
@@ -242,37 +241,37 @@ def _add_link_efficiency(
 
 
 def combine_measurements(
-    watch: StepTimer, steps: Sequence[RankStepTimings], costs: ExchangeCosts, levels: Sequence[Level], *, ranks: int
+    timer: StepTimer, steps: Sequence[RankStepTimings], costs: ExchangeCosts, levels: Sequence[Level], *, ranks: int
 ) -> ForecastInputs:
     """Combine the measurements, scaling CPU times up if threads share cores. All ranks must call this."""
-    timings = watch.computing(steps)
+    timings = timer.combine_over_ranks(steps)
     loads = [replace(load, code_s=timings.crowding * load.code_s, ready=timings.ready) for load in costs.loads]
     window = ComputeWindow(timings.compute_s, timings.hide_s, 1.0, timings.crowding * costs.byte_s)
     situation = JobProfile(ranks, costs.link, window, timings.rest_s, tuple(loads), tuple(levels))
-    return ForecastInputs(situation, _notes(watch, timings, costs))
+    return ForecastInputs(situation, _notes(timer, timings, costs))
 
 
-def _notes(watch: StepTimer, computing: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
-    here = dist.get_world_size(watch.group)
+def _notes(timer: StepTimer, timings: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
+    ranks = dist.get_world_size(timer.group)
     return {
-        "parameters": sum(p.numel() for p in watch.work.model.parameters()),
-        "buckets": len(computing.ready),
+        "parameters": sum(p.numel() for p in timer.work.model.parameters()),
+        "buckets": len(timings.ready),
         "threads": torch.get_num_threads(),
-        "compute": watch.work.compute,
-        "crowding": computing.crowding,
-        "link": STATED if costs.stated else f"measured between {here} ranks",
-        "measured_on": here,
+        "compute": timer.work.compute,
+        "crowding": timings.crowding,
+        "link": STATED if costs.stated else f"measured between {ranks} ranks",
+        "measured_on": ranks,
     }
 
 
-def _time_steps(watch: StepTimer, report: Callable[[float], None]) -> list[RankStepTimings]:
+def _time_steps(timer: StepTimer, report: Callable[[float], None]) -> list[RankStepTimings]:
     """Time steps for about `STEPS_S` seconds. All ranks run the same number."""
     steps: list[RankStepTimings] = []
     spent_s = 0.0
     while len(steps) < MAX_STEPS and (len(steps) < MIN_STEPS or spent_s < STEPS_S):
         begin = time.perf_counter()
-        steps.append(watch.step())
-        spent_s = max_over_ranks(watch.group, spent_s + time.perf_counter() - begin)[0]
+        steps.append(timer.step())
+        spent_s = max_over_ranks(timer.group, spent_s + time.perf_counter() - begin)[0]
         report(min(1.0, max(spent_s / STEPS_S, len(steps) / MAX_STEPS)))
     return steps
 
@@ -285,13 +284,12 @@ def _time_codecs(
     report: ReportProgress,
 ) -> list[float]:
     """Time each level's codec on all ranks at once, and return the mean CPU seconds."""
-    started, levels = itertools.count(), sum(len(bench.levels) for bench in benches)
-
-    def before_level(_: Level) -> None:
+    runs = [(bench, level) for bench in benches for level in bench.levels]
+    local_s = []
+    for number, (bench, level) in enumerate(runs):
         dist.barrier(group=group)
-        report("codecs", next(started) / levels)
-
-    local_s = [s for bench in benches for s in time_levels(bench, shapes, gradients, before_level)]
+        report("codecs", number / len(runs))
+        local_s.append(bench.code_s(level, shapes, gradients))
     seconds = torch.tensor(local_s, dtype=torch.float64)
     dist.all_reduce(seconds, group=group)
     return (seconds / dist.get_world_size(group)).tolist()

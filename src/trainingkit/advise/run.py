@@ -13,13 +13,12 @@ import json
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
 from pydantic import TypeAdapter
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.advise.codec_time import read_recipe_codec
 from trainingkit.advise.facts import ForecastInputs
@@ -51,6 +50,16 @@ from trainingkit.trainer.state.rng import seed_all
 JOIN_S, TIMEOUT_S = 120.0, 300.0
 BATCHES = 4
 
+WORKER = "trainingkit.advise.run"
+LAB_DEADLINE_S = 900.0
+CRASH = "Fatal Python error"
+"""The first words of Python's crash report."""
+
+RECIPE = "recipe.toml"
+LOG = "rank-"
+"""Name prefix of the files that capture each rank's stderr."""
+OWN_LAUNCHER = "trainingkit"
+
 
 @dataclass(frozen=True)
 class MeasurementRequest:
@@ -80,19 +89,16 @@ def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, re
     assert joined is not None
     try:
         report("warm-up", 0.0)
-        watch = StepTimer(build_workload(recipe, place), joined.group)
-        watch.warm()
-        ranks = request.ranks or place.world_size
-        levels = all_levels(recipe.sync.max_every)
-        named = read_recipe_codec(recipe.sync)
+        timer = StepTimer(build_workload(recipe, place), joined.group)
+        timer.warm()
         return measure(
-            watch,
+            timer,
             joined.group,
-            levels,
-            ranks=ranks,
+            all_levels(recipe.sync.max_every),
+            ranks=request.ranks or place.world_size,
             link=request.link,
             report=report,
-            named=named,
+            recipe_codec=read_recipe_codec(recipe.sync),
             embeddings=recipe.sync.embeddings is not False,
         )
     finally:
@@ -116,15 +122,11 @@ def build_workload(recipe: Recipe, place: Place) -> Workload:
     )
     with contextlib.closing(loader):
         batches = list(itertools.islice(loader, BATCHES))
-
-    def wrapped(module: nn.Module, group: dist.ProcessGroup) -> DistributedDataParallel:
-        return wrap_in_ddp(module, group, bucket_mb=recipe.sync.bucket_mb)
-
     return Workload(
         model=model.train(),
         optimizer=recipe.optimizer_section().build(model),
         batches=batches,
-        wrap=wrapped,
+        wrap=partial(wrap_in_ddp, bucket_mb=recipe.sync.bucket_mb),
         accumulate=recipe.step.accumulate,
         clip_norm=recipe.step.clip_norm or None,
         compute=compute,
@@ -141,12 +143,6 @@ def _check_device(recipe: Recipe) -> None:
         expected="a CPU recipe, or your own measurements",
         next_step="Pass --params 7e9 --step 2.5s --link 10gbit --ranks 8; or --set run.device='\"cpu\"'.",
     )
-
-
-RECIPE = "recipe.toml"
-LOG = "rank-"
-"""Name prefix of the files that capture each rank's stderr."""
-OWN_LAUNCHER = "trainingkit"
 
 
 def main(folder: str) -> None:
@@ -166,12 +162,6 @@ def main(folder: str) -> None:
     facts = measure_recipe(load_recipe(str(Path(folder) / RECIPE)), place, request, report)
     if place.rank == 0:
         job.keep(facts.to_json())
-
-
-WORKER = "trainingkit.advise.run"
-LAB_DEADLINE_S = 900.0
-CRASH = "Fatal Python error"
-"""The first words of Python's crash report."""
 
 
 def measure_on_this_host(
@@ -233,10 +223,10 @@ def _worker_error(how: str, folder: Path, rank: int) -> ClusterError:
 
 def failure_line(log: str) -> str:
     """Return the log's last line or, after a crash, the lines just before the stack dump."""
-    before, crash, account = log.partition(CRASH)
+    before, crash, crash_report = log.partition(CRASH)
     lines = [line.strip() for line in before.split("\n") if line.strip()]
     if crash:
-        return ", ".join([*lines[-1:], crash + account.split("\n", 1)[0]])
+        return ", ".join([*lines[-1:], crash + crash_report.split("\n", 1)[0]])
     return lines[-1] if lines else "its log is empty"
 
 

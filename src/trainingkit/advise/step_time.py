@@ -98,8 +98,8 @@ class StepTimer:
         register_bucket_hook(self._ddp, self._record_bucket)
         self._begin_s = self._begin_cpu_s = 0.0
         self._gradients: list[torch.Tensor] | None = None
-        self._timed = RankStepTimings()
-        self._taken = 0
+        self._timings = RankStepTimings()
+        self._micro_batches_run = 0
 
     def warm(self) -> None:
         """Run the untimed warm-up steps."""
@@ -108,7 +108,7 @@ class StepTimer:
 
     def step(self) -> RankStepTimings:
         """Time one step, starting at the same moment as the other ranks."""
-        self._timed = RankStepTimings()
+        self._timings = RankStepTimings()
         self.work.optimizer.zero_grad(set_to_none=True)
         dist.barrier(group=self.group)
         self._begin_s, self._begin_cpu_s = time.perf_counter(), time.process_time()
@@ -117,8 +117,8 @@ class StepTimer:
         dist.barrier(group=self.group)
         before = time.perf_counter()
         self._update()
-        self._timed.rest_s = time.perf_counter() - before
-        return self._timed
+        self._timings.rest_s = time.perf_counter() - before
+        return self._timings
 
     def gradients(self) -> tuple[list[BucketShape], list[torch.Tensor]]:
         """Run another step and return the shapes and copies of its gradient buckets."""
@@ -127,14 +127,14 @@ class StepTimer:
         self._gradients = None
         return shapes, gradients
 
-    def computing(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
+    def combine_over_ranks(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
         """Combine timed steps over all ranks. A bucket counts as ready when the last rank has it."""
         rests_s = [max_over_ranks(self.group, step.rest_s)[0] for step in steps]
         ready_s = [max_over_ranks(self.group, *step.ready_s) for step in steps]
         compute_s = statistics.median(last_s for *_, last_s in ready_s)
         cpu_s = statistics.median(max_over_ranks(self.group, step.cpu_s)[0] for step in steps)
-        shares = [[each_s / of[-1] for each_s in of] for of in ready_s]
-        ends = [statistics.median(of) for of in zip(*shares, strict=True)]
+        shares = [[bucket_s / step[-1] for bucket_s in step] for step in ready_s]
+        ends = [statistics.median(bucket) for bucket in zip(*shares, strict=True)]
         hide = max(1e-9, 1.0 - ends[0])
         return CombinedStepTimings(
             compute_s=compute_s,
@@ -145,8 +145,8 @@ class StepTimer:
         )
 
     def _run_micro_batch(self, *, last: bool) -> None:
-        batch = self.work.batch(self._taken)
-        self._taken += 1
+        batch = self.work.batch(self._micro_batches_run)
+        self._micro_batches_run += 1
         self._ddp.require_backward_grad_sync = last
         with forward_context(self.work.compute, CPU):
             loss = find_loss(call_model(self._ddp, batch))
@@ -158,9 +158,9 @@ class StepTimer:
         self.work.optimizer.step()
 
     def _record_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
-        self._timed.ready_s.append(time.perf_counter() - self._begin_s)
-        self._timed.cpu_s = time.process_time() - self._begin_cpu_s
-        self._timed.shapes.append(BucketShape.from_ddp_bucket(bucket, self._names))
+        self._timings.ready_s.append(time.perf_counter() - self._begin_s)
+        self._timings.cpu_s = time.process_time() - self._begin_cpu_s
+        self._timings.shapes.append(BucketShape.from_ddp_bucket(bucket, self._names))
         if self._gradients is not None:
             self._gradients.append(bucket.buffer().clone())
         done: Future[torch.Tensor] = Future()

@@ -72,7 +72,7 @@ def attach(
             settings,
             rate=scheduler,
             callbacks=callbacks,
-            on_close=_conclude,
+            on_close=_write_report,
             notes=[("optimizer", missing)] if missing else [],
         )
     except BaseException as error:
@@ -81,7 +81,7 @@ def attach(
         raise
 
 
-def _conclude(run: RunFolder) -> None:
+def _write_report(run: RunFolder) -> None:
     """Write the HTML report, and print its path and that of the run folder."""
     from trainingkit.report.page import print_run_and_report
 

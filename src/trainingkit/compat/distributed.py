@@ -21,12 +21,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.launcher.api import LaunchConfig
 
-__all__ = [
-    "PrefixStore",
-    "ProcessGroupGloo",
-    "Store",
-    "TCPStore",
-]
+__all__ = ["PrefixStore", "ProcessGroupGloo", "Store", "TCPStore"]
 """The classes have public names in `torch.distributed`, which type checkers do not find."""
 
 
@@ -87,7 +82,7 @@ def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
 
 
 def reset_group_names() -> None:
-    """Restart the counter from which groups get their store keys. A failed `init_process_group` leaves it raised."""
+    """Restart the counter from which groups get their store keys. A failed `init_process_group` leaves it advanced."""
     from torch.distributed.distributed_c10d import _world
 
     _world.group_count = 0

@@ -1,4 +1,4 @@
-"""Make `grouped_mm`, in which transformers runs the experts of a mixture, follow autocast like other matmuls.
+"""Make `grouped_mm`, which transformers uses for mixture-of-experts layers, follow autocast like other matmuls.
 
 PyTorch has no autocast rule for it (pytorch/pytorch#174763), so experts would compute in the dtype of their weights.
 The operator is private, and so is the only way to ask whether a rule exists.

@@ -70,9 +70,8 @@ def current_backward() -> int:
 
 def norms(tensors: list[torch.Tensor]) -> list[float]:
     """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
-    values = getattr(torch, "_foreach_norm", lambda each: [torch.linalg.vector_norm(tensor) for tensor in each])(
-        tensors
-    )
+    foreach = getattr(torch, "_foreach_norm", None)
+    values = foreach(tensors) if foreach is not None else [torch.linalg.vector_norm(tensor) for tensor in tensors]
     return torch.stack(tuple(values)).tolist()
 
 
@@ -129,11 +128,6 @@ def fake_tensor_mode() -> AbstractContextManager[Any]:
     with mode:  # trigger lazy imports now, so that they are not attributed to the model
         torch.nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
     return mode
-
-
-def is_cast(operator: object) -> bool:
-    """Return whether a dispatched operator is the one behind `Tensor.to`, which has no public name."""
-    return operator is torch.ops.aten._to_copy.default
 
 
 class CrossEntropyNode:

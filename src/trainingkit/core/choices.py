@@ -26,10 +26,10 @@ def match_choice(text: str, choices: Iterable[str]) -> str | None:
     if text in known:
         return text
     word = _normalize(text)
-    found = [choice for choice in known if _normalize(choice) == word]
-    if not found:
-        found = [choice for group in _SYNONYMS if word in group for choice in known if _normalize(choice) in group]
-    return found[0] if len(found) == 1 else None
+    matches = [choice for choice in known if _normalize(choice) == word]
+    if not matches:
+        matches = [choice for group in _SYNONYMS if word in group for choice in known if _normalize(choice) in group]
+    return matches[0] if len(matches) == 1 else None
 
 
 def parse_bool(text: str) -> bool | None:
@@ -45,5 +45,5 @@ def _normalize(text: str) -> str:
 def nearest(name: str, valid: Iterable[str]) -> str | None:
     """Return the valid name closest to `name`, ignoring case, or None if none is close."""
     known = {word.casefold(): word for word in valid}
-    found = difflib.get_close_matches(name[:200].casefold(), known, n=1, cutoff=0.5)
-    return known[found[0]] if found else None
+    matches = difflib.get_close_matches(name[:200].casefold(), known, n=1, cutoff=0.5)
+    return known[matches[0]] if matches else None

@@ -14,28 +14,20 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
+from trainingkit.core import units
 from trainingkit.core.choices import match_choice, parse_bool
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
-from trainingkit.core.units import (
-    parse_bytes,
-    parse_count,
-    parse_number,
-    parse_rate,
-    parse_seconds,
-    parse_share,
-    report_reading,
-)
 
 _BY_SUFFIX: dict[str, tuple[Callable[..., float], float]] = {
-    "_s": (parse_seconds, 1.0),
-    "_ms": (parse_seconds, 1e-3),
-    "_us": (parse_seconds, 1e-6),
-    "_mb": (parse_bytes, 1e6),
-    "_gb": (parse_bytes, 1e9),
-    "_gib": (parse_bytes, 2**30),
-    "_gbit": (parse_rate, 1e9),
-    "_mbit": (parse_rate, 1e6),
+    "_s": (units.parse_seconds, 1.0),
+    "_ms": (units.parse_seconds, 1e-3),
+    "_us": (units.parse_seconds, 1e-6),
+    "_mb": (units.parse_bytes, 1e6),
+    "_gb": (units.parse_bytes, 1e9),
+    "_gib": (units.parse_bytes, 2**30),
+    "_gbit": (units.parse_rate, 1e9),
+    "_mbit": (units.parse_rate, 1e6),
 }
 """The parser and unit size for settings whose name ends in a unit."""
 
@@ -78,15 +70,15 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
     """
     kinds = get_args(wanted) if get_origin(wanted) in (Union, UnionType) else (wanted,)
     if isinstance(value, str):
-        found = _from_text(value, kinds, name)
-        if str(found).lower() != value.lower() and not _is_plain_number(value):
-            report_reading(f"{name} {value!r}".strip(), found)
-        return found
+        converted = _from_text(value, kinds, name)
+        if str(converted).lower() != value.lower() and not _is_plain_number(value):
+            units.report_reading(f"{name} {value!r}".strip(), converted)
+        return converted
     if isinstance(value, bool):
         return _to_text(value) if str in kinds and bool not in kinds else value
     if isinstance(value, (int, float)):
         if isinstance(value, TypedFloat) and int in kinds and LOOKS_GROUPED.fullmatch(value.spelling):
-            report_reading(f"{name} {value.spelling}".strip(), f"{value:g} (the dot is a decimal point)")
+            units.report_reading(f"{name} {value.spelling}".strip(), f"{value:g} (the dot is a decimal point)")
         return _from_number(value, kinds)
     if isinstance(value, (date, datetime)) and str in kinds:
         return value.isoformat()
@@ -120,14 +112,14 @@ def _from_text(text: str, kinds: tuple[Any, ...], name: str) -> Any:
     """Convert a string to the first of `kinds` that accepts it. String settings stay strings."""
     if NoneType in kinds and text in ("None", "null"):
         return None
-    if str in kinds and int in kinds and parse_number(text) is not None:
+    if str in kinds and int in kinds and units.parse_number(text) is not None:
         return _parse_as(text, int, name) or text
     if str in kinds:
         return str(user_path(text)) if _HOME.match(text) else text
     for kind in kinds:
-        found = _parse_as(text, kind, name)
-        if found is not None:
-            return found
+        converted = _parse_as(text, kind, name)
+        if converted is not None:
+            return converted
     return text
 
 
@@ -146,11 +138,11 @@ def _parse_as(text: str, kind: Any, name: str) -> Any:
 
 def _parse_setting_number(text: str, name: str) -> float | None:
     """Parse a count, a fraction, or a quantity in the unit that ends the setting's name."""
-    plain = parse_number(text)
+    plain = units.parse_number(text)
     if plain is not None:
         return float(plain) if plain % 1 else int(plain)
     quantity = next((entry for end, entry in _BY_SUFFIX.items() if name.endswith(end)), None)
-    for read, size in [quantity] if quantity else [(parse_count, 1.0), (parse_share, 1.0)]:
+    for read, size in [quantity] if quantity else [(units.parse_count, 1.0), (units.parse_share, 1.0)]:
         with contextlib.suppress(ConfigError):
             return read(text, field=name) / size
     return None

@@ -7,6 +7,7 @@ internal bugs.
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any
 
 from trainingkit.core.exitcodes import BAD_INPUT, FAILED
@@ -60,7 +61,8 @@ class TrainingKitError(Exception):
         return "\n".join(lines)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_rebuild, (type(self), self.problem, self.field, self.found, self.expected, self.next_step))
+        details = {"field": self.field, "found": self.found, "expected": self.expected, "next_step": self.next_step}
+        return partial(type(self), **details), (self.problem,)
 
 
 def _printable(text: str) -> str:
@@ -70,19 +72,10 @@ def _printable(text: str) -> str:
 
 
 def _shorten(text: str, limit: int) -> str:
-    kept = limit // 6
-    return text if len(text) <= limit else f"{text[:kept]} [{len(text) - 2 * kept:,} characters omitted] {text[-kept:]}"
-
-
-def _rebuild(
-    kind: type[TrainingKitError],
-    problem: str,
-    field: str | None,
-    found: Any,
-    expected: str | None,
-    next_step: str | None,
-) -> TrainingKitError:
-    return kind(problem, field=field, found=found, expected=expected, next_step=next_step)
+    if len(text) <= limit:
+        return text
+    end_chars = limit // 6
+    return f"{text[:end_chars]} [{len(text) - 2 * end_chars:,} characters omitted] {text[-end_chars:]}"
 
 
 class ConfigError(TrainingKitError):

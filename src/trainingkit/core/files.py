@@ -10,6 +10,8 @@ from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 
+CRC_BLOCK_BYTES = 1 << 20
+
 
 def user_path(path: str | Path) -> Path:
     """Expand a leading `~` or `~name`, as a shell does."""
@@ -29,9 +31,6 @@ def cache_folder(name: str) -> Path:
     """Return `$XDG_CACHE_HOME/trainingkit/NAME`, with `~/.cache` as the default cache home."""
     home = os.environ.get("XDG_CACHE_HOME")
     return (Path(home) if home else Path.home() / ".cache") / "trainingkit" / name
-
-
-CRC_BLOCK_BYTES = 1 << 20
 
 
 def fsync_folder(folder: Path) -> None:

@@ -144,9 +144,9 @@ class _Request:
             folder = required.download(local_files_only=True)
         except (OSError, ValueError):
             return None
-        found = matching_files(folder, [f"**/{pattern}" for pattern in self.files])
+        files = matching_files(folder, [f"**/{pattern}" for pattern in self.files])
         lacks_weights = WEIGHT_FILES[0] in self.files and not matching_files(folder, WEIGHT_FILES[:1])
-        return folder if found and not lacks_weights and not self.missing_shards(folder) else None
+        return folder if files and not lacks_weights and not self.missing_shards(folder) else None
 
     def is_complete(self, folder: Path) -> bool:
         """Return whether a `cached` folder is known to have all files. Other programs cache single files."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 LOG = logging.getLogger("trainingkit")
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-_CONSOLE: list[int] = []
+_SAVED_STDOUT_FD: list[int] = []
 
 
 class _LogFile(logging.FileHandler):
@@ -51,15 +51,15 @@ def capture_output(path: Path, *, keep_stdout: bool) -> None:
     with open(path, "ab") as handle:
         os.dup2(handle.fileno(), 2)
         if not keep_stdout:
-            _CONSOLE[:] = _CONSOLE or [os.dup(1)]
+            _SAVED_STDOUT_FD[:] = _SAVED_STDOUT_FD or [os.dup(1)]
             os.dup2(handle.fileno(), 1)
 
 
 def restore_stdout() -> None:
     """Send stdout to the console again, if `capture_output` has redirected it."""
-    if _CONSOLE:
+    if _SAVED_STDOUT_FD:
         sys.stdout.flush()
-        os.dup2(_CONSOLE[0], 1)
+        os.dup2(_SAVED_STDOUT_FD[0], 1)
 
 
 def print_line(text: str) -> None:

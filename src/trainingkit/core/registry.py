@@ -35,12 +35,12 @@ class Registry(Generic[T]):
     def register(self, name: str) -> Callable[[Entry], Entry]:
         """Return a decorator that registers an object under the unique name `name`."""
 
-        def keep(entry: Entry) -> Entry:
+        def decorator(entry: Entry) -> Entry:
             assert name not in self._entries, f"{self.kind} {name!r} is registered twice"
             self._entries[name] = cast(T, entry)
             return entry
 
-        return keep
+        return decorator
 
     def names(self) -> list[str]:
         """Return all registered names, sorted."""

@@ -75,7 +75,7 @@ def choose(registry: Registry[Any], values: Mapping[str, Any], *, field: str) ->
 
 def _explain(section: type[BaseModel], error: ValidationError, field: str, *, options: bool) -> ConfigError:
     # A misspelled key also causes a "missing" error. Report the misspelling first.
-    first = min(error.errors(), key=lambda found: found["type"] != "extra_forbidden")
+    first = min(error.errors(), key=lambda details: details["type"] != "extra_forbidden")
     path = [str(part) for part in first["loc"]]
     dotted = ".".join([field, *path] if field else path)
     more = error.error_count() - 1

@@ -14,6 +14,9 @@ from trainingkit.core.errors import ConfigError
 SAMPLE = 1 << 16
 """Bytes from which an encoding is detected."""
 
+MARK = b"version https://git-lfs.github.com/spec/"
+NEXT_STEP = "Run in that folder: git lfs install && git lfs pull"
+
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -122,10 +125,6 @@ def _is_western(head: bytes) -> bool:
     if _NOT_WESTERN.search(head) or (_HUNGARIAN.search(head) and _UMLAUTS.search(head)):
         return False
     return 0 < len(_HIGH.findall(head)) < 0.5 * len(_LATIN.findall(head))
-
-
-MARK = b"version https://git-lfs.github.com/spec/"
-NEXT_STEP = "Run in that folder: git lfs install && git lfs pull"
 
 
 def is_pointer(head: bytes) -> bool:

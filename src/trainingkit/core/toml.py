@@ -55,11 +55,11 @@ def load(
     if len(_seen) > MAX_DEPTH:
         raise _too_deep_error("extends", str(path))
     if path in _seen:
-        circle = " -> ".join(p.name for p in (*_seen, path))
+        cycle = " -> ".join(p.name for p in (*_seen, path))
         raise ConfigError(
             "The `extends` chain of these recipes forms a cycle.",
             field="extends",
-            found=circle,
+            found=cycle,
             expected="an `extends` chain without cycles",
             next_step="Remove one of these `extends` lines.",
         )

@@ -184,11 +184,8 @@ def parse_count(text: str, *, field: str) -> float:
 def parse_bytes(text: str, *, field: str) -> int:
     """Parse a size such as '2 MB', '512KiB', '64M' or '100' into bytes."""
     units = "B, kB, MB, GB, TB, KiB, MiB, GiB, TiB"
-    return round(
-        _report_if_unusual(
-            text, field, _parse(text, _byte_unit, field, "bytes, for example '2 MB'", units), format_bytes
-        )
-    )
+    n_bytes = _parse(text, _byte_unit, field, "bytes, for example '2 MB'", units)
+    return round(_report_if_unusual(text, field, n_bytes, format_bytes))
 
 
 def parse_device_gib(text: str, *, field: str) -> float:
@@ -222,18 +219,18 @@ def parse_rate(text: str, *, field: str) -> float:
 
 def parse_share(text: str, *, field: str) -> float:
     """Parse a fraction such as '1%', '0.01', '1 percent' or '1/100'."""
-    over, slash, under = text.partition("/")
-    quantity = split_quantity(over)
-    below = parse_number(under) if slash else None
-    if quantity is None or quantity[1].lower() not in ("", "%", "percent", "per cent") or (slash and not below):
-        raise _parse_error(
+    numerator, slash, rest = text.partition("/")
+    quantity = split_quantity(numerator)
+    denominator = parse_number(rest) if slash else None
+    if quantity is None or quantity[1].lower() not in ("", "%", "percent", "per cent") or (slash and not denominator):
+        raise ConfigError(
             "This is not a valid fraction.",
-            field,
-            text,
-            "for example '1%' or '0.01'",
-            "Write a decimal number or a percentage.",
+            field=field,
+            found=repr(text),
+            expected="for example '1%' or '0.01'",
+            next_step="Write a decimal number or a percentage.",
         )
-    return float(quantity[0] / (below or 1) / (100 if quantity[1] else 1))
+    return float(quantity[0] / (denominator or 1) / (100 if quantity[1] else 1))
 
 
 def _parse(
@@ -250,9 +247,8 @@ def _parse(
     quantity = split_quantity(text)
     size = unit_of(quantity[1]) if quantity else None
     if quantity is None or size is None or quantity[0] < 0:
-        raise _parse_error(
-            problem, field, text, expected, next_step or f"Use a number and one of these units: {units}."
-        )
+        next_step = next_step or f"Use a number and one of these units: {units}."
+        raise ConfigError(problem, field=field, found=repr(text), expected=expected, next_step=next_step)
     value = Fraction(quantity[0]) * size
     return int(value) if value.denominator == 1 else float(value)
 
@@ -262,10 +258,6 @@ def _report_if_unusual(text: str, field: str, value: float, show: Callable[[floa
     if field.startswith("--") and not _DOCUMENTED.fullmatch(text.strip()):
         report_reading(f"{field} {text!r}", show(value))
     return value
-
-
-def _parse_error(problem: str, field: str, text: str, expected: str, next_step: str) -> ConfigError:
-    return ConfigError(problem, field=field, found=repr(text), expected=expected, next_step=next_step)
 
 
 def _count_unit(unit: str) -> int | None:

@@ -6,7 +6,6 @@ Every rank runs stage i before any rank runs stage i + 1. Sent data is copied wh
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 
@@ -81,14 +80,13 @@ def memory_communicators(exchange: str, islands: Islands) -> list[list[Communica
     for grouping in EXCHANGES.get(exchange).groups(islands):
         for ranks in grouping:
             group = MemoryGroup(len(ranks))
-            for place, rank in enumerate(ranks):
-                communicators[rank].append(MemoryCommunicator(group, place))
+            for group_rank, rank in enumerate(ranks):
+                communicators[rank].append(MemoryCommunicator(group, group_rank))
     return communicators
 
 
 def drive(rounds: Sequence[Round]) -> None:
     """Run the rounds of all ranks for one step."""
-    stages: list[Sequence[Any]] = [each.stages for each in rounds]
-    for turn in zip(*stages, strict=True):
-        for stage in turn:
+    for same_stage in zip(*(each.stages for each in rounds), strict=True):
+        for stage in same_stage:
             stage()

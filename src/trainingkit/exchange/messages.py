@@ -94,7 +94,7 @@ def mean(
     factors: Sequence[float],
     out: Sequence[Sequence[Piece]],
     *,
-    each: int = 1,
+    summed_ranks: int = 1,
 ) -> None:
     """Decode the messages and write their weighted mean to `out`.
 
@@ -103,7 +103,7 @@ def mean(
     Args:
         received: [ranks, bytes] uint8, in rank order.
         out: The output pieces of each part, which total [shard] fp32. Overwritten.
-        each: Number of ranks already summed in each message. N includes all of them.
+        summed_ranks: Number of ranks already summed in each message. N includes all of them.
     """
     for (part, codes), pieces in zip(_codes(parts, received.to(device_of(parts))), out, strict=True):
         with _damage_check(part) as damaged:
@@ -111,23 +111,23 @@ def mean(
                 piece_codes = codes[:, part.bytes_of(piece)]
                 for rank, (code, factor) in enumerate(zip(piece_codes.unbind(), factors, strict=True)):
                     part.codec.decode_async(code, piece.tensor, damaged, weight=factor, accumulate=rank > 0)
-                piece.tensor.mul_(1.0 / (each * len(factors)))
+                piece.tensor.mul_(1.0 / (summed_ranks * len(factors)))
 
 
-def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *, each: int = 1) -> list[float]:
+def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *, summed_ranks: int = 1) -> list[float]:
     """Average the messages for this rank's shard, and re-encode the mean with the owner's residual.
 
     Args:
         received: [ranks, bytes] uint8, in rank order.
         reply: [bytes] uint8, overwritten.
-        each: Number of ranks already summed in each message.
+        summed_ranks: Number of ranks already summed in each message.
 
     Returns:
         The factors of all ranks.
     """
     finite, factors = read_headers(received)
     sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
-    mean(parts, received, factors, [[Piece(0, total)] for total in sums], each=each)
+    mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
     with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=0.0) as (packed, non_finite):
         for (part, code), total in zip(_codes(parts, packed), sums, strict=True):
             part.codec.encode_async(total, part.residuals.reply, code[0], part.residuals.reply_next, non_finite)

@@ -46,7 +46,7 @@ class Round:
         parts: The bucket's parts, sharded according to `role`. They hold the input before the round and the mean after.
         communicators: One for each entry of `groups`.
         weight: Returns this rank's weight in the mean.
-        each: Number of ranks whose gradients are already summed in the input.
+        summed_ranks: Number of ranks whose gradients are already summed in the input.
 
     Attributes:
         finite: After the last stage, whether all ranks that counted in the mean had finite values. Equal on all ranks.
@@ -76,7 +76,7 @@ class Round:
         weight: Callable[[], float],
         clock: StageClock,
         *,
-        each: int = 1,
+        summed_ranks: int = 1,
     ) -> None:
         self.parts = parts
         self.finite = True
@@ -84,7 +84,7 @@ class Round:
         self._communicators = communicators
         self._weight = weight
         self._clock = clock
-        self._each = each
+        self._summed_ranks = summed_ranks
         self._set_up()
 
     def _set_up(self) -> None:

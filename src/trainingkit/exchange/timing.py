@@ -73,11 +73,11 @@ class StageClock:
 def _union_length(intervals: Sequence[Interval]) -> float:
     """Return the length of the union of intervals. Reversed intervals count as empty."""
     total = 0.0
-    reached = float("-inf")
+    covered_until = float("-inf")
     for begin, end in sorted(intervals):
-        if end > begin and end > reached:
-            total += end - max(begin, reached)
-            reached = end
+        if end > begin and end > covered_until:
+            total += end - max(begin, covered_until)
+            covered_until = end
     return total
 
 

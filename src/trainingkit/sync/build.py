@@ -22,24 +22,16 @@ from trainingkit.compat.ddp import ddp_process_group, has_comm_hook
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu
 from trainingkit.exchange.timing import WireMeter
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import warn_once
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
-from trainingkit.sync.auto.levels import (
-    PLAIN,
-    START,
-    Level,
-)
+from trainingkit.sync.auto.levels import PLAIN, START, Level
 from trainingkit.sync.auto.link_probe import Network, probe_network
-from trainingkit.sync.auto.policy import (
-    AutoSettings,
-    Policy,
-    build_policy,
-    check_auto_settings,
-)
+from trainingkit.sync.auto.policy import AutoSettings, Policy, build_policy, check_auto_settings
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.buckets import Codecs
@@ -49,7 +41,6 @@ from trainingkit.sync.gradients.step_ddp import VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
     TINY_ELEMENTS,
-    abbreviate,
     compressed_names,
     parameter_names,
     sparse_names,
@@ -69,6 +60,7 @@ from trainingkit.sync.transport import (
 from trainingkit.tuning import Tuner
 
 REBUILD_STEPS = 2
+"""The initial steps that are sent uncompressed, because DDP rebuilds its buckets during them."""
 
 NOTHING_COMPRESSED = (
     "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
@@ -137,7 +129,7 @@ def build_sync(
         return PlainDDP(model)
     if dist.get_world_size(ddp_process_group(model)) == 1:
         return SingleProcess(model)
-    _refuse_gradients(model.module)
+    _check_gradients_supported(model.module)
     _align(model, timeout_s)
     if _starts_plain(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
         residuals = "host"
@@ -213,9 +205,9 @@ class _CompressionBuilder:
         )
         codecs |= {name: Codec(name) for name in self._codec_names(policy.levels)}
         exempt = Codec(EXEMPT_CODEC)
-        early = [codecs[name] for name in self._codec_names(policy.early)]  # the policy prepares the others later
+        initial = [codecs[name] for name in self._codec_names(policy.initial_levels)]
         moments = any(level.normalise for level in policy.levels)
-        compile_on_one_rank([*early, exempt], group, moments=moments, tuner=tuner, device=device)
+        compile_on_one_rank([*initial, exempt], group, moments=moments, tuner=tuner, device=device)
         expected_code_s = 0.0
         if _starts_plain(ddp, self.codec, self.auto):
             prepare(Level(START))
@@ -236,7 +228,7 @@ class _CompressionBuilder:
         self, policy: Policy, codecs: Mapping[str, Codec], exempt: Codec, expected_code_s: float
     ) -> CompressedSync:
         """Set up the exchange as DDP's communication hook. Raise ConfigError if DDP already has one."""
-        ddp, meter = self.ddp, WireMeter(active=policy.watches)
+        ddp, meter = self.ddp, WireMeter(active=policy.needs_measurements)
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         setup = set_up_exchange(
             ddp_process_group(ddp), self.islands, timeout_s=self.timeout_s, meter=meter, low_rank=low_rank
@@ -348,7 +340,7 @@ def _has_working_kernels(device: torch.device) -> bool:
     return True
 
 
-def _refuse_gradients(model: nn.Module) -> None:
+def _check_gradients_supported(model: nn.Module) -> None:
     """Raise ConfigError if a parameter has gradients that codecs do not support."""
     if names := sparse_names(model):
         problem, expected = "Sparse gradients cannot be compressed.", "dense gradients"
@@ -359,4 +351,4 @@ def _refuse_gradients(model: nn.Module) -> None:
     else:
         return
     next_step = f"{remedy}, or use codec 'none'."
-    raise ConfigError(problem, field="model", found=abbreviate(names), expected=expected, next_step=next_step)
+    raise ConfigError(problem, field="model", found=format_names(names, 3), expected=expected, next_step=next_step)

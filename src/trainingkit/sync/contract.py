@@ -85,7 +85,7 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
 
     def __init__(self, module: nn.Module, *, ranks: int) -> None:
         self._module = module
-        self._walk = ModuleCache(module)
+        self._module_cache = ModuleCache(module)
         self._weight = 1.0
         self._scaler: Any = None
         self.ranks = ranks
@@ -132,18 +132,18 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
         Returns:
             The unscaled norm before clipping, bitwise equal on all ranks.
         """
-        if self._walk.model is not self.module:
-            self._walk = ModuleCache(self.module)
-        self._walk.changed()
-        gradients = [grad for parameter in self._walk.parameters if (grad := parameter.grad) is not None]
+        if self._module_cache.model is not self.module:
+            self._module_cache = ModuleCache(self.module)
+        self._module_cache.changed()
+        gradients = [grad for parameter in self._module_cache.parameters if (grad := parameter.grad) is not None]
         try:
-            together = norms(gradients) if norm is None and scale == 1.0 and gradients else None
+            tensor_norms = norms(gradients) if norm is None and scale == 1.0 and gradients else None
         except RuntimeError:  # the gradients are on several devices
-            together = None
-        if together is not None:  # faster, and only clipping needs to match torch's norm bitwise
-            return math.hypot(*together)
+            tensor_norms = None
+        if tensor_norms is not None:  # faster, and only clipping needs to match torch's norm bitwise
+            return math.hypot(*tensor_norms)
         scaled_norm = torch.nn.utils.get_total_norm(gradients)
-        return clip_to_norm(self._walk.parameters, norm, scaled_norm, scale)
+        return clip_to_norm(self._module_cache.parameters, norm, scaled_norm, scale)
 
     def commit(self) -> SyncStats:
         """Finish a step that the optimizer has applied."""
@@ -176,7 +176,7 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
     def close(self) -> None:
         """Remove hooks and stop background threads. No backward pass may follow."""
 
-    # Local steps (`sync.local_steps`): between sync rounds each rank's gradients and model are its own
+    # Local steps (`sync.local_steps`): the ranks' gradients and models differ between sync rounds
 
     @property
     def local_steps(self) -> bool:
@@ -248,6 +248,6 @@ def log_detached(state: Mapping[str, Any]) -> None:
     before, now = "gradients", "ranks take local steps"
     if is_local_steps(state):
         before, now = "local steps", "gradients are compressed"
-    left = any(bool(values.any()) for values in state.get("update", {}).get("own", {}).values())
-    dropped = "; its residuals are dropped" if left else ""
+    has_residuals = any(bool(values.any()) for values in state.get("update", {}).get("own", {}).values())
+    dropped = "; its residuals are dropped" if has_residuals else ""
     LOG.warning("the snapshot's synchronizer (%s) was detached, but from now on %s%s", before, now, dropped)

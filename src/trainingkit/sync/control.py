@@ -39,12 +39,12 @@ class ControlSum:
         self._values = torch.zeros(ranks if self._direct else 1, width, dtype=torch.float64)
         self._rows = torch.zeros_like(self._values) if self._direct else self._values
         self._work: dist.Work | None = None
-        self._alone = [0.0] * width
+        self._local_values = [0.0] * width
 
     def start(self, values: list[float]) -> None:
         """Start summing this rank's values. Raise PeerLost if a peer has failed."""
         if self._group is None:
-            self._alone = [float(value) for value in values]
+            self._local_values = [float(value) for value in values]
             return
         self._values.copy_(torch.tensor(values, dtype=torch.float64))
         with detect_lost_peers():
@@ -56,7 +56,7 @@ class ControlSum:
     def finish(self) -> list[float]:
         """Wait for the sums and return them. Raise PeerLost if a peer has failed."""
         if self._group is None:
-            return self._alone
+            return self._local_values
         if self._work is not None:
             with detect_lost_peers():
                 self._work.wait()
@@ -76,7 +76,7 @@ def max_over_ranks(group: dist.ProcessGroup | None, values: Sequence[float]) -> 
 class detect_lost_peers:
     """A context manager that converts the error of a failed collective into PeerLost."""
 
-    MARKS = (
+    ERROR_PATTERNS = (
         "gloo",
         "Connection closed by peer",
         "Connection reset by peer",
@@ -89,7 +89,7 @@ class detect_lost_peers:
         return None
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _trace: object) -> None:
-        if isinstance(error, RuntimeError) and any(mark in str(error) for mark in self.MARKS):
+        if isinstance(error, RuntimeError) and any(pattern in str(error) for pattern in self.ERROR_PATTERNS):
             first = str(error).splitlines()[0].rpartition("when running the callback: RuntimeError: ")[2]
             raise PeerLost(
                 "Lost the connection to another rank.",

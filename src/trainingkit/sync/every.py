@@ -79,7 +79,7 @@ class Every(Section):
         return fragment * self.steps // self.fragments
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
+    def _check_consistency(self) -> Self:
         def refuse(name: str, problem: str, expected: str, remedy: str) -> NoReturn:
             value = getattr(self, name)
             cause = ConfigError(problem, field=f"every.{name}", found=value, expected=expected, next_step=remedy)
@@ -133,15 +133,15 @@ def takes_local_steps(text: str, *, field: str = "codec") -> bool:
             next_step=f"Edit its full form instead: {PRESETS.get(name)()!r}",
         )
     known = [*SELECTIONS.names(), *([] if "|" in text else [DENSE, "auto"])]
-    meant = nearest(name, [NAME, *PRESETS.names(), *known])
-    if name in known or meant is None or meant in known:
+    suggestion = nearest(name, [NAME, *PRESETS.names(), *known])
+    if name in known or suggestion is None or suggestion in known:
         return False
     raise ConfigError(
         f"There is no codec or preset called {name!r}.",
         field=field,
         found=repr(text),
         expected="a codec, every(H)|codec, or one of " + ", ".join(PRESETS.names()),
-        next_step=f"Did you mean {meant!r}?",
+        next_step=f"Did you mean {suggestion!r}?",
     )
 
 

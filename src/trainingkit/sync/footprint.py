@@ -83,7 +83,7 @@ class SyncFootprint:
         return self.state + self.working + self.messages
 
 
-def bucket_size_mb(parameters: int, asked: float | None = None) -> float:
+def bucket_size_mb(parameters: int, requested: float | None = None) -> float:
     """Return the bucket size in MB of fp32.
 
     A model gets about two dozen buckets. More buckets overlap better with backward, because the first starts earlier
@@ -91,10 +91,10 @@ def bucket_size_mb(parameters: int, asked: float | None = None) -> float:
 
     Args:
         parameters: Number of trainable elements.
-        asked: The user's setting, which takes precedence.
+        requested: The user's setting, which takes precedence.
     """
-    if asked is not None:
-        return asked
+    if requested is not None:
+        return requested
     return min(MAX_BUCKET_MB, max(MIN_BUCKET_MB, 4 * parameters / 2**20 / TARGET_BUCKETS))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import torch
 from torch import nn
@@ -82,11 +82,6 @@ def unsupported_names(model: nn.Module) -> list[str]:
         for parameter, name in parameter_names(model).items()
         if parameter.requires_grad and parameter.dtype not in SUPPORTED_DTYPES
     ]
-
-
-def abbreviate(names: Sequence[str]) -> str:
-    """List the first three names for a message, and count the others."""
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def unused_by_all_ranks(ddp: DistributedDataParallel) -> Callable[[], list[nn.Parameter]]:

@@ -66,9 +66,10 @@ class LoopHooks:
         gradients = self.named_gradients()
         if not gradients:
             return {}, 0.0
-        on_several_devices = len({gradient.device for gradient in gradients.values()}) > 1
-        each = [[gradient] for gradient in gradients.values()] if on_several_devices else [list(gradients.values())]
-        values = [norm for together in each for norm in norms(together)]
+        if len({gradient.device for gradient in gradients.values()}) > 1:
+            values = [norms([gradient])[0] for gradient in gradients.values()]
+        else:
+            values = norms(list(gradients.values()))
         return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
 
     def sync_period(self) -> tuple[int, int]:
@@ -195,7 +196,7 @@ BucketTap = Callable[[BucketMessages], None]
 class GradientMessages(_Journaled, Protocol):
     """A synchronizer whose gradients can be reconstructed from recorded messages.
 
-    `tap` receives each bucket's messages as soon as they are decoded. From those, `mean_again` reproduces the
+    `tap` receives each bucket's messages as soon as they are decoded. From those, `replay_gradients` reproduces the
     optimizer's gradients bitwise, without a forward or backward pass.
     """
 
@@ -207,7 +208,7 @@ class GradientMessages(_Journaled, Protocol):
     @tap.setter
     def tap(self, tap: BucketTap | None) -> None: ...
 
-    def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+    def replay_gradients(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         ...
 
@@ -235,7 +236,7 @@ class RoundMessages(_Journaled, Protocol):
     """A synchronizer whose global model can be reconstructed from recorded rounds.
 
     `tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
-    `apply_again` reproduces the outer step bitwise from the recorded messages.
+    `replay_round` reproduces the outer step bitwise from the recorded messages.
     """
 
     @property
@@ -255,6 +256,6 @@ class RoundMessages(_Journaled, Protocol):
         """Return a checksum of a sample of the global weights."""
         ...
 
-    def apply_again(self, landed: FragmentMessages) -> None:
+    def replay_round(self, messages: FragmentMessages) -> None:
         """Replay the outer step of a recorded round."""
         ...

@@ -26,7 +26,7 @@ class GradientDecoder:
     """Reconstructs the mean gradients of consecutive steps.
 
     Args:
-        wire_format: That of the `CompressedSync` which exchanged the messages.
+        wire_format: The `wire_format` of the `CompressedSync` that exchanged the messages.
         moment: The second moments before the first step.
     """
 
@@ -68,10 +68,11 @@ def apply_round(
     fragment: int,
     rows: Sequence[torch.Tensor],
 ) -> None:
-    """Take a sync round's outer step on `agreed` (see `sync.local_steps.state`), in place.
+    """Apply a recorded sync round to the global weights and outer momentum in `agreed`, in place.
 
     Args:
-        wire_format: That of the `LocalStepsSync` which exchanged the messages.
+        agreed: The entry of that name in a saved state (see `sync.local_steps.state`).
+        wire_format: The `wire_format` of the `LocalStepsSync` that exchanged the messages.
         rows: The messages of each of the fragment's buckets, as [ranks, bytes] uint8.
     """
     exchange, matrices, exempt, spec, fragments = wire_format
@@ -98,7 +99,7 @@ def apply_round(
         ]
         for view, stored in pairs:
             view.copy_(stored)
-        bucket.apply_again(messages)
+        bucket.replay_round(messages)
         for view, stored in pairs:
             stored.copy_(view)
 

@@ -121,7 +121,7 @@ class SyncSection(Section):
 
     @field_validator("codec")
     @classmethod
-    def _codec_can_be_read(cls, codec: str) -> str:
+    def _validate_codec(cls, codec: str) -> str:
         codec = codec.strip().lower()
         if codec in (NO_CODEC, AUTO_CODEC):
             return codec
@@ -134,7 +134,7 @@ class SyncSection(Section):
 
     @field_validator("islands", mode="before")
     @classmethod
-    def _islands_can_be_used(cls, islands: object) -> object:
+    def _validate_islands(cls, islands: object) -> object:
         if islands in (AUTO_ISLANDS, NO_ISLANDS):
             return islands
         if not isinstance(islands, list) or not all(

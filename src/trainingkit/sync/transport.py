@@ -108,7 +108,7 @@ class RoundTransport:
     notices: tuple[str, ...] = ()
 
     @property
-    def named(self) -> tuple[str, str, str]:
+    def names(self) -> tuple[str, str, str]:
         """The names of the exchange and of both codecs."""
         return self.exchange, str(self.matrices.spec), str(self.exempt.spec)
 
@@ -201,9 +201,9 @@ def _own_group(
     group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, with_nccl: bool
 ) -> dist.ProcessGroup:
     """Create the process group for the entry of `grouping` that contains this rank."""
-    whole = dist.get_process_group_ranks(group)
+    members = dist.get_process_group_ranks(group)
     own = next(ranks for ranks in grouping if dist.get_rank(group) in ranks)
-    return new_group([whole[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
+    return new_group([members[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
 
 
 def compile_on_one_rank(
@@ -326,14 +326,14 @@ class StatePlacement:
         needed, free = per_parameter * elements, unreserved_bytes(device)
         share, reserve = (SHARE_AFTER_A_STEP, ADAM_BYTES) if self._after_a_step else (SHARE_AT_START, UPDATE_BYTES)
         room = share * max(0, free - reserve * elements)
-        short = self._setting == "auto" and needed > room
-        if not max_over_ranks(self._island, [short or device == HOST])[0]:
+        too_large = self._setting == "auto" and needed > room
+        if not max_over_ranks(self._island, [too_large or device == HOST])[0]:
             return device
         if device == HOST:
             return HOST
         reason = (
             f"its state needs {format_bytes(needed)} and the GPU can spare {format_bytes(room)}"
-            if short
+            if too_large
             else "another rank of this island does so"
         )
         notice = (

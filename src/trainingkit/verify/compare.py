@@ -109,20 +109,20 @@ def _compare_step(reference: Reference, trace: Trace, step: int, result: Result)
     unclip = max(1.0, (record["grad_norm"] + 1e-6) / limit) if limit else 1.0
     gradients = _gradient_gaps(reference, batches, expected, clipped, unclip)
     used = set(expected)
-    found = [Difference(step, "gradient", name, gap.error) for name, gap in gradients.items() if gap.differs]
-    if found and len(pieces := reference.batches(step, split=True)) > len(batches):
+    differences = [Difference(step, "gradient", name, gap.error) for name, gap in gradients.items() if gap.differs]
+    if differences and len(pieces := reference.batches(step, split=True)) > len(batches):
         _, expected = reference.gradients(pieces)
         if not any(gap.differs for gap in _gradient_gaps(reference, pieces, expected, clipped, unclip).values()):
             result.message = SPLIT_DEPENDENT
     if not math.isclose(record["loss"], loss, rel_tol=TOLERANCE, abs_tol=1e-5):
-        found.append(Difference(step, "loss"))
+        differences.append(Difference(step, "loss"))
     if not math.isclose(record["grad_norm"], _total_norm(clipped) * unclip, rel_tol=NORM_TOLERANCE):
-        found.append(Difference(step, "gradient norm"))
+        differences.append(Difference(step, "gradient norm"))
 
     reference.update({name: gradient for name, gradient in clipped.items() if name in used})
     updates = _update_gaps(reference, before, trace.tensors("weights", step))
-    found += [Difference(step, "update", name, gap.error) for name, gap in updates.items() if gap.differs]
-    result.differences += found
+    differences += [Difference(step, "update", name, gap.error) for name, gap in updates.items() if gap.differs]
+    result.differences += differences
     result.steps.append(StepComparison(step, record["loss"], loss, _largest_error(gradients), _largest_error(updates)))
     return {name for name, gap in gradients.items() if gap.informative}
 
@@ -159,9 +159,9 @@ def _update_gaps(reference: Reference, before: Tensors, after: Tensors) -> dict[
     return gaps
 
 
-def _gap(found: torch.Tensor, expected: torch.Tensor) -> _Gap:
-    size = max(_norm(found), _norm(expected))
-    return _Gap(_norm(found - expected), size, TOLERANCE * size)
+def _gap(actual: torch.Tensor, expected: torch.Tensor) -> _Gap:
+    size = max(_norm(actual), _norm(expected))
+    return _Gap(_norm(actual - expected), size, TOLERANCE * size)
 
 
 def _largest_error(gaps: dict[str, _Gap]) -> float:

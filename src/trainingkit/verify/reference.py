@@ -28,8 +28,10 @@ from trainingkit.trainer.state.rng import seed_all
 from trainingkit.verify.result import CannotVerify
 from trainingkit.verify.trace import Tensors
 
-_RATE = re.compile(r"drop(out|_?path|_prob|_rate|$)|jitter_noise|stochastic_?depth", re.IGNORECASE)
-_FUNCTIONS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
+_DROPOUT_RATE_NAME = re.compile(r"drop(out|_?path|_prob|_rate|$)|jitter_noise|stochastic_?depth", re.IGNORECASE)
+_DROPOUT_FUNCTIONS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
+PERTURBATION = 4e-6
+"""The relative change of the weights that stands in for rounding: about 30 units in the last place of fp32."""
 
 
 def make_comparable(model: nn.Module) -> list[str]:
@@ -41,7 +43,8 @@ def make_comparable(model: nn.Module) -> list[str]:
         for owner in (module, getattr(module, "config", None)):
             attributes = getattr(owner, "__dict__", {})
             for name, value in attributes.items():
-                if isinstance(value, float) and value and _RATE.search(type(owner).__name__ if name == "p" else name):
+                label = type(owner).__name__ if name == "p" else name
+                if isinstance(value, float) and value and _DROPOUT_RATE_NAME.search(label):
                     attributes[name] = 0.0
     if any(parameter.dtype in (torch.bfloat16, torch.float16) for parameter in model.parameters()):
         model.float()
@@ -51,16 +54,12 @@ def make_comparable(model: nn.Module) -> list[str]:
 
 def without_functional_dropout() -> contextlib.AbstractContextManager[Any]:
     """Return a context that disables calls such as `F.dropout(x, 0.1)`, whose rate is not an attribute."""
-    replacements: dict[str, Any] = dict.fromkeys(_FUNCTIONS, _identity)
+    replacements: dict[str, Any] = dict.fromkeys(_DROPOUT_FUNCTIONS, _identity)
     return mock.patch.multiple(nn.functional, **replacements)
 
 
 def _identity(input: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
     return input
-
-
-PERTURBATION = 4e-6
-"""The relative change of the weights that stands in for rounding: about 30 units in the last place of fp32."""
 
 
 class Reference:
@@ -122,9 +121,9 @@ class Reference:
                     (loss * weight).backward()
                 loss_sum += loss.item() * weight
                 weight_sum += weight
-        found = {name: each.grad for name, each in self.parameters.items() if each.grad is not None}
+        sums = {name: each.grad for name, each in self.parameters.items() if each.grad is not None}
         self.model.zero_grad()
-        return loss_sum / (weight_sum or 1.0), {name: each.to_dense().div_(weight_sum) for name, each in found.items()}
+        return loss_sum / (weight_sum or 1.0), {name: each.to_dense().div_(weight_sum) for name, each in sums.items()}
 
     def update(self, gradients: Tensors) -> None:
         """End the step by applying `gradients`."""

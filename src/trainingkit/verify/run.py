@@ -30,6 +30,9 @@ from trainingkit.verify.reference import Reference, without_functional_dropout
 from trainingkit.verify.result import CannotVerify, Difference, Result
 from trainingkit.verify.trace import Trace
 
+WORKER_MODULE = "trainingkit.verify.worker"
+GRACE_S = 2.0
+"""The wait for interrupted workers, which have nothing worth saving."""
 MAX_ACCUMULATE = 2
 """Two micro-batches exercise accumulation. More would only enlarge the batch that the reference must hold."""
 
@@ -86,11 +89,6 @@ def _replace(table: dict[str, Any], wanted: Mapping[str, Any]) -> tuple[Recipe, 
     changed = {key: value for key, value in wanted.items() if before.get(key, value) != value}
     recipe = check(Recipe, toml.apply_overrides(table, as_overrides(changed)))
     return recipe, [f"{key} = {value!r} instead of {before[key]!r}" for key, value in changed.items()]
-
-
-WORKER_MODULE = "trainingkit.verify.worker"
-GRACE_S = 2.0
-"""The wait for interrupted workers, which have nothing worth saving."""
 
 
 class Verification:

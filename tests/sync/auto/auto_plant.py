@@ -60,7 +60,7 @@ class Plant:
             heard, self._last = self._last, seen
             change = self.controller.observe(self.steps, heard) if heard is not None else None
             if change is not None:
-                self.controller.wait(self.course.learn_steps(change.step, change.level))
+                self.controller.ignore_steps(self.course.learn_steps(change.step, change.level))
                 self.course.change(change.step, change.level)
                 self.changes.append(change)
 

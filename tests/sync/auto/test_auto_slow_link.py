@@ -76,7 +76,7 @@ class Job:
                 seen = Measurement(loss=self.loss)
             heard, self._unheard = (seen, None) if self.controller.is_starting else (self._unheard, seen)
             if heard is not None and (change := self.controller.observe(len(self.used), heard)):
-                self.controller.wait(self.schedule.learn_steps(change.step, change.level))
+                self.controller.ignore_steps(self.schedule.learn_steps(change.step, change.level))
                 self.schedule.change(change.step, change.level)
         return self
 

@@ -76,7 +76,7 @@ def judged(energy: float, crest: float, elements: int) -> BucketErrors:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("present", CANDIDATES)
 def test_the_estimate_is_near_the_error_of_fresh_values(kind: str, present: str) -> None:
-    seen = block_statistics(decoded(drawn(kind, 1), present).view(-1, 256)).as_coded(present)
+    seen = block_statistics(decoded(drawn(kind, 1), present).view(-1, 256)).before_encoding(present)
     guess = BucketErrors.from_sample(seen, VALUES, dict.fromkeys(CANDIDATES, 0))
     fresh = drawn(kind, 2)
     square = float(fresh.double().square().sum())

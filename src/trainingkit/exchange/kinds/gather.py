@@ -56,7 +56,7 @@ class GatherRound(Round):
         self.finite, factors = messages.read_headers(rows)
         self.counted = factors[self._communicators[0].rank] != 0
         pieces = [part.values.pieces for part in self.parts]
-        messages.mean(self.parts, rows, factors, pieces, each=self._each)
+        messages.mean(self.parts, rows, factors, pieces, summed_ranks=self._summed_ranks)
 
     def _encode(self) -> None:
         communicator = self._communicators[0]

@@ -3,7 +3,7 @@
     send       fp32 values; row l goes to local rank l in the island      all-to-all on communicator 0
     encode     sum in rank order; encode with its own residual            between islands, on communicator 1
     (reduce)   as in the sharded exchange, with more than two islands     all-gather between islands, communicator 2
-    spread     decode the shard's mean                                    all-gather in the island, last communicator
+    gather     decode the shard's mean                                    all-gather in the island, last communicator
     copy       copy the means back into the parts
 
 Ranks with the same local rank run the gather or sharded exchange on their shard across the islands. With M islands of L
@@ -63,10 +63,8 @@ class HierarchicalRound(Round):
     @staticmethod
     def role(communicators: Sequence[Communicator]) -> Role:
         """Assign a range of shards by local rank. The cross-island exchange decides who re-encodes each shard."""
-        local, across = (
-            communicators[0],
-            _pick_cross_island_exchange(communicators[1].world_size).role(communicators[1:-1]),
-        )
+        local = communicators[0]
+        across = _pick_cross_island_exchange(communicators[1].world_size).role(communicators[1:-1])
         owned = None if across.owned is None else local.rank * across.shards + across.owned
         return across._replace(shards=local.world_size * across.shards, owned=owned)
 
@@ -74,13 +72,15 @@ class HierarchicalRound(Round):
         parts, island = self.parts, self._communicators[0]
         self._columns = _columns(parts, island.world_size)
         self._device = device_of(parts)
-        self._carried = [_cross_island_part(part, self._communicators) for part in parts]
+        self._cross_island_parts = [_cross_island_part(part, self._communicators) for part in parts]
         self._inherited = [InheritedResiduals(part.residuals, _span(part, island)) for part in parts]
         self._island_weight = 0.0
-        between, each = self._communicators[1:-1], self._each * island.world_size
+        between, summed_ranks = self._communicators[1:-1], self._summed_ranks * island.world_size
         kind = _pick_cross_island_exchange(between[0].world_size)
         this = weakref.proxy(self)  # a reference cycle would keep the residuals alive
-        self._across = kind(self._carried, between, lambda: this._island_weight, self._clock, each=each)
+        self._cross_island = kind(
+            self._cross_island_parts, between, lambda: this._island_weight, self._clock, summed_ranks=summed_ranks
+        )
         self._sent: torch.Tensor | None = None
         self._received: torch.Tensor | None = None
         self._pending: PendingWork | None = None
@@ -88,7 +88,7 @@ class HierarchicalRound(Round):
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
         """The stages in order."""
-        between = self._across.stages[1:-1]
+        between = self._cross_island.stages[1:-1]
         if is_gpu(self._device):
             return lambda: None, self._encode, *between, self._gather_messages_in_island, self._decode_messages
         return self._send, self._encode, *between, self._gather_in_island, self._copy
@@ -105,11 +105,11 @@ class HierarchicalRound(Round):
     @contextlib.contextmanager
     def _bind_shard(self, shard: torch.Tensor) -> Iterator[None]:
         """Make one row the input or output of the exchange between islands."""
-        for carried, columns in zip(self._carried, self._columns, strict=True):
-            carried.values.pieces = (Piece(0, shard[columns]),)
+        for part, columns in zip(self._cross_island_parts, self._columns, strict=True):
+            part.values.pieces = (Piece(0, shard[columns]),)
         yield
-        for carried in self._carried:
-            carried.values.pieces = ()
+        for part in self._cross_island_parts:
+            part.values.pieces = ()
 
     def _receive(self) -> torch.Tensor:
         """Wait for the collective within the island, and hand over its output."""
@@ -148,21 +148,21 @@ class HierarchicalRound(Round):
             factors = mean_factors(weights)
             self._island_weight = sum(weights)
             _sum(received[:, HEADER_ELEMENTS:], factors, shard[HEADER_ELEMENTS:])
-            for part, carried, inherited in zip(self.parts, self._carried, self._inherited, strict=True):
+            for part, cross_part, inherited in zip(self.parts, self._cross_island_parts, self._inherited, strict=True):
                 inherited.settle(counted=factors[self._communicators[0].rank] != 0)
-                _view_range(carried.residuals, part.residuals, _span(part, self._communicators[0]))
+                _view_range(cross_part.residuals, part.residuals, _span(part, self._communicators[0]))
         with self._bind_shard(shard):
-            self._across.stages[0]()  # this waits for the stream, so `received` can be freed afterwards
+            self._cross_island.stages[0]()  # this waits for the stream, so `received` can be freed afterwards
 
     def _gather_in_island(self) -> None:
         island = self._communicators[-1]
         self._received = self._new_rows(island.world_size)
         shard = self._received[island.rank]
         with self._bind_shard(shard):
-            self._across.stages[-1]()
-        self._across.release()
-        self.counted = self._across.counted
-        write_header(_bytes(shard), finite=self._across.finite, weight=0.0)
+            self._cross_island.stages[-1]()
+        self._cross_island.release()
+        self.counted = self._cross_island.counted
+        write_header(_bytes(shard), finite=self._cross_island.finite, weight=0.0)
         self._pending = PendingWork(island.all_gather(_bytes(self._received), _bytes(shard)))
 
     def _copy(self) -> None:
@@ -173,23 +173,23 @@ class HierarchicalRound(Round):
 
     def _gather_messages_in_island(self) -> None:
         with self._bind_shard(self._new_rows(1)[0]):
-            self._across.stages[-1]()
-        self.counted = self._across.counted
-        assert isinstance(self._across, Replayable)
-        island, own = self._communicators[-1], self._across.result_messages
-        self._received = new_messages(self._carried, island.world_size * len(own)).view(-1, *own.shape)
+            self._cross_island.stages[-1]()
+        self.counted = self._cross_island.counted
+        assert isinstance(self._cross_island, Replayable)
+        island, own = self._communicators[-1], self._cross_island.result_messages
+        self._received = new_messages(self._cross_island_parts, island.world_size * len(own)).view(-1, *own.shape)
         self._pending = PendingWork(island.all_gather(self._received.flatten(1), own.view(-1)))
 
     def _decode_messages(self) -> None:
-        assert isinstance(self._across, Replayable)
+        assert isinstance(self._cross_island, Replayable)
         results = self._receive()
-        self._across.release()
+        self._cross_island.release()
         with self._clock.stage("decode"):
             self.finite, rows = True, self._new_rows(len(results))
             for row, messages in zip(rows.unbind(), results.unbind(), strict=True):
                 with self._bind_shard(row):
-                    self._across.decode_result(messages)
-                self.finite &= self._across.finite
+                    self._cross_island.decode_result(messages)
+                self.finite &= self._cross_island.finite
             self._read_rows(rows)
 
     def _read_rows(self, rows: torch.Tensor) -> None:
@@ -213,21 +213,21 @@ class InheritedResiduals:
     def __init__(self, residuals: Residuals, own_range: slice) -> None:
         self._residuals = residuals
         self._range = own_range
-        self._holders: set[int] = set()
+        self._addresses: set[int] = set()
         if any(bool(each.any()) for each in self._slices_outside_range(residuals.own)):
-            self._holders.add(residuals.own.data_ptr())
+            self._addresses.add(residuals.own.data_ptr())
         self._clear(residuals.own_next)
 
     def add_to(self, rows: torch.Tensor) -> None:
         """Add the residuals to fp32 values of shape [rows, range] before a round."""
         if self._residuals.kept:
-            self._holders.add(self._residuals.own.data_ptr())
+            self._addresses.add(self._residuals.own.data_ptr())
             self._residuals.kept = False
         if self._has_inherited:
             own = self._residuals.own.view(rows.shape)
-            carried = self._range.start // rows.shape[1]
+            own_row = self._range.start // rows.shape[1]
             for row in range(len(rows)):
-                if row != carried:
+                if row != own_row:
                     rows[row].add_(own[row])
 
     def settle(self, *, counted: bool) -> None:
@@ -238,18 +238,18 @@ class InheritedResiduals:
                 self._slices_outside_range(buffer), self._slices_outside_range(self._residuals.own), strict=True
             ):
                 new.copy_(old)
-            self._holders.add(buffer.data_ptr())
-        elif buffer.data_ptr() in self._holders:
+            self._addresses.add(buffer.data_ptr())
+        elif buffer.data_ptr() in self._addresses:
             self._clear(buffer)
 
     @property
     def _has_inherited(self) -> bool:
-        return self._residuals.own.data_ptr() in self._holders
+        return self._residuals.own.data_ptr() in self._addresses
 
     def _clear(self, buffer: torch.Tensor) -> None:
         for each in self._slices_outside_range(buffer):
             each.zero_()
-        self._holders.discard(buffer.data_ptr())
+        self._addresses.discard(buffer.data_ptr())
 
     def _slices_outside_range(self, buffer: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         return buffer[: self._range.start], buffer[self._range.stop :]

@@ -73,7 +73,7 @@ class ShardedRound(Round):
             self._sending.wait()
         with self._clock.stage("encode"):
             self._replies = messages.new_messages(self.parts, len(self._received))
-            factors = messages.reduce(self.parts, self._received, self._replies[rank], each=self._each)
+            factors = messages.reduce(self.parts, self._received, self._replies[rank], summed_ranks=self._summed_ranks)
             self.counted, self._received = factors[rank] != 0, None
         self._replying = PendingWork(self._communicators[1].all_gather(self._replies, self._replies[rank]))
 

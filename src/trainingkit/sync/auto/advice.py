@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.sync.auto.forecast import (
@@ -133,42 +134,42 @@ class Advice:
 
 
 def advise(
-    situation: JobProfile,
+    profile: JobProfile,
     *,
     max_ratio: float | None = None,
     min_density: float | None = None,
     local_steps_worth: float = LOCAL_STEPS_WORTH,
 ) -> Advice:
     """Forecast all levels and recommend one. The keyword arguments are the controller's limits."""
-    plain = situation.plain
-    assert plain is not None and situation.ranks > 1
-    plain_s = forecast(situation.window, situation.link, plain).step_s + situation.rest_s
+    plain = profile.plain
+    assert plain is not None and profile.ranks > 1
+    plain_s = forecast(profile.window, profile.link, plain).step_s + profile.rest_s
+    allowed = partial(within_limits, max_ratio=max_ratio, min_density=min_density)
     rows = [
-        _row(
-            situation, level, load, plain_s, allowed=within_limits(level, max_ratio=max_ratio, min_density=min_density)
-        )
-        for level, load in zip(situation.levels, situation.loads, strict=True)
+        _row(profile, level, load, plain_s, allowed=allowed(level))
+        for level, load in zip(profile.levels, profile.loads, strict=True)
     ]
-    own, offered = situation.own, rows
+    own, offered = profile.own, rows
     if own is not None:
         rows[own.index] = replace(rows[own.index], own=own.text, allowed=own.added or rows[own.index].allowed)
         offered = rows[: own.index] if own.added else rows
-    best = _pick_best_level(offered, situation.rest_s, local_steps_worth)
-    keeps = (
+    best = _pick_best_level(offered, profile.rest_s, local_steps_worth)
+    keeps_own = (
         own is not None
         and own.added
-        and _prefers_recipe_codec(rows[own.index], rows[best], situation.rest_s, local_steps_worth)
+        and _prefers_recipe_codec(rows[own.index], rows[best], profile.rest_s, local_steps_worth)
     )
-    text = (
-        [_advise_keeping_codec(rows[own.index], rows[best])] if own and keeps else _sentences(offered, best, situation)
-    )
-    rho = plain.sent_bytes / situation.link.bytes_per_s / situation.none_s
-    return Advice(situation, tuple(rows), best, keeps, rho, tuple(text))
+    if own and keeps_own:
+        text = [_advise_keeping_codec(rows[own.index], rows[best])]
+    else:
+        text = _sentences(offered, best, profile)
+    rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
+    return Advice(profile, tuple(rows), best, keeps_own, rho, tuple(text))
 
 
-def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> LevelForecast:
-    predicted = forecast(situation.window, situation.link, load)
-    step_s = predicted.step_s + situation.rest_s
+def _row(profile: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> LevelForecast:
+    predicted = forecast(profile.window, profile.link, load)
+    step_s = predicted.step_s + profile.rest_s
     return LevelForecast(
         level=level,
         sent_bytes=load.step_bytes,
@@ -176,7 +177,7 @@ def _row(situation: JobProfile, level: Level, load: ExchangeLoad, plain_s: float
         exposed_s=predicted.exposed_s,
         code_s=load.code_s,
         vs_plain=plain_s / step_s,
-        kept_share=situation.none_s / step_s,
+        kept_share=profile.none_s / step_s,
         hides=predicted.exposed_s <= HIDDEN_SHARE * step_s,
         allowed=allowed,
     )
@@ -207,7 +208,7 @@ def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
     )
 
 
-def _sentences(rows: Sequence[LevelForecast], best: int, situation: JobProfile) -> list[str]:
+def _sentences(rows: Sequence[LevelForecast], best: int, profile: JobProfile) -> list[str]:
     chosen = rows[best]
     speed = f"{chosen.kept_share:.0%} of the speed without any exchange"
     if chosen.level.codec == PLAIN:
@@ -219,18 +220,18 @@ def _sentences(rows: Sequence[LevelForecast], best: int, situation: JobProfile) 
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
     text += LOCAL_STEPS_NOTE if chosen.level.local_steps else ""
-    return [text, *_further_advice(rows, chosen, situation), *_one_rank(chosen, situation), AUTO_NOTE]
+    return [text, *_further_advice(rows, chosen, profile), *_single_rank_advice(chosen, profile), AUTO_NOTE]
 
 
-def _one_rank(chosen: LevelForecast, situation: JobProfile) -> list[str]:
+def _single_rank_advice(chosen: LevelForecast, profile: JobProfile) -> list[str]:
     """Point out if a single rank that accumulates all ranks' batches would be faster."""
-    alone_s = situation.ranks * situation.window.compute_s + situation.rest_s
+    alone_s = profile.ranks * profile.window.compute_s + profile.rest_s
     if alone_s * (1.0 + MIN_SPEEDUP) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
         return []
     return [f"One rank alone would be faster: {format_seconds(alone_s)} for the same global batch, and no extra steps."]
 
 
-def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, situation: JobProfile) -> list[str]:
+def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, profile: JobProfile) -> list[str]:
     """Suggest further measures if the best level still waits for the network."""
     if chosen.hides:
         return []
@@ -242,7 +243,7 @@ def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, situat
             if beyond.hides
             else f"Even {beyond.level}, beyond the limits, would take {format_seconds(beyond.step_s)}. "
         )
-    times = math.ceil(chosen.exposed_s / TOLERABLE_SHARE / max(situation.none_s, 1e-9))
+    times = math.ceil(chosen.exposed_s / TOLERABLE_SHARE / max(profile.none_s, 1e-9))
     if times < 2:
         return [text.rstrip()]
     return [text + f"With {times} times as many micro-batches (step.accumulate), the wait is a tenth of a step."]

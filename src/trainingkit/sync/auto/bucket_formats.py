@@ -104,7 +104,7 @@ class ValueStats:
             self.energy + other.energy, self.peaks + other.peaks, self.spread + other.spread, self.count + other.count
         )
 
-    def as_coded(self, codec: str) -> ValueStats:
+    def before_encoding(self, codec: str) -> ValueStats:
         """Estimate the statistics before encoding from those of decoded values. Only `int2` changes the peaks."""
         if codec not in DECODED_SPREADS or not self.energy > 0:
             return self
@@ -172,24 +172,24 @@ class BucketFormats:
         self.on_choice: Callable[[FormatChoice], None] = _log
         self._level: Level | None = None
         self._chosen: dict[BucketId, str] = {}
-        self._known: dict[BucketId, ValueStats] = {}
-        self._normalised = False
-        self._since = 0
-        self._fresh: dict[BucketId, ValueStats] = {}
+        self._stats: dict[BucketId, ValueStats] = {}
+        self._normalized = False
+        self._start_step = 0
+        self._step_samples: dict[BucketId, ValueStats] = {}
 
-    def codec(self, place: BucketId, level: Level) -> str:
+    def codec(self, bucket_id: BucketId, level: Level) -> str:
         """Return a bucket's codec. A bucket that is new since the last choice gets the smallest one in use."""
         if level != self._level or not self._chosen:
             return level.codec
-        return self._chosen.get(place) or min(self._chosen.values(), key=CANDIDATES.index)
+        return self._chosen.get(bucket_id) or min(self._chosen.values(), key=CANDIDATES.index)
 
     def samples(self, step: int) -> bool:
         """Return whether the zero-based `step` is sampled."""
-        return self.active and step % SAMPLE_EVERY == 0 and step >= self._since + LEARN_STEPS
+        return self.active and step % SAMPLE_EVERY == 0 and step >= self._start_step + LEARN_STEPS
 
-    def add_sample(self, place: BucketId, stats: ValueStats) -> None:
+    def add_sample(self, bucket_id: BucketId, stats: ValueStats) -> None:
         """Record statistics of a bucket's normalized mean gradient. Runs on the queue's last thread."""
-        self._fresh[place] = stats
+        self._step_samples[bucket_id] = stats
 
     def step_done(
         self, step: int, level: Level, following: Level, costs: dict[BucketId, dict[str, int]], *, committed: bool
@@ -202,12 +202,12 @@ class BucketFormats:
             following: The next step's level.
             costs: Each bucket's message size by codec.
         """
-        if level.normalise != self._normalised:
-            self._known, self._normalised, self._since = {}, level.normalise, step - 1
+        if level.normalise != self._normalized:
+            self._stats, self._normalized, self._start_step = {}, level.normalise, step - 1
         elif committed:
-            for place, stats in self._fresh.items():
-                self._known[place] = self._known.get(place, ValueStats()) + stats
-        self._fresh = {}
+            for bucket_id, stats in self._step_samples.items():
+                self._stats[bucket_id] = self._stats.get(bucket_id, ValueStats()) + stats
+        self._step_samples = {}
         if self._is_due(step, following, costs):
             self._choose(step, following, costs)
 
@@ -221,10 +221,12 @@ class BucketFormats:
             return {}
         return {
             "rung": [self._level.codec, self._level.normalise] if self._level else None,
-            "normalised": self._normalised,
-            "since": self._since,
-            "chosen": [[place.name, place.elements, codec] for place, codec in self._chosen.items()],
-            "known": [[place.name, place.elements, *astuple(stats)] for place, stats in self._known.items()],
+            "normalised": self._normalized,
+            "since": self._start_step,
+            "chosen": [[bucket_id.name, bucket_id.elements, codec] for bucket_id, codec in self._chosen.items()],
+            "known": [
+                [bucket_id.name, bucket_id.elements, *astuple(stats)] for bucket_id, stats in self._stats.items()
+            ],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -233,14 +235,14 @@ class BucketFormats:
             return
         level = state.get("rung")
         self._level = Level(str(level[0]), bool(level[1])) if level else None
-        self._normalised = bool(state.get("normalised", False))
-        self._since = int(state.get("since", 0))
+        self._normalized = bool(state.get("normalised", False))
+        self._start_step = int(state.get("since", 0))
         self._chosen = {BucketId(name, elements): codec for name, elements, codec in state.get("chosen", [])}
-        self._known = {BucketId(name, elements): ValueStats(*sums) for name, elements, *sums in state.get("known", [])}
-        self._fresh = {}
+        self._stats = {BucketId(name, elements): ValueStats(*sums) for name, elements, *sums in state.get("known", [])}
+        self._step_samples = {}
 
     def _is_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
-        if not costs or not supports_bucket_formats(level) or level.normalise != self._normalised:
+        if not costs or not supports_bucket_formats(level) or level.normalise != self._normalized:
             return False
         if step < FIRST_STEPS or not self._list_sampled_buckets(costs):
             return False
@@ -249,18 +251,21 @@ class BucketFormats:
     def _choose(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
         """Choose new formats. Buckets whose samples were all zero keep the level's codec."""
         sampled = self._list_sampled_buckets(costs)
-        buckets = [BucketErrors.from_sample(self._known[place], place.elements, costs[place]) for place in sampled]
-        before = {place: self.codec(place, level) for place in costs}
-        codecs = choose_formats(buckets, level.codec, [before[place] for place in sampled])
+        buckets = [
+            BucketErrors.from_sample(self._stats[bucket_id], bucket_id.elements, costs[bucket_id])
+            for bucket_id in sampled
+        ]
+        before = {bucket_id: self.codec(bucket_id, level) for bucket_id in costs}
+        codecs = choose_formats(buckets, level.codec, [before[bucket_id] for bucket_id in sampled])
         self._level = level
-        self._known = {place: self._known[place].down_weight(FADE) for place in sampled}
+        self._stats = {bucket_id: self._stats[bucket_id].down_weight(FADE) for bucket_id in sampled}
         self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(sampled, codecs, strict=True))}
         if self._chosen != before:
-            named = {place.name: codec for place, codec in self._chosen.items()}
+            named = {bucket_id.name: codec for bucket_id, codec in self._chosen.items()}
             self.on_choice(FormatChoice(step, named, _explain_choice(buckets, codecs, level.codec)))
 
     def _list_sampled_buckets(self, costs: dict[BucketId, dict[str, int]]) -> list[BucketId]:
-        return [place for place in costs if self._known.get(place, ValueStats()).energy > 0]
+        return [bucket_id for bucket_id in costs if self._stats.get(bucket_id, ValueStats()).energy > 0]
 
 
 def supports_bucket_formats(level: Level) -> bool:
@@ -303,11 +308,8 @@ def choose_formats(buckets: Sequence[BucketErrors], base: str, before: Sequence[
     budget = total_bytes(buckets, [base] * len(buckets))
     chosen = _choose_greedily(buckets, budget)
     current = list(before) if total_bytes(buckets, before) <= budget else [base] * len(buckets)
-    return (
-        chosen
-        if total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, current)
-        else current
-    )
+    improves = total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, current)
+    return chosen if improves else current
 
 
 def total_bytes(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
@@ -332,16 +334,16 @@ def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> fl
 
 def _choose_greedily(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
     chosen = [min(each.costs, key=each.costs.__getitem__) for each in buckets]
-    left = budget - total_bytes(buckets, chosen)
-    waiting = [_find_best_upgrade(i, each, chosen[i], left) for i, each in enumerate(buckets)]
-    heap = [step for step in waiting if step is not None]
+    bytes_left = budget - total_bytes(buckets, chosen)
+    upgrades = [_find_best_upgrade(i, each, chosen[i], bytes_left) for i, each in enumerate(buckets)]
+    heap = [upgrade for upgrade in upgrades if upgrade is not None]
     heapq.heapify(heap)
     while heap:
-        _, index, more, codec = heapq.heappop(heap)
-        if more <= left:
+        _, index, extra_bytes, codec = heapq.heappop(heap)
+        if extra_bytes <= bytes_left:
             chosen[index] = codec
-            left -= more
-        following = _find_best_upgrade(index, buckets[index], chosen[index], left)
+            bytes_left -= extra_bytes
+        following = _find_best_upgrade(index, buckets[index], chosen[index], bytes_left)
         if following is not None:
             heapq.heappush(heap, following)
     return chosen
@@ -351,14 +353,14 @@ _Upgrade = tuple[float, int, int, str]
 """A format upgrade: (negated error saved per byte, bucket index, extra bytes, codec)."""
 
 
-def _find_best_upgrade(index: int, bucket: BucketErrors, now: str, left: int) -> _Upgrade | None:
+def _find_best_upgrade(index: int, bucket: BucketErrors, current: str, bytes_left: int) -> _Upgrade | None:
     """Return the affordable upgrade of a bucket that saves the most error per byte."""
-    steps: list[_Upgrade] = []
+    upgrades: list[_Upgrade] = []
     for codec, cost in bucket.costs.items():
-        saved, more = bucket.error(now) - bucket.error(codec), cost - bucket.costs[now]
-        if saved > 0 and 0 <= more <= left:
-            steps.append((-saved / max(more, 1), index, more, codec))
-    return min(steps, default=None)
+        saved, extra_bytes = bucket.error(current) - bucket.error(codec), cost - bucket.costs[current]
+        if saved > 0 and 0 <= extra_bytes <= bytes_left:
+            upgrades.append((-saved / max(extra_bytes, 1), index, extra_bytes, codec))
+    return min(upgrades, default=None)
 
 
 def _explain_choice(buckets: Sequence[BucketErrors], codecs: Sequence[str], base: str) -> str:
@@ -374,7 +376,8 @@ def _log(choice: FormatChoice) -> None:
 
 def part_stats(part: Part) -> ValueStats:
     """Return statistics of a part's decoded mean. They are empty if the part has no complete block."""
-    return block_statistics(sample_blocks(part.values.pieces, part.layout.elements)).as_coded(str(part.codec.spec))
+    blocks = sample_blocks(part.values.pieces, part.layout.elements)
+    return block_statistics(blocks).before_encoding(str(part.codec.spec))
 
 
 def block_statistics(blocks: Tensor) -> ValueStats:

@@ -71,7 +71,9 @@ MAX_TRIALS = 4
 REST_STEPS = 50
 """For this many steps after a search, only a slowdown triggers another search."""
 STABLE_STEPS = 200
+"""After this many consecutive committed steps, a run may exceed the compression limits."""
 BARRED_STEPS = 500
+"""How long a level stays banned after a guard has tripped."""
 
 
 class Controller:
@@ -86,6 +88,9 @@ class Controller:
         on_gpu: Start as plain DDP, and leave it only for a clear gain, because compressed messages bypass NCCL.
         network: The result of the link probe. On a slow link, the run starts compressed even on GPUs.
         final_local_steps: Whether a switch to local steps is permanent, so that it must not rest on the first step.
+
+    Attributes:
+        one_host_notice: A message for the user, once the measurements have shown that a single host would be faster.
 
     Raises:
         ConfigError: If the limits exclude every level.
@@ -111,20 +116,20 @@ class Controller:
         self.network = network or Network()
         self._final_local_steps = final_local_steps
         self._limits = {"max_ratio": max_ratio, "min_density": min_density}
-        self._first = self.index = self._initial_index()
+        self._start_index = self.index = self._initial_index()
         self._first_steps = self._begin_first_steps()
         self._estimates = Estimates(levels, shared=shared, host_rate=HOST_RATE if on_gpu else math.inf)
         self._observations = Observations()
         self._trusted_rate = TrustedRate(self.network.slow_link)
         self._guards = StabilityGuards()
-        self._skip = SETTLE_STEPS
-        self._steady = 0
-        self._lifted = False
+        self._steps_to_ignore = SETTLE_STEPS
+        self._stable_steps = 0
+        self._limits_lifted = False
         self._settled_at = 0
-        self._barred: dict[int, int] = {}
-        self._gradients = self.index
+        self._banned_until: dict[int, int] = {}
+        self._gradient_index = self.index
         self._no_local_steps = False
-        self._one_host: str | None = None
+        self.one_host_notice: str | None = None
 
     @property
     def level(self) -> Level:
@@ -145,14 +150,9 @@ class Controller:
         """Whether the next step's measurement is needed at once, and not one step later."""
         return self._first_steps is not None
 
-    @property
-    def one_host_notice(self) -> str | None:
-        """A message for the user, once the measurements have shown that a single host would be faster."""
-        return self._one_host
-
-    def wait(self, steps: int) -> None:
+    def ignore_steps(self, steps: int) -> None:
         """Ignore this many more measurements, because those steps do not use the new level yet."""
-        self._skip += steps
+        self._steps_to_ignore += steps
 
     @property
     def _wanted_samples(self) -> int:
@@ -171,11 +171,11 @@ class Controller:
             measurement: The measurement combined over ranks. During local steps it has timings only once per round.
         """
         self._expire_bans(step)
-        self._steady = self._steady + 1 if measurement.committed else 0
+        self._stable_steps = self._stable_steps + 1 if measurement.committed else 0
         if self._first_steps is not None:
             return self._leave_initial_level(step, self._limit_rate(measurement), self._first_steps)
-        if self._skip > 0:
-            self._skip -= 1
+        if self._steps_to_ignore > 0:
+            self._steps_to_ignore -= 1
             return None
         return self._check_guards(step, measurement) or self._take_timings(step, self._limit_rate(measurement))
 
@@ -188,34 +188,31 @@ class Controller:
         if measurement.rate <= 0 or measurement.window_s <= 0:
             return None
         observations = self._observations
-        if observations.take(measurement):
-            return (
-                self._restart_search(step)
-                if observations.has_changed and (observations.is_slower or not self._is_resting(step))
-                else None
-            )
+        if observations.record(measurement):
+            restarts = observations.has_changed and (observations.is_slower or not self._in_cooldown(step))
+            return self._restart_search(step) if restarts else None
         if observations.settled:
             return self._monitor(step) if len(observations.samples) == RECENT_STEPS else None
         return self._search(step) if len(observations.samples) >= self._wanted_samples else None
 
     def _expire_bans(self, step: int) -> None:
         """Lift expired bans on levels, and restart the search if there were any."""
-        barred = {index: until for index, until in self._barred.items() if until > step}
-        if len(barred) < len(self._barred):
-            self._observations.settled, self._observations.tries = False, 0
-        self._barred = barred
+        banned = {index: until for index, until in self._banned_until.items() if until > step}
+        if len(banned) < len(self._banned_until):
+            self._observations.settled, self._observations.trials = False, 0
+        self._banned_until = banned
 
     def _check_guards(self, step: int, measurement: Measurement) -> LevelChange | None:
         """Leave a level that exceeds the limits, or step back one level if a guard trips."""
-        if not (self._lifted or self._is_allowed(self.index)):
+        if not (self._limits_lifted or self._is_allowed(self.index)):
             return self._change(step, self._clamp_to_limits(self.index), "the level exceeds the new compression limits")
         if self.level.low_rank:  # each message covers a small subspace by design, and the residual keeps the rest
             measurement = replace(measurement, cosine=UNKNOWN)
-        complaint = self._guards.check_step(measurement) if measurement.committed else None
-        if complaint is None:
+        problem = self._guards.check_step(measurement) if measurement.committed else None
+        if problem is None:
             return None
-        self._steady, self._guards = 0, StabilityGuards()
-        return self._step_back(step, complaint) if self.index > 0 else None
+        self._stable_steps, self._guards = 0, StabilityGuards()
+        return self._step_back(step, problem) if self.index > 0 else None
 
     def forbid_local_steps(self, step: int, reason: str) -> LevelChange:
         """Disable local steps for this run, and return a change that replaces the pending switch to them.
@@ -223,10 +220,12 @@ class Controller:
         It returns to the previous gradient level, or to a less lossy one if a guard has banned that.
         """
         self._no_local_steps = True
-        below = min(self._barred, default=len(self.levels))
-        usable = [i for i in range(below) if self._is_allowed(i) or (self._lifted and not self._is_disabled(i))]
-        less = max((i for i in usable if i < self.index), default=0)
-        return self._change(step, self._gradients if self._gradients in usable else less, reason)
+        first_banned = min(self._banned_until, default=len(self.levels))
+        usable = [
+            i for i in range(first_banned) if self._is_allowed(i) or (self._limits_lifted and not self._is_disabled(i))
+        ]
+        less_lossy = max((i for i in usable if i < self.index), default=0)
+        return self._change(step, self._gradient_index if self._gradient_index in usable else less_lossy, reason)
 
     def forecasts(self) -> list[Forecast] | None:
         """Return the current forecast for each level, or None if there are too few measurements."""
@@ -234,7 +233,7 @@ class Controller:
 
     def seconds_on(self, link: Link) -> list[float] | None:
         """Forecast each level's step time on a different link. Levels beyond the limits get infinity."""
-        forecasts = self._estimates.on(link, self._observations, self.index)
+        forecasts = self._estimates.forecasts_on(link, self._observations, self.index)
         if forecasts is None:
             return None
         return [each.step_s if self._is_allowed(index) else math.inf for index, each in enumerate(forecasts)]
@@ -249,20 +248,21 @@ class Controller:
         shortest = min(seconds for seconds in times if seconds is not None)
         if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + SWITCH_MARGIN):
             return 0
-        worth = self._local_steps_worth * (STAY_SHARE if self.level.local_steps else 1.0)
-        best = pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=worth)
-        here = times[self.index]
+        threshold = self._local_steps_worth * (STAY_SHARE if self.level.local_steps else 1.0)
+        best = pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=threshold)
+        current_s = times[self.index]
         may_hold = self.level.local_steps and self.levels[best].local_steps and not self._try_local_steps
-        return self.index if may_hold and here is not None and here <= shortest * (1.0 + LOCAL_SWITCH_MARGIN) else best
+        is_near = current_s is not None and current_s <= shortest * (1.0 + LOCAL_SWITCH_MARGIN)
+        return self.index if may_hold and is_near else best
 
     def state_dict(self) -> dict[str, Any]:
         """Return the level, bans and guards in JSON-serializable form. Timings are measured again on resume."""
         return {
             "rung": str(self.level),
-            "steady": self._steady,
-            "lifted": self._lifted,
+            "steady": self._stable_steps,
+            "lifted": self._limits_lifted,
             "together": self._no_local_steps,
-            "barred": [[str(self.levels[index]), until] for index, until in self._barred.items()],
+            "barred": [[str(self.levels[index]), until] for index, until in self._banned_until.items()],
             "guards": self._guards.state_dict(),
         }
 
@@ -273,7 +273,7 @@ class Controller:
             CheckpointError: If the saved level is not available.
         """
         names = [str(level) for level in self.levels]
-        wanted = state.get("rung", str(self.levels[self._first]))
+        wanted = state.get("rung", str(self.levels[self._start_index]))
         if wanted not in names:
             raise CheckpointError(
                 "This version does not have the snapshot's compression level.",
@@ -282,16 +282,16 @@ class Controller:
                 expected="one of " + ", ".join(names),
                 next_step="Resume with a codec that is named, for example --set sync.codec='all|int4'.",
             )
-        self._steady = state.get("steady", 0)
-        self._lifted = state.get("lifted", False)
+        self._stable_steps = state.get("steady", 0)
+        self._limits_lifted = state.get("lifted", False)
         self._no_local_steps = state.get("together", False)
         self.index = names.index(wanted)
         self._guards = StabilityGuards(**state.get("guards", {}))
-        self._barred = {names.index(name): int(until) for name, until in state.get("barred", []) if name in names}
+        self._banned_until = {names.index(name): int(until) for name, until in state.get("barred", []) if name in names}
         self._observations = Observations()
         self._estimates.forget()
         self._settled_at = 0
-        self._skip = SETTLE_STEPS
+        self._steps_to_ignore = SETTLE_STEPS
         self._first_steps = None if state else self._begin_first_steps()
 
     def _initial_index(self) -> int:
@@ -318,8 +318,8 @@ class Controller:
         times, target = self._times(step), self.index
         if times is not None:
             best = self.choose(times)
-            here, there = (weight_step_times(self.levels, times)[index] or 0.0 for index in (self.index, best))
-            target = best if here > there * (1.0 + CLEAR_GAIN) and self._may_start_with(best, first) else target
+            current_s, best_s = (weight_step_times(self.levels, times)[index] or 0.0 for index in (self.index, best))
+            target = best if current_s > best_s * (1.0 + CLEAR_GAIN) and self._may_start_with(best, first) else target
         if first.is_over or (self._final_local_steps and self.levels[target].local_steps):
             self._first_steps = None
             if times is not None:
@@ -338,15 +338,15 @@ class Controller:
         return not first.is_cold or (loads is not None and loads[index].step_bytes < loads[self.index].step_bytes)
 
     def _compare_with_one_host(self, times: Sequence[float | None], index: int) -> None:
-        """Set the notice if the largest host would get through all ranks' batches sooner than level `index` learns."""
+        """Set the notice if the largest host alone would train faster than all hosts at level `index`."""
         network, step_s = self.network, times[index]
-        if self._one_host is not None or network.host_ranks == network.ranks or step_s is None:
+        if self.one_host_notice is not None or network.host_ranks == network.ranks or step_s is None:
             return
         alone_s = median(self._observations.samples, lambda each: each.window_s) * network.ranks / network.host_ranks
         extra = self.levels[index].extra_steps
         if alone_s * (1.0 + SWITCH_MARGIN) < step_s * (1.0 + extra):
             more = f", counting {extra:.0%} more steps to make up for compression" if extra else ""
-            self._one_host = (
+            self.one_host_notice = (
                 f"One host alone would be faster. The estimated time per global batch is {alone_s:.2g} s on one host, "
                 f"and {step_s * (1.0 + extra):.2g} s on all hosts{more}. Train on one host, or compute more per byte "
                 "sent, with larger batches, gradient accumulation or LoRA."
@@ -359,10 +359,10 @@ class Controller:
         if times is None:
             return None
         target = self.choose(times)
-        if observations.tries < MAX_TRIALS:
+        if observations.trials < MAX_TRIALS:
             target = self._level_to_try(times, target)
-        if target != self.index and (target in observations.measured or observations.tries < MAX_TRIALS):
-            observations.tries += target not in observations.measured
+        if target != self.index and (target in observations.measured or observations.trials < MAX_TRIALS):
+            observations.trials += target not in observations.measured
             if target in observations.measured:
                 self._settle(step)
                 self._compare_with_one_host(times, target)
@@ -374,36 +374,27 @@ class Controller:
     def _level_to_try(self, times: Sequence[float | None], target: int) -> int:
         known = LevelTimes(self.levels, self.index, weight_step_times(self.levels, times), self._observations.measured)
         chosen, forecasts = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
-        if (
-            chosen != target
-            or target not in self._observations.measured
-            or not self._try_local_steps
-            or forecasts is None
-        ):
-            return chosen
-        return local_steps_to_try(known, target, forecasts)
+        if chosen == target and target in known.measured and self._try_local_steps and forecasts is not None:
+            return local_steps_to_try(known, target, forecasts)
+        return chosen
 
     def _monitor(self, step: int) -> LevelChange | None:
         observations = self._observations
         now_s = observations.measured[self.index] = observations.step_s()
         times = self._times(step)
         plain_s = times[0] if times is not None and self.levels[0].codec == PLAIN else None
-        if (
-            plain_s is not None
-            and self.index != 0
-            and 0 not in observations.measured
-            and now_s > plain_s * (1.0 + SWITCH_MARGIN)
-        ):
-            observations.settled, observations.tries = False, 0
+        if plain_s is not None and self.index != 0:
+            if 0 not in observations.measured and now_s > plain_s * (1.0 + SWITCH_MARGIN):
+                observations.settled, observations.trials = False, 0
+                return None
+            if now_s > plain_s * (1.0 + SLACK):
+                return self._change(step, 0, f"a step takes {now_s:.3g} s here and {plain_s:.3g} s with plain DDP")
+        if times is None or self._limits_lifted or self._stable_steps < STABLE_STEPS:
             return None
-        if plain_s is not None and self.index != 0 and now_s > plain_s * (1.0 + SLACK):
-            return self._change(step, 0, f"a step takes {now_s:.3g} s here and {plain_s:.3g} s with plain DDP")
-        if times is None or self._lifted or self._steady < STABLE_STEPS:
-            return None
-        self._lifted = True
+        self._limits_lifted = True
         target = self.choose(times)
         if target > self.index and not within_limits(self.levels[target], **self._limits):
-            observations.settled, observations.tries = False, 0
+            observations.settled, observations.trials = False, 0
             return self._change(step, target, f"{STABLE_STEPS} steady steps: {self._explain(times, target)}")
         return None
 
@@ -412,15 +403,15 @@ class Controller:
         forecasts = self.forecasts()
         if forecasts is None:
             return None
-        here = self._observations.measured.get(self.index)
-        bias = here / forecasts[self.index].step_s if here is not None else 1.0
-        barred = min(self._barred, default=len(self.levels))
+        measured_s = self._observations.measured.get(self.index)
+        bias = measured_s / forecasts[self.index].step_s if measured_s is not None else 1.0
+        first_banned = min(self._banned_until, default=len(self.levels))
         stays_local = self._must_stay_local()
         is_slow = forecasts[0].exposed_s > SLOW_S  # shorter waits are often scheduling noise, and not worth extra steps
         times: list[float | None] = []
         for index, level in enumerate(self.levels):
             reachable = (level.local_steps or not stays_local) and (level.is_mild or is_slow)
-            allowed = index == self.index or (self._is_allowed(index) and index < barred and reachable)
+            allowed = index == self.index or (self._is_allowed(index) and index < first_banned and reachable)
             times.append(self._observations.measured.get(index, forecasts[index].step_s * bias) if allowed else None)
         return times
 
@@ -435,9 +426,9 @@ class Controller:
 
     def _clamp_to_limits(self, index: int) -> int:
         """Return the highest level index up to `index` that is within the limits."""
-        return next((at for at in range(index, -1, -1) if self._is_within(at)), self._first)
+        return next((at for at in range(index, -1, -1) if self._is_within_limits(at)), self._start_index)
 
-    def _is_within(self, index: int) -> bool:
+    def _is_within_limits(self, index: int) -> bool:
         """Return whether a run may use the level before it has proved stable."""
         return not self._is_disabled(index) and within_limits(self.levels[index], **self._limits)
 
@@ -446,9 +437,9 @@ class Controller:
         return self._no_local_steps and self.levels[index].local_steps
 
     def _is_allowed(self, index: int) -> bool:
-        return self._is_within(index) or (self._steady >= STABLE_STEPS and not self._is_disabled(index))
+        return self._is_within_limits(index) or (self._stable_steps >= STABLE_STEPS and not self._is_disabled(index))
 
-    def _is_resting(self, step: int) -> bool:
+    def _in_cooldown(self, step: int) -> bool:
         """Return whether the last search ended fewer than `REST_STEPS` steps ago."""
         return self._observations.settled and step - self._settled_at < REST_STEPS
 
@@ -458,61 +449,60 @@ class Controller:
 
     def _restart_search(self, step: int) -> LevelChange | None:
         """Restart the search, using the outlier steps as the first samples."""
-        changed = self._observations.changed()
+        cause = self._observations.describe_change()
         self._observations = Observations(
-            samples=self._observations.outliers, tries=0 if self._observations.settled else self._observations.tries
+            samples=self._observations.outliers, trials=0 if self._observations.settled else self._observations.trials
         )
         times = self._times(step)
         if times is None:
             return None
         target = self.choose(times)
         costs = weight_step_times(self.levels, times)
-        here = costs[self.index]
-        if (
-            target > self.index
-            and here is not None
-            and here <= min(s for s in costs if s is not None) * (1.0 + SWITCH_MARGIN)
-        ):
+        current_s = costs[self.index]
+        shortest_s = min(seconds for seconds in costs if seconds is not None)
+        if target > self.index and current_s is not None and current_s <= shortest_s * (1.0 + SWITCH_MARGIN):
             target = self.index
         if target == self.index:
             self._settle(step)
             return None
-        self._observations.tries += 1
-        return self._change(step, target, f"{changed}: {self._explain(times, target)}")
+        self._observations.trials += 1
+        return self._change(step, target, f"{cause}: {self._explain(times, target)}")
 
-    def _step_back(self, step: int, complaint: str) -> LevelChange | None:
+    def _step_back(self, step: int, problem: str) -> LevelChange | None:
         """Ban the current level temporarily and step back one level, staying within the limits if it was.
 
         It keeps exchanging gradients or taking local steps if it can, and ends local steps only if the link allows it.
         """
         within = within_limits(self.level, **self._limits)
-        less = [i for i in range(self.index) if self._is_within(i) or not (within or self._is_disabled(i))]
-        alike = [i for i in less if self.levels[i].local_steps == self.level.local_steps]
-        if not alike and self._must_stay_local():
+        less_lossy = [i for i in range(self.index) if self._is_within_limits(i) or not (within or self._is_disabled(i))]
+        same_mode = [i for i in less_lossy if self.levels[i].local_steps == self.level.local_steps]
+        if not same_mode and self._must_stay_local():
             return None
-        self._barred[self.index] = step + BARRED_STEPS
+        self._banned_until[self.index] = step + BARRED_STEPS
         self._settle(step)
-        return self._change(step, max(alike or less, default=0), f"{complaint}: one level back")
+        return self._change(step, max(same_mode or less_lossy, default=0), f"{problem}: one level back")
 
     def _change(self, step: int, target: int, reason: str) -> LevelChange:
         self._estimates.leave(self._observations, self.index)
-        self._gradients = self._gradients if self.level.local_steps else self.index
+        self._gradient_index = self._gradient_index if self.level.local_steps else self.index
         self.index = target
-        self._lifted = self._lifted or not self._is_within(target)
+        self._limits_lifted = self._limits_lifted or not self._is_within_limits(target)
         self._observations.samples, self._observations.outliers = [], []
-        self._skip = SETTLE_STEPS
+        self._steps_to_ignore = SETTLE_STEPS
         return LevelChange(step, self.level, reason)
 
     def _explain(self, times: Sequence[float | None], target: int) -> str:
         link = self._observations.link()
-        here, there = times[self.index], times[target]
-        if here is None or there is None or link is None:
+        current_s, target_s = times[self.index], times[target]
+        if current_s is None or target_s is None or link is None:
             return f"{self.levels[target]} is the least lossy level that overlaps with compute"
-        known = "measured" if target in self._observations.measured else "forecast"
-        if there > here and target < self.index:
-            known = f"less lossy, and {known}"
-        now, then = ("plain DDP" if level.codec == PLAIN else str(level) for level in (self.level, self.levels[target]))
+        source = "measured" if target in self._observations.measured else "forecast"
+        if target_s > current_s and target < self.index:
+            source = f"less lossy, and {source}"
+        old_name, new_name = (
+            "plain DDP" if level.codec == PLAIN else str(level) for level in (self.level, self.levels[target])
+        )
         return (
-            f"a step takes {there:.3g} s with {then} ({known}) and {here:.3g} s with {now}; "
+            f"a step takes {target_s:.3g} s with {new_name} ({source}) and {current_s:.3g} s with {old_name}; "
             f"the link gives {format_rate(link.bytes_per_s)}"
         )

@@ -174,11 +174,11 @@ def level_to_try(known: LevelTimes, target: int, *, local_steps: bool) -> int:
         if seconds is None:
             continue
         level = known.levels[index]
-        worth = PLAIN_TRIAL_MARGIN if level.codec == PLAIN else TRIAL_MARGIN
+        margin = PLAIN_TRIAL_MARGIN if level.codec == PLAIN else TRIAL_MARGIN
         is_candidate = local_steps if level.local_steps else not known.levels[known.index].local_steps
         gains = is_candidate and seconds * (1.0 + SLACK) <= shortest
         shortest = min(shortest, seconds)
-        if gains and index not in known.measured and seconds <= best * (1.0 + worth):
+        if gains and index not in known.measured and seconds <= best * (1.0 + margin):
             return index
     return target
 

@@ -36,6 +36,7 @@ LOCAL_STEPS_WORTH = 0.2
 CHOICE = "rung"
 """The key for a compression level in stored files and states."""
 VALUES = "values"
+"""The key for the number formats of the buckets."""
 CONTINUED = "rung.continued"
 """Marks a resume from a snapshot, which cancels the changes recorded after that step."""
 LEARN_STEPS = 5
@@ -342,14 +343,12 @@ class LevelSchedule:
 
     def state(self) -> list[list[Any]]:
         """Return the changes that affect future steps: the last unnormalized one and all later ones."""
-        plain = [i for i, (_, level) in enumerate(self._changes) if not level.normalise]
-        begin = min(plain[-1] if plain else 0, len(self._changes) - 1)
+        begin = max((i for i, (_, level) in enumerate(self._changes) if not level.normalise), default=0)
         return [[step, level.codec, level.normalise, level.every, level.tau] for step, level in self._changes[begin:]]
 
     def load(self, rows: Sequence[Sequence[Any]], first: Level) -> None:
         """Restore the rows from `state`. Without any, restart at the level `first`."""
-        self._changes = [(int(row[0]), _parse_level(row)) for row in rows]
-        self._changes = self._changes or [(0, first)]
+        self._changes = [(int(row[0]), _parse_level(row)) for row in rows] or [(0, first)]
 
     def _index(self, step: int) -> int:
         return max((i for i, (begin, _) in enumerate(self._changes) if begin <= step), default=0)

@@ -96,20 +96,23 @@ def combine_measurements(rows: Sequence[Sequence[float]]) -> Measurement:
     It takes the slowest step, the mean loss and the worst compression error. For the link it takes the highest rate and
     lowest latency, because only the last rank to arrive measures the network without waiting for peers.
     """
-    views = [Measurement(*row) for row in rows]
-    slowest = max(views, key=lambda view: view.step_s)
-    losses = [view.loss for view in views if view.loss != UNKNOWN]
+    ranks = [Measurement(*row) for row in rows]
+    slowest = max(ranks, key=lambda rank: rank.step_s)
+
+    def known(name: str) -> list[float]:
+        return [value for rank in ranks if (value := getattr(rank, name)) != UNKNOWN]
+
     return Measurement(
         window_s=slowest.window_s,
-        hide_s=_mean([view.hide_s for view in views if view.hide_s != UNKNOWN]),
+        hide_s=_mean(known("hide_s")),
         exposed_s=slowest.exposed_s,
-        code_s=_mean([view.code_s for view in views if view.code_s != UNKNOWN]),
-        rate=max((view.rate for view in views if view.rate > 0), default=UNKNOWN),
-        latency_s=min((view.latency_s for view in views if view.latency_s != UNKNOWN), default=UNKNOWN),
-        loss=_mean(losses),
-        cosine=min((view.cosine for view in views if view.cosine != UNKNOWN), default=UNKNOWN),
-        kept=min((view.kept for view in views if view.kept != UNKNOWN), default=UNKNOWN),
-        committed=min(view.committed for view in views),
+        code_s=_mean(known("code_s")),
+        rate=max((rank.rate for rank in ranks if rank.rate > 0), default=UNKNOWN),
+        latency_s=min(known("latency_s"), default=UNKNOWN),
+        loss=_mean(known("loss")),
+        cosine=min(known("cosine"), default=UNKNOWN),
+        kept=min(known("kept"), default=UNKNOWN),
+        committed=min(rank.committed for rank in ranks),
     )
 
 
@@ -125,8 +128,10 @@ def fit_link(transfers: Sequence[Transfer]) -> Link | None:
     latency_s = 0.0
     rate = _rate(busy, latency_s)
     for _ in range(2):
-        left = sorted(max(0.0, end - begin - sent / rate) for begin, end, sent in _select_unqueued_transfers(transfers))
-        latency_s = left[int(LATENCY_SHARE * (len(left) - 1))]
+        latencies = sorted(
+            max(0.0, end - begin - sent / rate) for begin, end, sent in _select_unqueued_transfers(transfers)
+        )
+        latency_s = latencies[int(LATENCY_SHARE * (len(latencies) - 1))]
         rate = _rate(busy, latency_s)
     return Link(rate, latency_s)
 
@@ -135,7 +140,8 @@ def _select_unqueued_transfers(transfers: Sequence[Transfer]) -> list[Transfer]:
     """Return the transfers that began on an idle link. The others also waited for earlier ones."""
     unqueued, busy_until_s = list[Transfer](), -math.inf
     for each in sorted(transfers):
-        unqueued += [each] if each.begin_s >= busy_until_s else []
+        if each.begin_s >= busy_until_s:
+            unqueued.append(each)
         busy_until_s = max(busy_until_s, each.end_s)
     return unqueued
 
@@ -156,11 +162,11 @@ def busy_periods(transfers: Sequence[Transfer]) -> list[Transfer]:
 def _rate(busy: Sequence[Transfer], latency_s: float) -> float:
     """Return the byte-weighted `RATE_SHARE` quantile of the transfer rates, in bytes per second."""
     rates = sorted((sent / max(end - begin - latency_s, (end - begin) / 4, LEAST_S), sent) for begin, end, sent in busy)
-    wanted = RATE_SHARE * sum(sent for _, sent in rates)
-    passed = 0.0
+    quantile_bytes = RATE_SHARE * sum(sent for _, sent in rates)
+    cumulative_bytes = 0.0
     for rate, sent in rates:
-        passed += sent
-        if passed >= wanted:
+        cumulative_bytes += sent
+        if cumulative_bytes >= quantile_bytes:
             return rate
     return rates[-1][0]
 
@@ -215,7 +221,7 @@ class StepTimer:
         self._marks = _StepMarks(self._next_began)
         self._next_began = None
         self._cosine = UNKNOWN
-        self._kept = UNKNOWN
+        self._energy_kept = UNKNOWN
         self._meter.take()
 
     def discard_unread(self) -> None:
@@ -249,7 +255,7 @@ class StepTimer:
         """Measure the compression error of a part that has just been encoded."""
         cosine, energy_share = compression_fidelity(part)
         self._cosine = cosine if self._cosine == UNKNOWN else min(cosine, self._cosine)
-        self._kept = energy_share if self._kept == UNKNOWN else min(energy_share, self._kept)
+        self._energy_kept = energy_share if self._energy_kept == UNKNOWN else min(energy_share, self._energy_kept)
 
     def measurement(self, *, loss: float, committed: bool) -> Measurement:
         """Return the measurements of the finished step."""
@@ -268,7 +274,7 @@ class StepTimer:
             timings,
             loss=loss if math.isfinite(loss) else UNKNOWN,
             cosine=self._cosine,
-            kept=self._kept,
+            kept=self._energy_kept,
             committed=float(committed),
         )
 
@@ -389,14 +395,13 @@ class RoundTimer:
         if not sums.steps:
             return step
         link = fit_link(sums.transfers)
-        return Measurement(
+        return replace(
+            step,
             window_s=sums.window_s / sums.steps,
             exposed_s=sums.exposed_s / sums.steps,
             code_s=sums.code_s,
             rate=link.bytes_per_s if link is not None else UNKNOWN,
             latency_s=link.latency_s if link is not None else UNKNOWN,
-            loss=step.loss,
-            committed=step.committed,
         )
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from operator import attrgetter
 from typing import Any
 
 from trainingkit.sync.auto.forecast import (
@@ -66,6 +67,8 @@ MIN_STEPS_FOR_SPIKES = 20
 MIN_COSINE = 0.3
 LOW_COSINE_SAMPLES = 3
 
+_step_s, _rate, _window_s, _code_s = map(attrgetter, ("step_s", "rate", "window_s", "code_s"))
+
 
 @dataclass
 class Observations:
@@ -76,18 +79,18 @@ class Observations:
     Args:
         samples: The latest `RECENT_STEPS` steps at the current level.
         measured: The step time of each level that has been tried.
-        tries: Number of trials so far.
+        trials: Number of trials so far.
         settled: Whether the search has finished.
         outliers: The current run of consecutive outliers.
     """
 
     samples: list[Measurement] = field(default_factory=list)
     measured: dict[int, float] = field(default_factory=dict)
-    tries: int = 0
+    trials: int = 0
     settled: bool = False
     outliers: list[Measurement] = field(default_factory=list)
 
-    def take(self, sample: Measurement) -> bool:
+    def record(self, sample: Measurement) -> bool:
         """Record a step, and return whether it is an outlier."""
         if self._is_outlier(sample):
             self.outliers = [*self.outliers, sample][-RECENT_STEPS:]
@@ -106,7 +109,7 @@ class Observations:
         """Whether the outliers are clearly slower than the earlier steps."""
         return median(self.outliers, _step_s) > median(self.samples, _step_s) * (1.0 + SLOWDOWN)
 
-    def changed(self) -> str:
+    def describe_change(self) -> str:
         """Describe the change in link or compute speed for the user."""
         rate, new_rate = median(self.samples, _rate), median(self.outliers, _rate)
         if _differ(new_rate, rate):
@@ -157,17 +160,20 @@ class Estimates:
 
     def forecasts(self, observations: Observations, index: int) -> list[Forecast] | None:
         """Forecast each level from observations of level `index`. Returns None if there are too few."""
-        loads, window, link = self.loads(), self._window(observations, index), observations.link()
-        if loads is None or window is None or link is None:
-            return None
-        return self._forecast_on_link(window, link, observations, index, loads)
+        link = observations.link()
+        return None if link is None else self.forecasts_on(link, observations, index)
 
-    def on(self, link: Link, observations: Observations, index: int) -> list[Forecast] | None:
-        """Forecast each level on a different link, using the last known compute times if there are no samples."""
+    def forecasts_on(self, link: Link, observations: Observations, index: int) -> list[Forecast] | None:
+        """Forecast each level on the given link, using the last known compute times if there are no samples."""
         loads, window = self.loads(), self._window(observations, index) or self._last_window
         if loads is None or window is None:
             return None
-        return self._forecast_on_link(window, link, observations, index, loads)
+        limit = self._host_rate if self._levels[index].codec == PLAIN else math.inf
+        via_host = replace(link, bytes_per_s=min(link.bytes_per_s, limit))
+        return [
+            forecast(window, link if level.codec == PLAIN else via_host, self._load(at, observations, index, loads))
+            for at, level in enumerate(self._levels)
+        ]
 
     def leave(self, observations: Observations, index: int) -> None:
         """Save the codec time and overlap measured at level `index`, before switching away from it."""
@@ -178,26 +184,16 @@ class Estimates:
         if not self._levels[index].local_steps:
             self._hide_share = median(observations.samples, lambda sample: sample.hide_s / sample.window_s)
 
-    def _forecast_on_link(
-        self, window: ComputeWindow, link: Link, observations: Observations, index: int, loads: Sequence[ExchangeLoad]
-    ) -> list[Forecast]:
-        limit = self._host_rate if self._levels[index].codec == PLAIN else math.inf
-        via_host = replace(link, bytes_per_s=min(link.bytes_per_s, limit))
-        return [
-            forecast(window, link if level.codec == PLAIN else via_host, self._load(at, observations, index, loads))
-            for at, level in enumerate(self._levels)
-        ]
-
     def _load(self, at: int, observations: Observations, index: int, loads: Sequence[ExchangeLoad]) -> ExchangeLoad:
         """Return the load of level `at`, with its measured codec time or else one scaled from the current level."""
         load = loads[at]
         if self._levels[at].codec == PLAIN:
             return replace(load, code_s=0.0)
-        here = [sample for sample in observations.samples if sample.code_s != UNKNOWN]
-        coded_here = here and (self._levels[index].codec != PLAIN or median(here, _code_s) > 0.0)
-        dearer = self._levels[at].code_cost / self._levels[index].code_cost
-        known = self._code_s.get(at) or (median(here, _code_s) * dearer if coded_here else load.code_s)
-        return replace(load, code_s=known)
+        samples = [sample for sample in observations.samples if sample.code_s != UNKNOWN]
+        has_codec_time = samples and (self._levels[index].codec != PLAIN or median(samples, _code_s) > 0.0)
+        cost_ratio = self._levels[at].code_cost / self._levels[index].code_cost
+        code_s = self._code_s.get(at) or (median(samples, _code_s) * cost_ratio if has_codec_time else load.code_s)
+        return replace(load, code_s=code_s)
 
     def _window(self, observations: Observations, index: int) -> ComputeWindow | None:
         """Return the sampled compute times, excluding delays caused by the codec."""
@@ -205,7 +201,7 @@ class Estimates:
         if not samples:
             return None
         code_s = 0.0 if level.codec == PLAIN else max(0.0, median(samples, _code_s)) / level.every
-        window_s = median(samples, lambda sample: sample.window_s)
+        window_s = median(samples, _window_s)
         compute_s = max(window_s / 2, window_s - self._shared * code_s)
         hide_s = self._hide_share * window_s if level.local_steps else median(samples, lambda sample: sample.hide_s)
         return ComputeWindow(compute_s, hide_s * compute_s / window_s, self._shared)
@@ -339,9 +335,9 @@ class StabilityGuards:
         )
 
 
-def median(samples: Sequence[Measurement], figure: Callable[[Measurement], float]) -> float:
+def median(samples: Sequence[Measurement], quantity: Callable[[Measurement], float]) -> float:
     """Return the median of one quantity over several steps."""
-    return float(statistics.median(figure(sample) for sample in samples))
+    return float(statistics.median(quantity(sample) for sample in samples))
 
 
 def format_rate(bytes_per_s: float) -> str:
@@ -352,22 +348,6 @@ def format_rate(bytes_per_s: float) -> str:
     """
     rate = bytes_per_s * 8e-6
     return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
-
-
-def _step_s(sample: Measurement) -> float:
-    return sample.step_s
-
-
-def _rate(sample: Measurement) -> float:
-    return sample.rate
-
-
-def _window_s(sample: Measurement) -> float:
-    return sample.window_s
-
-
-def _code_s(sample: Measurement) -> float:
-    return sample.code_s
 
 
 def _differ(one: float, other: float) -> bool:

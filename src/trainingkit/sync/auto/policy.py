@@ -42,17 +42,10 @@ from trainingkit.sync.every import parse_every
 from trainingkit.sync.section import AUTO_CODEC
 
 WARMUP_CODEC = "all|int8(block=64)"
-
-
 TOPK_WARMUP_STEPS = 40
-
-
+COARSE_BITS = 3
 COARSE_WARMUP_STEPS = 10
 """Warm-up for a normalized low-bit codec. Early second moments rest on few gradients, and their errors persist."""
-
-
-COARSE_BITS = 3
-
 
 VERSION = 2
 """The version of the saved state. Version 0.1 of the package saved none."""
@@ -61,25 +54,19 @@ VERSION = 2
 class Policy:
     """Chooses each step's compression level, identically on all ranks. The defaults ignore measurements."""
 
-    watches = False
+    levels: Sequence[Level]
+    """All levels that the policy may choose."""
+    slow_link: bool = False
+    """Whether the link is too slow for any uncompressed exchange, even while DDP rebuilds its buckets."""
+    needs_measurements = False
     """Whether the policy needs step timings and samples of the compression error."""
     journal_codecs: Sequence[str] = ()
     """Identifies the policy's messages in a journal. If empty, the codecs of its levels do."""
 
     @property
-    def levels(self) -> Sequence[Level]:
-        """All levels that the policy may choose."""
-        raise NotImplementedError
-
-    @property
     def embeddings(self) -> bool | None:
         """Whether to compress embeddings and the output head, or None if the policy leaves that to the settings."""
         return None
-
-    @property
-    def slow_link(self) -> bool:
-        """Whether to compress even the steps in which DDP rebuilds its buckets."""
-        return False
 
     @property
     def is_starting(self) -> bool:
@@ -95,7 +82,7 @@ class Policy:
         return ()
 
     @property
-    def early(self) -> Sequence[Level]:
+    def initial_levels(self) -> Sequence[Level]:
         """The levels to compile before the first step. The policy compiles others when it switches to them."""
         return (self.at(0),)
 
@@ -114,7 +101,7 @@ class Policy:
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:
         """Set a callback that every rank runs before a level change takes effect."""
 
-    def ask(self, refusal: Callable[[], str]) -> None:
+    def set_local_steps_check(self, refusal: Callable[[], str]) -> None:
         """Set a check that all ranks run before switching to local steps. It returns a reason to refuse, or ""."""
 
     def settled(self, step: int) -> bool:
@@ -141,13 +128,11 @@ class FixedPolicy(Policy):
     warmup: Level
     warmup_steps: int = 0
 
-    @property
-    def levels(self) -> Sequence[Level]:
-        """The main level and the warm-up level."""
-        return (self.main, self.warmup)
+    def __post_init__(self) -> None:
+        self.levels = (self.main, self.warmup)
 
     @property
-    def early(self) -> Sequence[Level]:
+    def initial_levels(self) -> Sequence[Level]:
         """The levels that any step uses, since this policy compiles nothing later."""
         return self.levels if self.warmup_steps else (self.main,)
 
@@ -177,11 +162,12 @@ class AutoPolicy(Policy):
         embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
 
     Attributes:
+        levels: The current levels, followed by those that only runs from version 0.1 use.
         changes: The level changes in this process, including the initial level.
         on_change: Called with each change. By default, rank 0 logs it.
     """
 
-    watches = True
+    needs_measurements = True
     journal_codecs = JOURNAL_CODECS
 
     def __init__(
@@ -194,10 +180,11 @@ class AutoPolicy(Policy):
         embeddings: bool | None = None,
     ) -> None:
         self.on_change: Callable[[LevelChange], None] = _log if rows_exchange.rank == 0 else lambda change: None
-        self._refusal: Callable[[], str] = str
-        self._controller = self._current = controller
-        self._released = released
-        self._levels = tuple(dict.fromkeys((*controller.levels, *released.levels)))
+        self._refusal: Callable[[], str] = lambda: ""
+        self._controller = self._current_controller = controller
+        self._released_controller = released
+        self.levels = tuple(dict.fromkeys((*controller.levels, *released.levels)))
+        self.slow_link = controller.network.slow_link is not None
         self._rows_exchange = rows_exchange
         self._prepare = prepare
         self._embeddings = embeddings
@@ -209,22 +196,12 @@ class AutoPolicy(Policy):
         if self.slow_link:
             self.on_change(self.changes[0])
         for each in (controller, released):
-            each.loads = partial(self._loads_at, [self._levels.index(level) for level in each.levels])
-
-    @property
-    def levels(self) -> Sequence[Level]:
-        """The current levels, followed by those that only runs from version 0.1 use."""
-        return self._levels
+            each.loads = partial(self._loads_at, [self.levels.index(level) for level in each.levels])
 
     @property
     def embeddings(self) -> bool:
         """Whether embeddings and the output head are compressed."""
-        return self._controller is self._current if self._embeddings is None else self._embeddings
-
-    @property
-    def slow_link(self) -> bool:
-        """Whether the probe found the link too slow for an uncompressed exchange."""
-        return self._controller.network.slow_link is not None
+        return self._controller is self._current_controller if self._embeddings is None else self._embeddings
 
     @property
     def is_starting(self) -> bool:
@@ -254,7 +231,7 @@ class AutoPolicy(Policy):
         """Replace the callback for level changes."""
         self.on_change = on_change
 
-    def ask(self, refusal: Callable[[], str]) -> None:
+    def set_local_steps_check(self, refusal: Callable[[], str]) -> None:
         """Set the check that runs before a switch to local steps."""
         self._refusal = refusal
 
@@ -283,7 +260,7 @@ class AutoPolicy(Policy):
             self._rows_exchange.start(measurement.row())
         if change is None:
             return
-        self._controller.wait(self._schedule.learn_steps(change.step, change.level))
+        self._controller.ignore_steps(self._schedule.learn_steps(change.step, change.level))
         self._schedule.change(change.step, change.level)
         self._unprepared = change.level
         self.changes.append(change)
@@ -316,7 +293,7 @@ class AutoPolicy(Policy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state and the changes that affect future steps."""
-        version = {"version": VERSION} if self._controller is self._current else {}
+        version = {"version": VERSION} if self._controller is self._current_controller else {}
         return {"controller": self._controller.state_dict(), "course": self._schedule.state(), **version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -326,7 +303,7 @@ class AutoPolicy(Policy):
             CheckpointError: If the saved level is not available.
         """
         self._rows_exchange.finish()
-        self._controller = self._released if state and "version" not in state else self._current
+        self._controller = self._released_controller if state and "version" not in state else self._current_controller
         self._controller.load_state_dict(state.get("controller", {}))
         self._schedule.load(state.get("course", []), self._controller.level)
         self._unprepared = self._controller.level
@@ -353,7 +330,8 @@ class ReplayPolicy(Policy):
         embeddings: bool | None = None,
     ) -> None:
         self._embeddings = changes[0].embeddings if embeddings is None else embeddings
-        self._levels = levels
+        self.levels = levels
+        self.slow_link = changes[0].slow_link
         self._changes = list(changes)
         self._prepare = prepare
         self._schedule = LevelSchedule(changes[0].level)
@@ -361,19 +339,9 @@ class ReplayPolicy(Policy):
             self._schedule.change(change.step, change.level)
 
     @property
-    def levels(self) -> Sequence[Level]:
-        """All levels that may occur."""
-        return self._levels
-
-    @property
     def embeddings(self) -> bool:
         """Whether embeddings and the output head are compressed."""
         return self._embeddings
-
-    @property
-    def slow_link(self) -> bool:
-        """Whether the recorded run started on a slow link."""
-        return self._changes[0].slow_link
 
     def at(self, step: int) -> Level:
         """Return the recorded level of the zero-based `step`, compiling it on all ranks if it starts here."""
@@ -472,11 +440,13 @@ def _controllers(
         final_local_steps=auto.for_script,
     )
     max_every = auto.max_every if local_steps else 1
-    return build(all_levels(max_every), max_ratio=auto.max_ratio, min_density=auto.min_density), build(
+    current = build(all_levels(max_every), max_ratio=auto.max_ratio, min_density=auto.min_density)
+    released = build(
         released_levels(1 if auto.for_script else max_every),
         max_ratio=auto.max_ratio or RELEASED_MAX_RATIO,
         min_density=auto.min_density or RELEASED_MIN_DENSITY,
     )
+    return current, released
 
 
 def _check_known(level: Level, *, local_steps: bool) -> None:

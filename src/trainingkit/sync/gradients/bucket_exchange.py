@@ -60,7 +60,7 @@ class CompressedBuckets:
     Args:
         queue: Runs the stages of each exchange, in the same order on all ranks.
         formats: Chooses the codec for each bucket's matrices.
-        samples: Whether to measure the compression error of some messages for the policy.
+        sample_error: Whether to measure the compression error of some messages for the policy.
 
     Attributes:
         open: The buckets sent so far in this step.
@@ -76,7 +76,7 @@ class CompressedBuckets:
         clock: StageClock,
         formats: BucketFormats,
         *,
-        samples: bool,
+        sample_error: bool,
     ) -> None:
         self.open: list[Bucket] = []
         self.finite = True
@@ -86,7 +86,7 @@ class CompressedBuckets:
         self._timer = timer
         self._clock = clock
         self._formats = formats
-        self._samples = samples
+        self._sample_error = sample_error
         self._level = Level(PLAIN)
         self._step = 0
         self._rank_and_host = rank_and_host()
@@ -99,11 +99,11 @@ class CompressedBuckets:
 
     def send(self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float]) -> Future[torch.Tensor]:
         """Start averaging a bucket in place. `scale` returns the loss scale of its gradients, and may block."""
-        ready = self._buckets.get_or_create(shape)
-        codec = self._formats.codec(ready.place, self._level)
-        round_ = ready.round(self._level, self._buckets.owner, codec)
-        sent = _InFlight(shape, codec, ready, round_, buffer, scale, _future(buffer))
-        self.open.append(ready)
+        bucket = self._buckets.get_or_create(shape)
+        codec = self._formats.codec(bucket.id, self._level)
+        round_ = bucket.round(self._level, self._buckets.owner, codec)
+        sent = _InFlight(shape, codec, bucket, round_, buffer, scale, _future(buffer))
+        self.open.append(bucket)
         first = first_stage(round_, partial(self._read, sent), partial(self._after_encode, sent), buffer.device)
         self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
@@ -114,7 +114,7 @@ class CompressedBuckets:
         for bucket in self.open:
             bucket.commit(self._buckets.owner, unapplied)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset the per-step state."""
         self.open = []
         self.finite = True
@@ -122,7 +122,7 @@ class CompressedBuckets:
     def costs(self) -> dict[BucketId, dict[str, int]]:
         """Return each bucket's message size by codec, if adaptive formats are enabled."""
         buckets: Sequence[Bucket] = self.open if self._formats.active else ()
-        return {bucket.place: bucket.costs for bucket in buckets if bucket.place != NO_MATRICES}
+        return {bucket.id: bucket.costs for bucket in buckets if bucket.id != NO_MATRICES}
 
     def _read(self, sent: _InFlight) -> None:
         with self._clock.stage("encode"):
@@ -130,7 +130,7 @@ class CompressedBuckets:
                 part.take(sent.buffer, 1.0 / sent.scale())
 
     def _after_encode(self, sent: _InFlight) -> None:
-        if self._samples and self._step % SAMPLE_EVERY == 0 and sent.bucket is self.open[0]:
+        if self._sample_error and self._step % SAMPLE_EVERY == 0 and sent.bucket is self.open[0]:
             part = sent.bucket.matrices()
             if part is not None:
                 self._timer.sample(part)
@@ -165,7 +165,7 @@ class CompressedBuckets:
         with self._clock.stage("decode"):
             part = sent.bucket.matrices() if self._formats.samples(self._step) else None
             if part is not None:
-                self._formats.add_sample(sent.bucket.place, part_stats(part))
+                self._formats.add_sample(sent.bucket.id, part_stats(part))
             for part in sent.bucket.parts:
                 part.put(sent.buffer, sent.scale())
             may_overflow = sent.scale() != 1.0 or sent.buffer.dtype == torch.float16
@@ -210,7 +210,7 @@ class PlainBuckets:
         self._added: list[BucketShape] = []
         self._adds_residuals = False
 
-    def begin(self, weight: float | None, device: torch.device, *, waits: bool) -> None:
+    def begin(self, weight: float | None, device: torch.device, *, gather_weights: bool) -> None:
         """Start the exchange of a step.
 
         Rank r's gradients need the factor N w_r / W, where W is the total weight. To avoid waiting for W, they are sent
@@ -219,12 +219,12 @@ class PlainBuckets:
 
         Args:
             weight: This rank's weight, or None for DDP's unweighted mean.
-            waits: Gather the weights before sending any gradients.
+            gather_weights: Gather the weights before sending any gradients.
         """
         self._factor, self._correction = 1.0, None
         if weight is None:
             return
-        if waits:
+        if gather_weights:
             weights = self._gather_weights(weight, device)
             self._factor = mean_factors(weights)[dist.get_rank(self._group)]
             self._reference_weight = weights[0] if weights[0] > 0.0 else 1.0
@@ -247,7 +247,7 @@ class PlainBuckets:
             for part in bucket.parts:
                 _add_residuals(part, buffer, scale=scale(), factor=self._factor, ranks=self._ranks, rank=self._rank)
             self._added.append(shape)
-        return self._all_reduce(buffer).then(partial(self._finish, watched=bucket is not None))
+        return self._all_reduce(buffer).then(partial(self._finish, check_finite=bucket is not None))
 
     def commit(self, unapplied: Container[str] = ()) -> bool:
         """Drop the residuals that were sent, and reset normalization on all ranks.
@@ -258,12 +258,12 @@ class PlainBuckets:
         Returns:
             Whether any residuals remain.
         """
-        left = [self._buckets.drop(shape, unapplied) for shape in self._added]
+        remaining = [self._buckets.drop(shape, unapplied) for shape in self._added]
         if self._adds_residuals:
             self._buckets.denormalize()
-        return any(left)
+        return any(remaining)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset the per-step state."""
         self._added = []
         self._adds_residuals = False
@@ -299,13 +299,13 @@ class PlainBuckets:
 
         return work.get_future().then(divide)
 
-    def _finish(self, done: Future[torch.Tensor], *, watched: bool) -> torch.Tensor:
+    def _finish(self, done: Future[torch.Tensor], *, check_finite: bool) -> torch.Tensor:
         buffer = done.value()
         if self._correction is not None:
             correction = self._correction.wait()
             if not correction.is_cpu or float(correction) != 1.0:  # reading it would wait for the GPU
                 buffer.mul_(correction.to(buffer.device))
-        if watched and not bool(buffer.isfinite().all()):
+        if check_finite and not bool(buffer.isfinite().all()):
             self.finite = False
         self._timer.bucket_done()
         return buffer

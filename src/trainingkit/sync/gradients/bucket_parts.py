@@ -39,8 +39,6 @@ from trainingkit.kernels.reference.moment import exact_sqrt, sum_of_roots
 MOMENT_DECAY = 0.95
 UNIT_FLOOR = 0.05
 """The lower bound of the unit, as a fraction of the parameter's mean root."""
-
-
 DIRECT_ELEMENTS = 1 << 14
 """Segments of at least this length are encoded in place, because a copy costs more than an extra codec call."""
 
@@ -140,7 +138,7 @@ class BucketPart:
             self.residuals.reply.mul_(self.moment.unit[first : first + self.layout.shard])
         self.moment = self._proposed = None
 
-    def coded(self, codec: Codec) -> Part:
+    def with_codec(self, codec: Codec) -> Part:
         """Return this part as the input of an exchange that uses `codec`."""
         return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals)
 
@@ -191,20 +189,20 @@ class BucketPart:
             rank: Index of the shard that this rank owns.
             unapplied: Names of parameters that keep their old residuals, second moment and unit.
         """
-        spared = {index for index, segment in enumerate(self.segments) if segment.name in unapplied}
-        for index in spared:
-            self._keep(self.segments[index].part_slice, rank)
+        unchanged = {index for index, segment in enumerate(self.segments) if segment.name in unapplied}
+        for index in unchanged:
+            self._keep_old_residuals(self.segments[index].part_slice, rank)
         self.residuals.commit(counted=counted)
-        self.follow(rank=rank, spared=spared)
+        self.commit_moment(rank=rank, unchanged=unchanged)
 
-    def follow(self, *, rank: int, spared: Container[int] = ()) -> None:
+    def commit_moment(self, *, rank: int, unchanged: Container[int] = ()) -> None:
         """Adopt the second moment proposed by `put`, and convert the residuals to its unit."""
         if self.moment is None or self._proposed is None:
             return
         first = rank * self.layout.shard
-        self._proposed = self.moment.commit(self._proposed, self.residuals.own, self.residuals.reply, first, spared)
+        self._proposed = self.moment.commit(self._proposed, self.residuals.own, self.residuals.reply, first, unchanged)
 
-    def _keep(self, elements: slice, rank: int) -> None:
+    def _keep_old_residuals(self, elements: slice, rank: int) -> None:
         """Copy the old residuals of these elements over the new ones, so that they survive the commit."""
         residuals, first = self.residuals, rank * self.layout.shard
         residuals.own_next[elements] = residuals.own[elements]
@@ -247,13 +245,13 @@ class SecondMoment:
         self.square = torch.zeros(padded, dtype=torch.float32, device=device)
         self.unit = torch.ones(padded, dtype=torch.float32, device=device)
         self._spans = tuple(spans)
-        self._shares = [1.0] * len(self._spans)
+        self._update_rates = [1.0] * len(self._spans)
         self._sums = [0.0] * len(self._spans)
         self._kernel = fastest(device)
 
     def propose(self, mean: torch.Tensor) -> None:
         """Overwrite a [padded] fp32 mean gradient with the next second moment, which takes effect at `commit`."""
-        pairs = zip(self._spans, self._shares, strict=True)
+        pairs = zip(self._spans, self._update_rates, strict=True)
         sums = [self._kernel.follow_async(mean[span], self.square[span], share) for span, share in pairs]
         self._sums = torch.stack(sums).tolist()
 
@@ -263,7 +261,7 @@ class SecondMoment:
         own: torch.Tensor,
         answer: torch.Tensor | None,
         first: int,
-        spared: Container[int] = (),
+        unchanged: Container[int] = (),
     ) -> torch.Tensor:
         """Adopt the last proposed second moment, and convert the residuals to its unit in place.
 
@@ -272,20 +270,20 @@ class SecondMoment:
             own: [padded] fp32, this rank's residual.
             answer: [shard] fp32, the shard owner's residual, or None.
             first: Offset of `answer` in the part.
-            spared: Indices of the parameters that keep their second moment and unit.
+            unchanged: Indices of the parameters that keep their second moment and unit.
 
         Returns:
             The previous buffer, which the caller may reuse as scratch space.
         """
         free, self.square = self.square, proposed
         for index, span in enumerate(self._spans):
-            if index in spared:
+            if index in unchanged:
                 self.square[span] = free[span]
                 continue
-            floor = self._known_floor(index, self._sums[index])
-            for part, answered in _split_at_shard(span, first, 0 if answer is None else answer.numel()):
+            floor = self._update_floor(index, self._sums[index])
+            for part, in_shard in _split_at_shard(span, first, 0 if answer is None else answer.numel()):
                 residuals = [own[part]]
-                if answered and answer is not None:
+                if in_shard and answer is not None:
                     residuals.append(answer[part.start - first : part.stop - first])
                 self._kernel.settle(self.square[part], floor, self.unit[part], tuple(residuals))
         return free
@@ -295,13 +293,13 @@ class SecondMoment:
         span = self._spans[index]
         self.square[span] = square
         self.unit[span] = normalization_unit(square)
-        self._known_floor(index, sum_of_roots(square))
+        self._update_floor(index, sum_of_roots(square))
 
-    def _known_floor(self, index: int, total: float) -> float:
-        """Return the lower bound of a parameter's unit. A zero or overflowed second moment is reset."""
+    def _update_floor(self, index: int, total: float) -> float:
+        """Return the lower bound of a parameter's unit, and reset its second moment if that is zero or overflowed."""
         span = self._spans[index]
         floor = _floor(total, span.stop - span.start)
-        self._shares[index] = 1.0 if floor is None else 1.0 - MOMENT_DECAY
+        self._update_rates[index] = 1.0 if floor is None else 1.0 - MOMENT_DECAY
         if floor is None:
             self.square[span].zero_()
         return 1.0 if floor is None else floor
@@ -359,16 +357,16 @@ def _whole_granules(segment: Segment, granule: int) -> Segment:
 
 def _remainder(segments: Sequence[Segment], direct: Sequence[Segment]) -> list[Segment]:
     """Return what is left of `segments` after removing `direct`, each of which lies within one segment."""
-    left: list[Segment] = []
+    remaining: list[Segment] = []
     for each in segments:
         at, end = each.in_part, each.in_part + each.elements
         shift = each.in_bucket - each.in_part
         for inner in direct:
             if at <= inner.in_part < end:
-                left.append(Segment(each.name, at + shift, at, inner.in_part - at))
+                remaining.append(Segment(each.name, at + shift, at, inner.in_part - at))
                 at = inner.in_part + inner.elements
-        left.append(Segment(each.name, at + shift, at, end - at))
-    return [each for each in left if each.elements]
+        remaining.append(Segment(each.name, at + shift, at, end - at))
+    return [each for each in remaining if each.elements]
 
 
 def _floor(total: float, elements: int) -> float | None:
@@ -380,4 +378,4 @@ def _split_at_shard(span: slice, first: int, elements: int) -> list[tuple[slice,
     """Split a span at a shard's boundaries. Returns the non-empty pieces, each with whether it is in the shard."""
     cuts = [min(max(cut, span.start), span.stop) for cut in (span.start, first, first + elements, span.stop)]
     parts = [(slice(cuts[k], cuts[k + 1]), k == 1) for k in range(3)]
-    return [(part, answered) for part, answered in parts if part.stop > part.start]
+    return [(part, in_shard) for part, in_shard in parts if part.stop > part.start]

@@ -6,6 +6,7 @@ The buckets also predict the traffic of each compression level for the policy, a
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -103,48 +104,56 @@ class _Scheme(NamedTuple):
 
 
 class Bucket:
-    """A bucket's parts and its exchange round. A level change replaces the round but keeps the residuals."""
+    """A bucket's parts and its exchange round. A level change replaces the round but keeps the residuals.
+
+    Args:
+        is_compressed: Whether each part uses the matrix codec.
+    """
 
     def __init__(
-        self, parts: Sequence[BucketPart], kinds: Sequence[bool], make: Callable[[list[Part]], Round], codecs: Codecs
+        self,
+        parts: Sequence[BucketPart],
+        is_compressed: Sequence[bool],
+        make_round: Callable[[list[Part]], Round],
+        codecs: Codecs,
     ) -> None:
         self.parts = tuple(parts)
-        self._kinds = kinds
-        self._make = make
+        self._is_compressed = is_compressed
+        self._make_round = make_round
         self._codecs = codecs
-        self._used: tuple[Level, str] | None = None
+        self._round_settings: tuple[Level, str] | None = None
         self._round: Round | None = None
-        first = next((part for part, compressed in zip(parts, kinds, strict=True) if compressed), None)
-        self.place = NO_MATRICES if first is None else BucketId(first.segments[0].name, first.layout.elements)
+        first = next(itertools.compress(parts, is_compressed), None)
+        self.id = NO_MATRICES if first is None else BucketId(first.segments[0].name, first.layout.elements)
 
     @functools.cached_property
     def costs(self) -> dict[str, int]:
         """The encoded size of the matrices in one message, in bytes, by codec."""
-        shards = [part.layout.shard for part, compressed in zip(self.parts, self._kinds, strict=True) if compressed]
+        shards = [part.layout.shard for part in itertools.compress(self.parts, self._is_compressed)]
         return {name: sum(map(codec.message_bytes, shards)) for name, codec in self._codecs.matrices.items()}
 
     def round(self, level: Level, rank: int, codec: str) -> Round:
         """Return the exchange round for a level and a matrix codec, replacing the previous round if they changed."""
-        if self._round is None or self._used != (level, codec):
+        if self._round is None or self._round_settings != (level, codec):
             matrices = self._codecs.matrices[codec]
             coded = []
-            for part, compressed in zip(self.parts, self._kinds, strict=True):
+            for part, compressed in zip(self.parts, self._is_compressed, strict=True):
                 part.set_normalise(on=compressed and level.normalise, rank=rank)
                 chosen = matrices if compressed else self._codecs.exempt
-                coded.append(part.coded(chosen))
-            self._used, self._round = (level, codec), self._make(coded)
+                coded.append(part.with_codec(chosen))
+            self._round_settings, self._round = (level, codec), self._make_round(coded)
         return self._round
 
     def matrices(self) -> Part | None:
         """Return the part of the current round that holds the matrices, or None if the bucket has none."""
         assert self._round is not None
-        return next((part for part, compressed in zip(self._round.parts, self._kinds, strict=True) if compressed), None)
+        return next(itertools.compress(self._round.parts, self._is_compressed), None)
 
     def denormalize(self, rank: int) -> None:
         """Convert the residuals back to gradient units, and discard the current round."""
         for part in self.parts:
             part.set_normalise(on=False, rank=rank)
-        self._used = self._round = None
+        self._round_settings = self._round = None
 
     def commit(self, rank: int, unapplied: Container[str] = ()) -> None:
         """Keep the last round's new residuals. Parameters named in `unapplied` retain their old ones."""
@@ -164,6 +173,7 @@ class Buckets:
 
     Attributes:
         device: Where the residuals are kept and the codec runs. It is the host until `move_to` is called.
+        owner: The index of the shard whose mean this rank re-encodes.
     """
 
     def __init__(
@@ -182,14 +192,14 @@ class Buckets:
         self._codecs = codecs
         self._communicators = communicators
         self._scheme = self._scheme_of(None)
-        self._rank = self.owner = self._scheme.role.owned or 0
+        self.owner = self._scheme.role.owned or 0
         self._compressed = compressed
-        self._normalised = compressed if normalise else set[str]()
-        self._make: Callable[[list[Part]], Round] = lambda parts: self._scheme.kind(
+        self._normalized_names = compressed if normalise else set[str]()
+        self._make_round: Callable[[list[Part]], Round] = lambda parts: self._scheme.kind(
             parts, self._scheme.communicators, weight, clock
         )
         self._buckets: dict[tuple[str, ...], Bucket] = {}
-        self._waiting = ResidualState(own={}, answer={})
+        self._unassigned = ResidualState(own={}, answer={})
 
     def move_to(self, device: torch.device) -> None:
         """Keep the residuals on `device` from now on. No exchange may be open."""
@@ -204,10 +214,10 @@ class Buckets:
             self.release()
             self._scheme = scheme
             if scheme.role.owned is None:
-                self._waiting = fold_owner_residuals(self._waiting, self._communicators[0].world_size)
+                self._unassigned = fold_owner_residuals(self._unassigned, self._communicators[0].world_size)
 
     def release(self) -> None:
-        """Free all but the residuals and second moments, which wait on the host until their buckets are used again."""
+        """Free the buckets, and keep their residuals and second moments on the host until they are needed again."""
         self._release_outdated({name for key in self._buckets for name in key})
 
     def get_or_create(self, shape: BucketShape) -> Bucket:
@@ -219,9 +229,9 @@ class Buckets:
 
     def with_residuals(self, shape: BucketShape) -> Bucket | None:
         """Return the bucket with this shape if its parameters may have residuals, otherwise None."""
-        waits = any(name in self._waiting["own"] or name in self._waiting["answer"] for name in shape.key)
-        placed = any(set(key) & set(shape.key) for key in self._buckets)
-        return self.get_or_create(shape) if waits or placed else None
+        unassigned = any(name in self._unassigned["own"] or name in self._unassigned["answer"] for name in shape.key)
+        assigned = any(set(key) & set(shape.key) for key in self._buckets)
+        return self.get_or_create(shape) if unassigned or assigned else None
 
     def drop(self, shape: BucketShape, unapplied: Container[str] = ()) -> bool:
         """Delete a bucket and its residuals, except those named in `unapplied`. Return whether any remain."""
@@ -229,26 +239,26 @@ class Buckets:
         names = {name for name in shape.key if name in unapplied}
         if bucket is None or not names:
             return False
-        state = to_gradient_units(on_host(residual_views(bucket.parts, self._rank), copy=True))
+        state = to_gradient_units(on_host(residual_views(bucket.parts, self.owner), copy=True))
         own = {name: values for name, values in state["own"].items() if name in names}
         answer = {name: pieces for name, pieces in state["answer"].items() if name in names}
-        self._waiting = merge_residuals(self._waiting, ResidualState(own=own, answer=answer))
+        self._unassigned = merge_residuals(self._unassigned, ResidualState(own=own, answer=answer))
         return True
 
     def denormalize(self) -> None:
         """Convert all residuals back to gradient units, and drop the second moments."""
         for bucket in self._buckets.values():
-            bucket.denormalize(self._rank)
-        self._waiting = to_gradient_units(self._waiting)
+            bucket.denormalize(self.owner)
+        self._unassigned = to_gradient_units(self._unassigned)
 
     def loads(self, shapes: Sequence[BucketShape], levels: Sequence[Level], ranks: int) -> list[ExchangeLoad]:
         """Return the traffic that each level would cause for these buckets. Codec time is left at zero."""
-        return [self._load(shapes, level, ranks) for level in levels]
+        return [self._exchange_load(shapes, level, ranks) for level in levels]
 
     def state(self) -> dict[str, Any]:
         """Return views of all residuals by name, including loaded ones whose bucket does not exist yet."""
-        placed = residual_views((part for bucket in self._buckets.values() for part in bucket.parts), self._rank)
-        return dict(merge_residuals(self._waiting, placed))
+        assigned = residual_views((part for bucket in self._buckets.values() for part in bucket.parts), self.owner)
+        return dict(merge_residuals(self._unassigned, assigned))
 
     def load(self, state: ResidualState, sizes: Mapping[str, int]) -> None:
         """Load residuals. They are assigned to buckets when DDP produces those.
@@ -258,9 +268,7 @@ class Buckets:
         """
         check_residual_sizes(state, sizes)
         self._buckets = {}
-        self._waiting = merge_residuals(
-            ResidualState(own={}, answer={}), to_gradient_units(state, keep=self._normalised)
-        )
+        self._unassigned = to_gradient_units(state, keep=self._normalized_names)
         self._log_units(state)
 
     def _scheme_of(self, level: Level | None) -> _Scheme:
@@ -272,7 +280,7 @@ class Buckets:
         kind = EXCHANGES.get(name)
         return _Scheme(low_rank, kind, communicators, kind.role(communicators))
 
-    def _load(self, shapes: Sequence[BucketShape], level: Level, ranks: int) -> ExchangeLoad:
+    def _exchange_load(self, shapes: Sequence[BucketShape], level: Level, ranks: int) -> ExchangeLoad:
         if level.codec == PLAIN:
             sent = tuple(ring_bytes(shape.element_bytes * sum(shape.sizes.values()), ranks) for shape in shapes)
             return ExchangeLoad(sent, 1, 0.0)
@@ -312,45 +320,44 @@ class Buckets:
 
     def _create_bucket(self, shape: BucketShape) -> Bucket:
         key, plans = shape.key, self._split(shape, self._scheme)
-        kinds = [plan.compressed for plan in plans]
         parts = [
             BucketPart(
                 plan.segments,
                 owners=self._scheme.role.shards,
                 granule=plan.granule,
                 owners_reply=self._scheme.role.owned is not None,
-                normalise=any(segment.name in moments(self._waiting) for segment in plan.segments),
+                normalise=any(segment.name in moments(self._unassigned) for segment in plan.segments),
                 device=self.device,
                 matrix=plan.matrix,
             )
             for plan in plans
         ]
-        lost = sum(load_residuals(part, self._rank, self._waiting) for part in parts)
-        if lost:
+        dropped = sum(load_residuals(part, self.owner, self._unassigned) for part in parts)
+        if dropped:
             LOG.warning(
                 "%d residuals of %s and others were dropped: another rank sums these values since the buckets changed",
-                lost,
+                dropped,
                 key[0],
             )
         for name in key:
-            self._waiting["own"].pop(name, None)
-            self._waiting["answer"].pop(name, None)
-            moments(self._waiting).pop(name, None)
-        return Bucket(parts, kinds, self._make, self._codecs)
+            self._unassigned["own"].pop(name, None)
+            self._unassigned["answer"].pop(name, None)
+            moments(self._unassigned).pop(name, None)
+        return Bucket(parts, [plan.compressed for plan in plans], self._make_round, self._codecs)
 
     def _release_outdated(self, names: set[str]) -> None:
         """Delete outdated buckets that contain any of these parameters, and save their residuals by name."""
         for key in [key for key in self._buckets if names & set(key)]:
-            residuals = residual_views(self._buckets.pop(key).parts, self._rank)
-            self._waiting = merge_residuals(self._waiting, on_host(residuals, copy=False))
+            residuals = residual_views(self._buckets.pop(key).parts, self.owner)
+            self._unassigned = merge_residuals(self._unassigned, on_host(residuals, copy=False))
 
     def _log_units(self, state: ResidualState) -> None:
         """Log a `normalise` mismatch between a loaded state and this run."""
-        if moments(state).keys() - self._normalised:
+        if moments(state).keys() - self._normalized_names:
             LOG.info(
                 "the snapshot is from a run with sync.normalise: residuals are converted, second moments are dropped"
             )
-        elif self._normalised & state["own"].keys() and not moments(state):
+        elif self._normalized_names & state["own"].keys() and not moments(state):
             LOG.info(
                 "the snapshot is from a run without sync.normalise: residuals are kept, second moments start at zero"
             )
@@ -378,7 +385,7 @@ def decode_mean_gradients(
         round_.decode_result(each.rows)
         for part in bucket.parts:
             part.put(flat, each.scale)
-            part.follow(rank=rank)
+            part.commit_moment(rank=rank)
         gradients |= zip(each.names, flat.split([sizes[name] for name in each.names]), strict=True)
     return gradients
 
@@ -398,17 +405,17 @@ class PolicyFeed:
         self._predicted_shapes: list[BucketShape] = []
         self._loads: list[ExchangeLoad] = []
 
-    def step_done(self, step: int, measurement: Measurement, *, loads: bool) -> None:
+    def step_done(self, step: int, measurement: Measurement, *, layout_is_final: bool) -> None:
         """Report a finished step. All ranks must call this.
 
         Args:
             step: Number of steps finished so far.
-            loads: Whether the bucket layout is final, so that traffic can be predicted from it.
+            layout_is_final: Whether the bucket layout is final, so that traffic can be predicted from it.
 
         Raises:
             PeerLost: If another rank has failed.
         """
-        predicts = loads and self._policy.watches
+        predicts = layout_is_final and self._policy.needs_measurements
         if predicts and self._predicted_shapes != self.shapes:
             self._predicted_shapes = list(self.shapes)
             self._loads = self._buckets.loads(self.shapes, self._policy.levels, self._ranks)

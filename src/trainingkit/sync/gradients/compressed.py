@@ -28,7 +28,7 @@ from trainingkit.exchange.queue import STAGES, OrderedQueue
 from trainingkit.exchange.registry import HIERARCHICAL
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.bucket_formats import BucketFormats
-from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
+from trainingkit.sync.auto.levels import PLAIN, FormatChoice, LevelChange
 from trainingkit.sync.auto.measurement import Measurement, StepTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
@@ -74,6 +74,8 @@ class CompressedSync(Sync):
         scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
         loss: This rank's loss in the current step, for the policy's guards. NaN if it is not reported.
         steps: Number of exchanges so far.
+        level: The compression level of the latest exchange, which is the same on all ranks.
+        detached: Whether `detach` has switched compression off.
         step_tracker: Reports the loop's forward passes and optimizer steps.
     """
 
@@ -106,18 +108,18 @@ class CompressedSync(Sync):
         self._meter = meter
         self._network = network
         self._plain_left = plain_steps
-        self._detached = False
+        self.detached = False
         self._names = parameter_names(ddp.module)
         self.step_tracker = StepTracker()
         self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker)
         self._unused: Callable[[], list[torch.nn.Parameter]] = list
         self._needs_unused = False
         self._exchange_check = ExchangeCheck(ddp, self.step_tracker)
-        self._unfrozen = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
+        self._unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
         self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), expected_code_s)
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
-        self._placed = False
+        self._device_chosen = False
         self._scale: Callable[[], float] = self._read_scale
         normalise = any(level.normalise for level in policy.levels)
         self._shapes = matrix_shapes(ddp.module)
@@ -131,7 +133,7 @@ class CompressedSync(Sync):
             shapes=self._shapes,
         )
         self._plain = PlainBuckets(ddp_process_group(ddp), self._buckets, self._timer)
-        self._level = policy.at(0)
+        self.level = policy.at(0)
         self._policy_feed = PolicyFeed(policy, self._buckets, self.ranks)
         self._has_residuals = True
         self._adds_residuals = False
@@ -139,9 +141,9 @@ class CompressedSync(Sync):
         self._counted_bytes = 0
         self._backward_id = -1
         self._queue = OrderedQueue("exchange", stages=max(STAGES, len(communicators) + 1), device=model_device(ddp))
-        samples = policy.watches and codecs.exchange != HIERARCHICAL  # a hierarchical exchange encodes later
+        sample_error = policy.needs_measurements and codecs.exchange != HIERARCHICAL  # islands encode later
         self._compressed_buckets = CompressedBuckets(
-            self._buckets, self._queue, self._timer, self._clock, formats, samples=samples
+            self._buckets, self._queue, self._timer, self._clock, formats, sample_error=sample_error
         )
 
     @property
@@ -160,7 +162,7 @@ class CompressedSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """Names the hierarchical exchange, which cannot be journaled."""
+        """A phrase for the hierarchical exchange, the only one that cannot be journaled."""
         return "the exchange on islands"
 
     @property
@@ -191,16 +193,6 @@ class CompressedSync(Sync):
         """Set the callbacks for changes of the compression level and of bucket formats."""
         self.policy.listen(on_change)
         self.formats.on_choice = on_format
-
-    @property
-    def level(self) -> Level:
-        """The compression level of the latest exchange, which is the same on all ranks."""
-        return self._level
-
-    @property
-    def detached(self) -> bool:
-        """Whether `detach` has switched compression off."""
-        return self._detached
 
     def micro_batch(self, *, last: bool) -> contextlib.AbstractContextManager[object]:
         """Accumulate gradients locally (DDP's `no_sync`) unless this is the step's last micro-batch."""
@@ -239,7 +231,7 @@ class CompressedSync(Sync):
     def detach(self) -> None:
         """Make the hook, which DDP cannot remove, match plain DDP bitwise. Residuals remain in the state."""
         self.commit_open_step()
-        self._detached = True
+        self.detached = True
 
     def stats(self) -> dict[str, Any]:
         """Return the details from `describe`, plus the steps taken and bytes sent so far."""
@@ -258,7 +250,7 @@ class CompressedSync(Sync):
             **self._network,
             "fp32_bytes": round(fp32_bytes),
             "bf16_bytes": round(fp32_bytes / 2),
-            "detached": self._detached,
+            "detached": self.detached,
         }
 
     def state_dict(self) -> dict[str, Any]:
@@ -280,7 +272,7 @@ class CompressedSync(Sync):
         policy = self.policy.state_dict()
         formats = self.formats.state_dict()
         chosen = {**({"pilot": policy} if policy else {}), **({"values": formats} if formats else {})}
-        return {"steps": self.steps, "detached": self._detached, **chosen}
+        return {"steps": self.steps, "detached": self.detached, **chosen}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a state saved by the same rank. A state of plain DDP or local steps resets this synchronizer.
@@ -303,7 +295,7 @@ class CompressedSync(Sync):
         self.policy.load_state_dict(progress.get("pilot", {}))
         self._follow_embeddings()
         self.formats.load_state_dict(progress.get("values", {}))
-        self._detached = progress.get("detached", False)
+        self.detached = progress.get("detached", False)
 
     @property
     def wire_format(self) -> list[Any]:
@@ -312,12 +304,12 @@ class CompressedSync(Sync):
         layout = [self._codecs.exchange, self._codecs.granule, codecs]
         return [*layout, "embeddings"] if self._embeddings else layout
 
-    def mean_again(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+    def replay_gradients(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
         return decode_mean_gradients(self._buckets, messages, sizes, rank=self._buckets.owner)
 
-    def wire(self, codec: str) -> RoundTransport:
+    def lend_transport(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
         matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
         exempt, exchange = self._codecs.exempt, self._codecs.exchange
@@ -348,7 +340,7 @@ class CompressedSync(Sync):
         """
         self._policy_feed.shapes = self._policy_feed.shapes or list(shapes)
         self.steps += 1
-        self._policy_feed.step_done(self.steps, measurement, loads=True)
+        self._policy_feed.step_done(self.steps, measurement, layout_is_final=True)
 
     def rejoin(self) -> None:
         """Prepare to exchange gradients again after local steps."""
@@ -388,7 +380,7 @@ class CompressedSync(Sync):
         incomplete = isinstance(self.ddp, StepDDP) and not bucket.is_last()
         self._needs_unused = not incomplete and (self._adds_residuals or not self._is_plain)
         if any(parameter not in self._names for parameter in bucket.parameters()):
-            self._learn_new_parameters()
+            self._register_new_parameters()
         shape = BucketShape.from_ddp_bucket(bucket, self._names)
         self._policy_feed.shapes.append(shape)
         self._timer.bucket_ready()
@@ -405,7 +397,7 @@ class CompressedSync(Sync):
             self._compressed.clear()  # the buckets share this set
             self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
 
-    def _learn_new_parameters(self) -> None:
+    def _register_new_parameters(self) -> None:
         """Register parameters that were added to the model after `compress`."""
         self._names.update(parameter_names(self.ddp.module))
         self._shapes.update(matrix_shapes(self.ddp.module))
@@ -414,26 +406,26 @@ class CompressedSync(Sync):
 
     @property
     def _is_plain(self) -> bool:
-        return self._detached or self._plain_left > 0 or self._level.codec == PLAIN
+        return self.detached or self._plain_left > 0 or self.level.codec == PLAIN
 
     def _begin_exchange(self, device: torch.device) -> None:
         self.commit_open_step()
         self._open_step = True
         check_weight(self.weight)
         self._policy_feed.shapes = []
-        previous, self._level = self._level, self.policy.at(self.steps)
-        if self._level != previous:
+        previous, self.level = self.level, self.policy.at(self.steps)
+        if self.level != previous:
             self._timer.discard_unread()
         self._scale = cache(self._read_scale)
-        self._adds_residuals = self._has_residuals and self._plain_left == 0 and not self._detached and self._is_plain
+        self._adds_residuals = self._has_residuals and self._plain_left == 0 and not self.detached and self._is_plain
         if self._is_plain:
-            waits = self._adds_residuals or self._plain_left > 0
-            self._plain.begin(None if self._detached else self.weight, device, waits=waits)
-        elif not self._placed:  # as late as possible, when most is known about the free memory
-            self._placed = True
+            gather_weights = self._adds_residuals or self._plain_left > 0
+            self._plain.begin(None if self.detached else self.weight, device, gather_weights=gather_weights)
+        elif not self._device_chosen:  # as late as possible, when most is known about the free memory
+            self._device_chosen = True
             normalise = any(level.normalise for level in self.policy.levels)
             self._buckets.move_to(self._placement.choose(normalise=normalise))
-        self._compressed_buckets.begin(self.steps, self._level)
+        self._compressed_buckets.begin(self.steps, self.level)
 
     def _read_scale(self) -> float:
         """Return the loss scale. A GradScaler waits for the GPU, so this is left to an exchange thread if possible."""
@@ -449,9 +441,9 @@ class CompressedSync(Sync):
         if finite:
             unapplied = {self._names[parameter] for parameter in self._unused()} | discarded
             self._compressed_buckets.commit(unapplied)
-            left = self._plain.commit(unapplied)
+            remain = self._plain.commit(unapplied)
             self._has_residuals = (
-                bool(self._compressed_buckets.open) or left or (self._has_residuals and not self._adds_residuals)
+                bool(self._compressed_buckets.open) or remain or (self._has_residuals and not self._adds_residuals)
             )
         return self._close_step(committed=finite)
 
@@ -461,9 +453,11 @@ class CompressedSync(Sync):
         hidden, exposed = self._clock.split(self._timer.ready_s)
         exposed.pop("wire")
         measurement = (
-            self._timer.measurement(loss=self.loss, committed=committed) if self.policy.watches else Measurement()
+            self._timer.measurement(loss=self.loss, committed=committed)
+            if self.policy.needs_measurements
+            else Measurement()
         )
-        if self._plain_left > 0 or self._detached:
+        if self._plain_left > 0 or self.detached:
             measurement = Measurement(loss=measurement.loss, committed=measurement.committed)
         costs, intervals = self._compressed_buckets.costs(), self._clock.intervals()
         self._reset_step()
@@ -471,9 +465,9 @@ class CompressedSync(Sync):
         self._plain_left = max(0, self._plain_left - 1)
         total = self._total_bytes()
         sent, self._counted_bytes = total - self._counted_bytes, total
-        if not self._detached:
-            self._policy_feed.step_done(self.steps, measurement, loads=self._plain_left == 0)
-            self.formats.step_done(self.steps, self._level, self.policy.at(self.steps), costs, committed=committed)
+        if not self.detached:
+            self._policy_feed.step_done(self.steps, measurement, layout_is_final=self._plain_left == 0)
+            self.formats.step_done(self.steps, self.level, self.policy.at(self.steps), costs, committed=committed)
         self._placement.step_done()
         events = (*self._placement.take_notices(), *self.policy.take_notices())
         return SyncStats(sent, hidden, exposed, events=events, intervals=intervals)
@@ -481,8 +475,8 @@ class CompressedSync(Sync):
     def _reset_step(self) -> None:
         self._clock.reset()
         self._timer.reset()
-        self._plain.forget()
-        self._compressed_buckets.forget()
+        self._plain.reset()
+        self._compressed_buckets.reset()
         self._open_step = False
 
     def _total_bytes(self) -> int:

@@ -44,7 +44,7 @@ class PlainDDP(Sync):
         self._ddp = ddp
         self._step_tracker = StepTracker()
         self._exchange_check = ExchangeCheck(ddp, self._step_tracker)
-        self._unfrozen = UnfreezeWatcher(ddp, self._step_tracker)
+        self._unfreeze_watcher = UnfreezeWatcher(ddp, self._step_tracker)
 
     @property
     def _step_bytes(self) -> int:

@@ -72,7 +72,7 @@ def load_residuals(part: BucketPart, rank: int, state: ResidualState) -> int:
     Returns:
         The number of `answer` elements that were dropped because this rank no longer owns them.
     """
-    lost = 0
+    dropped = 0
     for index, segment in enumerate(part.segments):
         if segment.name in state["own"]:
             part.residuals.own[segment.part_slice] = state["own"][segment.name]
@@ -81,8 +81,8 @@ def load_residuals(part: BucketPart, rank: int, state: ResidualState) -> int:
             part.moment.load(index, moments(state)[segment.name])
         target = _answer_piece(part, segment, rank)
         for start, values in state["answer"].get(segment.name, ()):
-            lost += values.numel() - (_overlay(*target, start, values) if target is not None else 0)
-    return lost
+            dropped += values.numel() - (_copy_overlap(*target, start, values) if target is not None else 0)
+    return dropped
 
 
 def merge_residuals(below: ResidualState, above: ResidualState) -> ResidualState:
@@ -92,7 +92,7 @@ def merge_residuals(below: ResidualState, above: ResidualState) -> ResidualState
 
 
 def fold_owner_residuals(state: ResidualState, ranks: int) -> ResidualState:
-    """Move the residuals of a shard owner into its own, which the mean divides by `ranks` if weights are equal."""
+    """Fold the `answer` residuals into `own`, scaled by `ranks` because the mean divides `own` by that."""
     own = dict(state["own"])
     for name in state["answer"].keys() & own.keys():
         own[name] = own[name].clone()
@@ -131,9 +131,9 @@ def redistribute_residuals(states: Sequence[ResidualState], world_size: int) -> 
     from the first old rank, and the residuals are normalized by them again.
     """
     square = moments(states[0])
-    missing = sum_pending_error(states)
+    pending = sum_pending_error(states)
     mean = {
-        n: (values / normalization_unit(square[n]) if n in square else values).float() for n, values in missing.items()
+        n: (values / normalization_unit(square[n]) if n in square else values).float() for n, values in pending.items()
     }
     return [
         _state({n: t.clone() for n, t in mean.items()}, {}, {n: t.clone() for n, t in square.items()})
@@ -142,22 +142,22 @@ def redistribute_residuals(states: Sequence[ResidualState], world_size: int) -> 
 
 
 def sum_pending_error(states: Sequence[ResidualState]) -> dict[str, torch.Tensor]:
-    """Return the total error still owed to the mean, by name: the mean of `own` plus the sum of `answer`.
+    """Return the compression error that has not been sent yet, by name: the mean of `own` plus the sum of `answer`.
 
     The results are flat float64 tensors in gradient units. Normalized residuals are converted in fp32.
     """
-    missing: dict[str, torch.Tensor] = {}
+    pending: dict[str, torch.Tensor] = {}
     states = [to_gradient_units(state) for state in states]
     for state in states:
         for name, residual in state["own"].items():
-            missing.setdefault(name, torch.zeros(residual.numel(), dtype=torch.float64)).add_(residual)
-    for total in missing.values():
+            pending.setdefault(name, torch.zeros(residual.numel(), dtype=torch.float64)).add_(residual)
+    for total in pending.values():
         total.div_(len(states))
     for state in states:
         for name, pieces in state["answer"].items():
             for start, values in pieces:
-                missing[name][start : start + values.numel()] += values
-    return missing
+                pending[name][start : start + values.numel()] += values
+    return pending
 
 
 def _state(own: dict[str, torch.Tensor], answer: dict[str, Pieces], moment: dict[str, torch.Tensor]) -> ResidualState:
@@ -190,7 +190,7 @@ def _answer_piece(part: BucketPart, segment: Segment, rank: int) -> tuple[int, t
     return low - segment.in_part, residual[low - first : high - first]
 
 
-def _overlay(target_start: int, target: torch.Tensor, start: int, values: torch.Tensor) -> int:
+def _copy_overlap(target_start: int, target: torch.Tensor, start: int, values: torch.Tensor) -> int:
     """Copy the overlapping range from `values` into `target`, and return its length."""
     low = max(target_start, start)
     high = min(target_start + target.numel(), start + values.numel())

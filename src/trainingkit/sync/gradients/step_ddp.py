@@ -7,7 +7,7 @@ the training loop controls the exchange:
     expect      tells DDP to wait for every trainable parameter
     backward    sends buckets as their gradients become ready
     complete    counts missing gradients as zero, or leaves them None if they are missing on all ranks
-    spoil       sends NaN to all ranks after a backward pass has failed on this one
+    send_nan    sends NaN to all ranks after a backward pass has failed on this one
 
 A backward pass can reach a parameter several times, for example if two checkpointed blocks share it. DDP cannot tell
 which time is the last, so such a model's buckets are sent after backward has finished.
@@ -83,14 +83,13 @@ def wrap_in_ddp(
         )
 
 
-class _UnusedParametersFilter(logging.Filter):
-    def filter(self, record: logging.LogRecord) -> bool:
-        return UNUSED_PARAMETERS_WARNING not in record.getMessage()
+def _is_other_warning(record: logging.LogRecord) -> bool:
+    return UNUSED_PARAMETERS_WARNING not in record.getMessage()
 
 
 def silence_unused_parameters_warning() -> None:
     """Stop DDP from logging that `find_unused_parameters=True` is unnecessary."""
-    logging.getLogger("torch.nn.parallel.distributed").addFilter(_UnusedParametersFilter())
+    logging.getLogger("torch.nn.parallel.distributed").addFilter(_is_other_warning)
 
 
 class VectorsLastDDP(CustomReducerDDP):
@@ -121,9 +120,9 @@ class StepDDP(VectorsLastDDP):
         self._nodes: dict[nn.Parameter, Node] = {}
         self._times_reached: Counter[nn.Parameter] = Counter()
         self._overlaps: bool | None = None
-        self._expects = False
+        self._exchange_open = False
         self._warning_filtered = False
-        self._watch(trainable_parameters(self.module))
+        self._count_visits(trainable_parameters(self.module))
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the wrapped model directly."""
@@ -151,17 +150,17 @@ class StepDDP(VectorsLastDDP):
         missing = [parameter for parameter in trainable if parameter not in self._times_reached]
         if missing:
             self.ready(dict.fromkeys(missing, Event(missing[0].device)))
-        self._expects = False
+        self._exchange_open = False
 
-    def spoil(self) -> None:
+    def send_nan(self) -> None:
         """Finish the exchange of a failed backward pass by sending NaN, so that every rank skips the step."""
         trainable = self._trainable_now()
-        if not self._expects:
+        if not self._exchange_open:
             self._expect(trainable)
         missing = [parameter for parameter in trainable if parameter not in self._times_reached]
         if missing:
             NanGradients.apply(*missing).backward()
-        self._expects = False
+        self._exchange_open = False
 
     def expect(self) -> None:
         """Start an exchange of gradients that are computed elsewhere and announced with `ready`."""
@@ -211,7 +210,7 @@ class StepDDP(VectorsLastDDP):
     def _expect(self, trainable: Sequence[nn.Parameter]) -> None:
         """Make DDP wait for these parameters and treat all others as unused."""
         self._times_reached.clear()
-        self._expects = True
+        self._exchange_open = True
         with torch.enable_grad():
             output = MarkReady.apply(*trainable)
         if self._warning_filtered:
@@ -232,10 +231,10 @@ class StepDDP(VectorsLastDDP):
                 align_tensors({names[parameter]: parameter for parameter in added}, ddp_process_group(self))
             self._aligned.update(new)
             rebuild_reducer(self, self._nodes.keys())
-            self._watch(new)
+            self._count_visits(new)
         return trainable
 
-    def _watch(self, parameters: Sequence[nn.Parameter]) -> None:
+    def _count_visits(self, parameters: Sequence[nn.Parameter]) -> None:
         """Count how often backward reaches each parameter. The autograd nodes are stored to keep them alive."""
         for parameter in parameters:
             node = get_gradient_edge(parameter).node
@@ -245,13 +244,16 @@ class StepDDP(VectorsLastDDP):
 
 def backward(module: nn.Module, loss: torch.Tensor) -> None:
     """Run one micro-batch's backward pass, through `StepDDP` if the module is one."""
-    module.backward(loss) if isinstance(module, StepDDP) else loss.backward()
+    if isinstance(module, StepDDP):
+        module.backward(loss)
+    else:
+        loss.backward()
 
 
 def spoil(module: nn.Module) -> None:
-    """Call `StepDDP.spoil` on a module that must be a `StepDDP`."""
+    """Call `StepDDP.send_nan` on a module that must be a `StepDDP`."""
     assert isinstance(module, StepDDP)
-    module.spoil()
+    module.send_nan()
 
 
 class BucketViews:

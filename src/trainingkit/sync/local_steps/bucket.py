@@ -36,8 +36,8 @@ class ModelBucket:
         named: The parameters by name, in order.
         wire: The transport, or None for a single rank.
         weight: Returns this rank's weight in the mean, which must not change while a round is in flight.
-        recomputes: Keep only the messages of a round. The weights must not change from `measure` until `apply`.
-            A single rank and the hierarchical exchange have no such messages, and ignore this.
+        recomputes: Keep only the messages of a round. The weights must not change from `compute_update` until
+            `apply`. A single rank and the hierarchical exchange have no such messages, and ignore this.
 
     Attributes:
         spans: The position of each parameter in a flat tensor.
@@ -76,12 +76,12 @@ class ModelBucket:
         self._sends_zeros = False
         self.parts: list[BucketPart] = []
         self._round: Round | None = None
-        self._landing: Future[None] | None = None
+        self._future: Future[None] | None = None
         if wire is not None:
             self._round = self._build(wire, weight)
-        self._recomputes = recomputes and self.repeatable
+        self._recomputes = recomputes and self.is_replayable
         # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
-        self._transient = [part.residuals for part in self.parts] if self.repeatable else []
+        self._freeable_residuals = [part.residuals for part in self.parts] if self.is_replayable else []
         self.release()
         self.read(self.global_weights)
 
@@ -111,7 +111,7 @@ class ModelBucket:
             for parameter, view in self.views(flat):
                 parameter.copy_(view)
 
-    def measure(self) -> torch.Tensor:
+    def compute_update(self) -> torch.Tensor:
         """Compute global - local for the next round. Return its extremes, which are finite only if all of it is."""
         self._sends_zeros = False
         delta = self._difference()
@@ -119,42 +119,42 @@ class ModelBucket:
         return torch.stack(delta.aminmax()) if delta.numel() else delta
 
     def discard_update(self) -> None:
-        """Send zeros instead of the measured difference."""
+        """Send zeros instead of the update."""
         self._sends_zeros = True
         if self.delta is not None:
             self.delta.zero_()
 
     def launch(self) -> None:
-        """Start averaging the measured difference in the background."""
+        """Start averaging the update in the background."""
         if self._every.lag:
             self.launched = torch.empty_like(self.global_weights)
             self.read(self.launched)
         if self._wire is None or self._round is None:
             return
         if not self._recomputes:
-            for residuals in self._transient:
+            for residuals in self._freeable_residuals:
                 residuals.allocate_pending()
-        landing = self._landing = Future[None]()
+        future = self._future = Future[None]()
 
         def finish(error: BaseException | None) -> None:
             if error is None:
-                landing.set_result(None)
+                future.set_result(None)
             else:
-                landing.set_exception(error)
+                future.set_exception(error)
 
         _, *between, last = self._round.stages
         first = first_stage(self._round, self._read_delta, self._release_values, self.global_weights.device)
         self._wire.queue.put((first, *between, lambda: self._decode(last)), finish)
 
-    def land(self) -> bool:
+    def receive(self) -> bool:
         """Wait for the round, and return whether every rank's update and their mean are finite.
 
         Raises:
             RuntimeError: If the exchange failed, for example because another rank exited.
         """
-        if self._landing is not None:
-            self._landing.result()
-            self._landing = None
+        if self._future is not None:
+            self._future.result()
+            self._future = None
         return self._round is None or (self._round.finite and self._mean_is_finite)
 
     def commit_residuals(self) -> None:
@@ -167,7 +167,7 @@ class ModelBucket:
             part.commit(counted=self._round.counted, rank=self._wire.owner)
             if self._every.decay != 1.0:
                 self._decay(part)
-        for residuals in self._transient:
+        for residuals in self._freeable_residuals:
             residuals.release_pending()
 
     def mean(self) -> torch.Tensor:
@@ -182,7 +182,7 @@ class ModelBucket:
     def release(self) -> None:
         """Free the buffers of a round that has been applied or dropped."""
         self.delta = self.launched = None
-        for residuals in self._transient:
+        for residuals in self._freeable_residuals:
             residuals.release_pending()
         if self._round is not None:
             self._round.release()
@@ -194,7 +194,7 @@ class ModelBucket:
             if part.residuals.reply is not None:
                 part.residuals.reply.zero_()
 
-    def take_over(self, name: str) -> None:
+    def adopt_replaced(self, name: str) -> None:
         """Make a parameter's local value global, and reset its momentum and residuals."""
         span = self.spans[name]
         self.global_weights[span] = self.named[name].detach().flatten()
@@ -202,9 +202,9 @@ class ModelBucket:
             self.launched[span] = self.global_weights[span]
         if self.momentum is not None:
             self.momentum[span] = 0.0
-        self._forget(name)
+        self._zero_pending_update(name)
 
-    def follow(self, name: str, moved: torch.Tensor) -> None:
+    def shift_local(self, name: str, moved: torch.Tensor) -> None:
         """Update a local parameter after another rank's value has shifted the global one by `moved`."""
         parameter = self.named[name]
         with torch.no_grad():
@@ -214,9 +214,9 @@ class ModelBucket:
                 if self.launched is not None:
                     self.launched[self.spans[name]] += moved
                 parameter.copy_(parameter.float() + moved.view(parameter.shape).to(parameter.device))
-        self._forget(name)
+        self._zero_pending_update(name)
 
-    def _forget(self, name: str) -> None:
+    def _zero_pending_update(self, name: str) -> None:
         """Zero a parameter's residuals and its share of the received round."""
         span = self.spans[name]
         if self.delta is not None:
@@ -243,8 +243,8 @@ class ModelBucket:
                     parameter.copy_(parameter.float() + moved)
 
     @property
-    def repeatable(self) -> bool:
-        """Whether a round can be replayed from its messages (`exchange.registry.Repeatable`)."""
+    def is_replayable(self) -> bool:
+        """Whether a round can be replayed from its messages (`exchange.registry.Replayable`)."""
         return isinstance(self._round, Replayable)
 
     @property
@@ -255,7 +255,7 @@ class ModelBucket:
         rows = self._round.result_messages
         return rows if len(rows) else rows.new_zeros(self._wire.communicators[0].world_size, rows.shape[1])
 
-    def apply_again(self, rows: torch.Tensor) -> None:
+    def replay_round(self, rows: torch.Tensor) -> None:
         """Replay a recorded round's outer step, leaving the local model and the residuals unchanged.
 
         Zero messages stand for the round that the snapshot holds. Other messages take precedence over that round,
@@ -333,14 +333,14 @@ class ModelBucket:
         sizes = {name: parameter.numel() for name, parameter in self.named.items()}
         segments = split_bucket(list(self.named), sizes, wire.compressed)
         coded: list[Part] = []
-        for codec, these in zip((wire.matrices, wire.exempt), segments, strict=True):
-            if any(each.elements for each in these):
+        for codec, members in zip((wire.matrices, wire.exempt), segments, strict=True):
+            if any(each.elements for each in members):
                 owners_reply = role.owned is not None
                 part = BucketPart(
-                    these, owners=role.shards, granule=codec.granule, owners_reply=owners_reply, device=wire.device
+                    members, owners=role.shards, granule=codec.granule, owners_reply=owners_reply, device=wire.device
                 )
                 self.parts.append(part)
-                coded.append(part.coded(codec))
+                coded.append(part.with_codec(codec))
         return kind(coded, wire.communicators, weight, wire.clock)
 
 

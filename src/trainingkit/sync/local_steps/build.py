@@ -130,7 +130,7 @@ def assemble_sync(
         ConfigError: If the model has fewer layers than fragments.
     """
     tied = {name for name, parameter in named.items() if is_tied(parameter)}
-    dealt = assign_layers(list(named), spec.every.fragments, tied) if named else [[]] * spec.every.fragments
+    names_by_fragment = assign_layers(list(named), spec.every.fragments, tied) if named else [[]] * spec.every.fragments
     fragments = [
         Fragment(
             {name: named[name] for name in names},
@@ -140,7 +140,7 @@ def assemble_sync(
             bucket_bytes=bucket_bytes,
             all_agree=all_agree,
         )
-        for index, names in enumerate(dealt)
+        for index, names in enumerate(names_by_fragment)
     ]
     return LocalStepsSync(model, optimizer, spec, fragments, wire, ranks=ranks)
 
@@ -184,17 +184,9 @@ def _build_transport(
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
     device = placement.choose(local_steps=True)
+    notices = placement.take_notices()
     return RoundTransport(
-        matrices,
-        exempt,
-        exchange,
-        communicators,
-        compressed,
-        network,
-        StageClock(),
-        queue,
-        device,
-        placement.take_notices(),
+        matrices, exempt, exchange, communicators, compressed, network, StageClock(), queue, device, notices
     )
 
 

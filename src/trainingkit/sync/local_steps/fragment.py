@@ -22,9 +22,9 @@ AllAgree = Callable[[bool], bool]
 """Returns whether a condition holds on all ranks of one replica, so that they skip steps and rounds together."""
 
 
-def decide_alone(yes: bool) -> bool:
+def decide_alone(condition: bool) -> bool:
     """Return the condition unchanged. This is the `AllAgree` function for a replica on a single rank."""
-    return yes
+    return condition
 
 
 class Fragment:
@@ -57,7 +57,7 @@ class Fragment:
     ) -> None:
         sizes = {name: parameter.numel() for name, parameter in named.items()}
         self._every = every
-        self._all_agree = all_agree
+        self.all_agree = all_agree
         self.offset = offset
         self.names = list(named)
         self.tokens = 0.0
@@ -68,7 +68,7 @@ class Fragment:
         self.replaced: set[str] = set()
         self._launched_since = 0
         self._weight_if_dropped = 0.0
-        self._landed = False
+        self._received = False
         # Pipeline stages quantize their copies of a tied parameter identically only if it has a bucket to itself.
         tied = {name for name, parameter in named.items() if every.embeddings and is_tied(parameter)}
         self._recomputes = recomputes_rounds(every, sum(sizes.values()))
@@ -86,14 +86,10 @@ class Fragment:
 
     def is_finite(self) -> bool:
         """Return whether all parameters are finite on every rank of this replica."""
-        return self._all_agree(all_finite(self.parameters()))
-
-    def replica_agrees(self, value: bool) -> bool:
-        """Return whether `value` is true on all ranks of this replica. All of them must call this."""
-        return self._all_agree(value)
+        return self.all_agree(all_finite(self.parameters()))
 
     def trim_heap(self) -> None:
-        """Return the heap's free pages if this fragment is large. Other threads and large buffers cannot reuse them."""
+        """Return free heap pages to the OS if this fragment is large, because its buffers cannot reuse them."""
         if self._recomputes and any(bucket.global_weights.is_cpu for bucket in self.buckets):
             return_free_pages()
 
@@ -119,7 +115,7 @@ class Fragment:
         """
         assert not self.in_flight
         self.trim_heap()
-        finite = self._all_agree(all_finite(bucket.measure() for bucket in self.buckets))
+        finite = self.all_agree(all_finite(bucket.compute_update() for bucket in self.buckets))
         if not finite:
             self.reset_to_global()
             for bucket in self.buckets:
@@ -127,28 +123,28 @@ class Fragment:
         self.weight = self._weight_if_dropped = self.tokens
         self.tokens = 0.0
         self._launched_since, self.since = self.since, 0
-        self.in_flight, self._landed, self.loaded = True, False, False
+        self.in_flight, self._received, self.loaded = True, False, False
         for bucket in self.buckets:
             bucket.launch()
         return finite
 
-    def land(self) -> bool:
+    def receive(self) -> bool:
         """Wait for the round in flight and commit its residuals. It is safe to call this twice.
 
         Returns:
             Whether the round is valid. If a sum overflowed on any rank, nothing changes and the next round includes
                 these steps.
         """
-        if not self.in_flight or self._landed:
+        if not self.in_flight or self._received:
             return self.in_flight
-        landed = [bucket.land() for bucket in self.buckets]
-        if not self._all_agree(all(landed)):
+        finite = [bucket.receive() for bucket in self.buckets]
+        if not self.all_agree(all(finite)):
             self.abandon()
             return False
         self.trim_heap()
         for bucket in self.buckets:
             bucket.commit_residuals()
-        self._landed = True
+        self._received = True
         return True
 
     def abandon(self) -> dict[str, Tensor]:
@@ -168,10 +164,10 @@ class Fragment:
 
     def apply(self) -> None:
         """Apply the received round to the global and local weights."""
-        assert self._landed
+        assert self._received
         for bucket in self.buckets:
             bucket.apply()
-        self.in_flight = self._landed = False
+        self.in_flight = self._received = False
         self.trim_heap()
 
     def reset_to_global(self) -> None:
@@ -183,18 +179,18 @@ class Fragment:
             bucket.reset_to_global()
         self.tokens = self._weight_if_dropped = 0.0
 
-    def take_over(self, names: Collection[str]) -> None:
+    def adopt_replaced(self, names: Collection[str]) -> None:
         """Make the replaced values of these parameters global. Any round in flight must have been received."""
         for bucket in self.buckets:
             for name in bucket.named:
                 if name in names:
-                    bucket.take_over(name)
+                    bucket.adopt_replaced(name)
                     self.replaced.add(name)
 
     def restore(self, *, tokens: float, since: int, flying: bool, weight: float) -> None:
         """Restore the counters. A round in flight is taken to have been received, and must be loaded next."""
         self.tokens, self.since, self.weight = tokens, since, weight
-        self.in_flight = self._landed = self.loaded = flying
+        self.in_flight = self._received = self.loaded = flying
         self._weight_if_dropped = 0.0
         for bucket in self.buckets:
             bucket.release()
@@ -229,12 +225,12 @@ def assign_layers(names: Sequence[str], fragments: int, tied: Collection[str] = 
             expected=f"at most {len(layers)}",
             next_step="Lower fragments.",
         )
-    turn = {layer: index % fragments for index, layer in enumerate(layers)}
-    dealt: list[list[str]] = [[] for _ in range(fragments)]
+    fragment_of_layer = {layer: index % fragments for index, layer in enumerate(layers)}
+    names_by_fragment: list[list[str]] = [[] for _ in range(fragments)]
     for name in names:
         # Pipeline stages number their layers differently, but must synchronize a tied parameter in the same round.
-        dealt[0 if name in tied else turn[layer_name(name)]].append(name)
-    return dealt
+        names_by_fragment[0 if name in tied else fragment_of_layer[layer_name(name)]].append(name)
+    return names_by_fragment
 
 
 def group_into_buckets(

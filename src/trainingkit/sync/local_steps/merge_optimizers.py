@@ -48,7 +48,7 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
     """
     summaries = gather_summaries(optimizer, group)
     entries = merged_entries(summaries)
-    _take_settings(optimizer, summaries[0].groups)
+    _copy_group_options(optimizer, summaries[0].groups)
     means: list[Tensor] = []
     copies: dict[int, list[Tensor]] = {}
     for parameter, sources in zip(parameters_of(optimizer), entries, strict=True):
@@ -89,7 +89,7 @@ def _complete_state(state: dict[str, Any], sources: Mapping[str, EntrySource], d
             state[name] = entry.value
 
 
-def _take_settings(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+def _copy_group_options(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
     """Adopt rank 0's group options, such as the learning rate, so that the replicas stay equal."""
     for index, (mine, theirs) in enumerate(zip(optimizer.param_groups, groups, strict=True)):
         for name, value in theirs.items():
@@ -135,7 +135,7 @@ class StateEntry(NamedTuple):
     value: float | None
 
     @property
-    def known(self) -> bool:
+    def is_mergeable(self) -> bool:
         """Whether the entry is a tensor or a number, and so can be merged."""
         return bool(self.shape) or self.value is not None
 
@@ -215,7 +215,7 @@ def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> d
     for rank, entries in enumerate(by_rank):
         for name, entry in entries.items():
             source = sources.setdefault(name, EntrySource(rank, entry))
-            if not entry.known or not entry.same_kind(source.entry):
+            if not entry.is_mergeable or not entry.same_kind(source.entry):
                 raise _incompatible_state(name, index, source, EntrySource(rank, entry))
     return dict(sorted(sources.items()))
 
@@ -279,9 +279,10 @@ def add_residuals(
     ranks = dist.get_world_size(group)
     rate = every.outer_lr * (1.0 + every.outer_momentum if every.nesterov else 1.0)
     for bucket in buckets:
-        left = _residuals(bucket, ranks, owner)
-        average([left], group, device)
-        bucket.global_weights.copy_(bucket.global_weights.cpu().sub_(left, alpha=rate))  # a GPU may round differently
+        residuals = _residuals(bucket, ranks, owner)
+        average([residuals], group, device)
+        # This runs on the CPU, because a GPU may round differently.
+        bucket.global_weights.copy_(bucket.global_weights.cpu().sub_(residuals, alpha=rate))
         bucket.forget_residuals()
         bucket.write(bucket.global_weights)
 
@@ -289,10 +290,10 @@ def add_residuals(
 def _residuals(bucket: ModelBucket, ranks: int, owner: int) -> torch.Tensor:
     """Return this rank's residuals for a bucket as one flat fp32 tensor."""
     state = on_host(residual_views(bucket.parts, owner), copy=False)
-    left = torch.zeros_like(bucket.global_weights, device="cpu")
-    for name, (_, view) in zip(bucket.named, bucket.views(left), strict=True):
+    residuals = torch.zeros_like(bucket.global_weights, device="cpu")
+    for name, (_, view) in zip(bucket.named, bucket.views(residuals), strict=True):
         flat = view.view(-1)
         flat.add_(state["own"][name])
         for start, values in state["answer"].get(name, ()):
             flat[start : start + values.numel()].add_(values, alpha=ranks)
-    return left
+    return residuals

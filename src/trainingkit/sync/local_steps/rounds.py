@@ -26,12 +26,12 @@ from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
 from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_names
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
-from trainingkit.sync.parameters import abbreviate
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
@@ -85,8 +85,8 @@ class StatusExchange:
             assert work is not None
             with detect_lost_peers():
                 work.wait()
-            any_training, most_steps, any_replaced = values.tolist()
-            return GroupStatus(bool(any_training), most_steps, bool(any_replaced))
+            any_training, max_steps, any_replaced = values.tolist()
+            return GroupStatus(bool(any_training), max_steps, bool(any_replaced))
 
         return wait
 
@@ -145,11 +145,11 @@ class Rounds:
                 fragment.reset_to_global()
                 self._report_reset(fragment, fragment.since + 1)
 
-    def take_over(self, names: Collection[str]) -> None:
+    def adopt_replaced(self, names: Collection[str]) -> None:
         """Make the replaced values of these parameters global. Other ranks receive them at the next round."""
         self.rest()
         for fragment in self.fragments:
-            fragment.take_over(names)
+            fragment.adopt_replaced(names)
 
     def align(self) -> None:
         """Give all ranks the weights that any script has replaced. All ranks must call this."""
@@ -170,13 +170,13 @@ class Rounds:
         Returns:
             Whether there was anything to merge.
         """
-        moved = any(fragment.in_flight or fragment.since > 0 for fragment in self.fragments)
+        merged = any(fragment.in_flight or fragment.since > 0 for fragment in self.fragments)
         for fragment in self.fragments:
             self._wait_and_apply(fragment)
-            self._launch_last(fragment)
+            self._run_final_round(fragment)
         self.reset_counters()
         self.copy_global_to_local()
-        return moved
+        return merged
 
     def salvage(self) -> list[dict[str, Any]]:
         """Apply the rounds in flight that have arrived. Undo the start of the others, and describe them."""
@@ -213,7 +213,7 @@ class Rounds:
         for fragment in self.fragments:
             fragment.restore(tokens=0.0, since=0, flying=False, weight=0.0)
 
-    def _launch_last(self, fragment: Fragment) -> None:
+    def _run_final_round(self, fragment: Fragment) -> None:
         for _ in range(FINAL_ROUND_ATTEMPTS):
             if not fragment.since:
                 return
@@ -260,7 +260,7 @@ class Rounds:
             return
         try:
             with self._costs.time_network_wait(), detect_lost_peers():
-                valid = fragment.land()
+                valid = fragment.receive()
         except PeerLost as error:
             if self.status_exchange is not None:
                 error.add_note(FEWER_BATCHES)
@@ -270,10 +270,10 @@ class Rounds:
             zero_non_finite_residuals(part for bucket in fragment.buckets for part in bucket.parts)
 
     def _report_reset(self, fragment: Fragment, steps: int) -> None:
-        forgotten = zero_non_finite_state(self._optimizer, fragment.parameters())
+        n_reset = zero_non_finite_state(self._optimizer, fragment.parameters())
         self._costs.report(
             f"This rank's parameters were not finite: it restarts from the global model, and its last {steps} steps do "
-            f"not count. The optimizer's state of {forgotten} parameters was reset."
+            f"not count. The optimizer's state of {n_reset} parameters was reset."
         )
 
 
@@ -368,7 +368,7 @@ def _copy_replaced(places: Mapping[str, tuple[ModelBucket, slice]], source: int,
     if group.rank() == source:
         return n_bytes
     for name, (bucket, span) in places.items():
-        bucket.follow(name, bucket.global_weights[span] - before[name])
+        bucket.shift_local(name, bucket.global_weights[span] - before[name])
     return 0
 
 
@@ -378,28 +378,27 @@ def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tenso
     Returns:
         The number of affected parameters.
     """
-    broken = 0
+    n_reset = 0
     for parameter in parameters:
         moments = [v for v in optimizer.state.get(parameter, {}).values() if isinstance(v, torch.Tensor) and v.dim()]
         if not all_finite(moments):
-            broken += 1
+            n_reset += 1
             for moment in moments:
                 moment.zero_()
-    return broken
+    return n_reset
 
 
-def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> int:
-    """Zero NaN and Inf residuals, which would make every round fail. Returns their number, and logs it."""
-    forgotten = 0
+def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> None:
+    """Zero NaN and Inf residuals, which would make every round fail, and log their number."""
+    n_zeroed = 0
     for residuals in (each.residuals for each in parts):
         for values in (residuals.own, residuals.reply):
             if values is not None and not all_finite([values]):
-                broken = ~values.isfinite()
-                forgotten += int(broken.sum())
-                values[broken] = 0.0
-    if forgotten:
-        LOG.warning("%d elements of this rank's residuals were not finite and were dropped", forgotten)
-    return forgotten
+                non_finite = ~values.isfinite()
+                n_zeroed += int(non_finite.sum())
+                values[non_finite] = 0.0
+    if n_zeroed:
+        LOG.warning("%d elements of this rank's residuals were not finite and were dropped", n_zeroed)
 
 
 def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
@@ -415,7 +414,7 @@ def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Ite
         raise StepError(
             "Parameters were unfrozen after local steps began, so they would not be synchronized.",
             field="optimizer.param_groups",
-            found=abbreviate(names),
+            found=format_names(names, 3),
             expected="parameters that could be trained when the model was compressed",
             next_step="Unfreeze them before the model is compressed, or restart from a checkpoint.",
         )

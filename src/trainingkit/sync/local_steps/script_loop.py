@@ -28,8 +28,6 @@ from trainingkit.sync.script.steps import ScriptModel, StepCounter
 
 SAMPLE_ELEMENTS = 64
 """Number of evenly spaced elements compared per parameter."""
-
-
 REPLACED_FACTOR = 10.0
 """A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
 
@@ -85,8 +83,8 @@ class ScriptLoop:
         named = {
             name: p for fragment in rounds.fragments for bucket in fragment.buckets for name, p in bucket.named.items()
         }
-        self._weights = ReplacementDetector(named, optimizer)
-        self._global_state = GlobalStateDict(model, rounds, self._weights)
+        self._detector = ReplacementDetector(named, optimizer)
+        self._global_state = GlobalStateDict(model, rounds, self._detector)
         self._handles = [
             model.optimizer.register_step_pre_hook(self._before_step),
             model.optimizer.register_step_post_hook(self._after_step),
@@ -127,10 +125,10 @@ class ScriptLoop:
         if status.replaced:
             self._rounds.align()
 
-    def remember(self) -> None:
+    def record_weights(self) -> None:
         """Record weights that the synchronizer wrote, so that they are not mistaken for a loaded checkpoint."""
         self._model.after_write()
-        self._weights.remember()
+        self._detector.record_weights()
         self._global_state.active = self._sync.local_steps
 
     def leave(self) -> None:
@@ -149,14 +147,14 @@ class ScriptLoop:
         if not self._sync.local_steps:
             return
         self._model.before_read()
-        names = self._model.union_over_shards(self._weights.detect_replaced())
+        names = self._model.union_over_shards(self._detector.detect_replaced())
         if names:
-            self._rounds.take_over(names)
+            self._rounds.adopt_replaced(names)
 
     @cpu_default_device()
     def _after_step(self, *_: object) -> None:
         if self._sync.local_steps:
-            self._weights.after_step()
+            self._detector.after_step()
 
     @cpu_default_device()
     def _on_step_end(self, taken: bool) -> None:
@@ -171,7 +169,7 @@ class ScriptLoop:
         if not taken:
             self._before_step()  # weights loaded just before a skipped step would otherwise pass for training
         self._sync.end_step(taken=taken, weight=self._model.replica_weight(self._sync.weight))
-        self.remember()
+        self.record_weights()
 
 
 class GlobalStateDict:
@@ -184,10 +182,10 @@ class GlobalStateDict:
         active: Whether local steps are in progress. If not, state dicts are left unchanged.
     """
 
-    def __init__(self, model: ScriptModel, rounds: Rounds, weights: ReplacementDetector) -> None:
+    def __init__(self, model: ScriptModel, rounds: Rounds, detector: ReplacementDetector) -> None:
         self.active = True
         self._rounds = rounds
-        self._weights = weights
+        self._detector = detector
         parameters = {name: parameter for parameter, name in model.names().items()}
         self._places: dict[int, tuple[Fragment, ModelBucket, str]] = {
             id(parameters[name]): (fragment, bucket, name)
@@ -211,7 +209,7 @@ class GlobalStateDict:
     def _global_value(self, parameter: nn.Parameter, local: torch.Tensor) -> torch.Tensor:
         """Return a parameter's global value, or `local` if that is up to date. Tied parameters share one tensor."""
         fragment, bucket, name = self._places[id(parameter)]
-        if (not fragment.since and not fragment.in_flight) or self._weights.is_touched(bucket.named[name]):
+        if (not fragment.since and not fragment.in_flight) or self._detector.is_modified(bucket.named[name]):
             return local
         key = (id(parameter), self._rounds.started)
         value = self._cache.get(key)
@@ -239,9 +237,9 @@ class ReplacementDetector:
         self._counts = torch.tensor(counts, device=device)
         self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
         self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
-        self._begun = False
+        self._has_stepped = False
 
-    def remember(self) -> None:
+    def record_weights(self) -> None:
         """Take the current weights as the reference."""
         self._reference = self._samples()
 
@@ -249,7 +247,7 @@ class ReplacementDetector:
         """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
         now = self._samples()
         self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
-        self._reference, self._begun = now, True
+        self._reference, self._has_stepped = now, True
 
     def detect_replaced(self) -> set[str]:
         """Return the names of replaced parameters, and take the current weights as the reference."""
@@ -262,10 +260,10 @@ class ReplacementDetector:
         return {
             name
             for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
-            if moved and (id(parameter) in optimized or not self._begun)
+            if moved and (id(parameter) in optimized or not self._has_stepped)
         }
 
-    def is_touched(self, parameter: nn.Parameter) -> bool:
+    def is_modified(self, parameter: nn.Parameter) -> bool:
         """Return whether the script has changed a parameter at all since the last step."""
         index = self._index[id(parameter)]
         reference = self._reference[self._owner == index]

@@ -35,10 +35,10 @@ from trainingkit.sync.gradients.residuals import (
     extract_residuals,
     load_residuals,
     on_host,
+    redistribute_residuals,
     residual_views,
     sum_pending_error,
 )
-from trainingkit.sync.gradients.residuals import redistribute_residuals as spread
 from trainingkit.sync.local_steps.bucket import ModelBucket, outer_step
 from trainingkit.sync.local_steps.fragment import Fragment
 
@@ -52,39 +52,39 @@ GRADIENTS = "gradients"
 def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
     """Return views of the state. The caller must have waited for all rounds in flight."""
     buckets = [bucket for fragment in fragments for bucket in fragment.buckets]
-    flying = [bucket for fragment in fragments if fragment.in_flight for bucket in fragment.buckets]
+    in_flight = [bucket for fragment in fragments if fragment.in_flight for bucket in fragment.buckets]
     return {
         "spec": str(spec),
         "fragments": [_counts(fragment) for fragment in fragments],
         "update": dict(residual_views((part for bucket in buckets for part in bucket.parts), rank)),
         "local": {n: p.detach().flatten() for bucket in buckets for n, p in bucket.named.items()},
-        "launched": _by_name((bucket, bucket.launched) for bucket in flying),
+        "launched": _by_name((bucket, bucket.launched) for bucket in in_flight),
         "agreed": {
             "parameters": _by_name((bucket, bucket.global_weights) for bucket in buckets),
             "momentum": _by_name((bucket, bucket.momentum) for bucket in buckets),
-            "mean": _by_name((bucket, bucket.mean()) for bucket in flying),
+            "mean": _by_name((bucket, bucket.mean()) for bucket in in_flight),
         },
     }
 
 
 def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
     """Load a state. If its fragments, period or outer optimizer differ, pending rounds are applied immediately."""
-    same = fragments[0].replica_agrees(_same_rounds(state, fragments, spec.every))
+    same = fragments[0].all_agree(_same_rounds(state, fragments, spec.every))
     outer_settings = operator.attrgetter("outer_lr", "outer_momentum", "nesterov")
     if not same or outer_settings(parse_every(state["spec"]).every) != outer_settings(spec.every):
         if any(each["flying"] for each in state["fragments"]):
             LOG.info("the snapshot used different settings (%s), so its pending rounds are applied now", state["spec"])
         state = apply_pending_rounds(state)
-    counted = state["fragments"] if same else [_merge_counters(state)] * len(fragments)
-    for fragment, counts in zip(fragments, counted, strict=True):
+    counters = state["fragments"] if same else [_merge_counters(state)] * len(fragments)
+    for fragment, counts in zip(fragments, counters, strict=True):
         fragment.restore(**{key: counts[key] for key in ("tokens", "since", "flying", "weight")})
     _restore_decay_totals(fragments, [each.get("decayed", []) for each in state["fragments"]])
     for fragment in fragments:
         for bucket in fragment.buckets:
             _fill_bucket(bucket, state)
-    lost = _fill_residuals(fragments, state, rank)
-    if lost:
-        LOG.warning("%d residuals were dropped: another rank sums these values since the buckets changed", lost)
+    dropped = _fill_residuals(fragments, state, rank)
+    if dropped:
+        LOG.warning("%d residuals were dropped: another rank sums these values since the buckets changed", dropped)
 
 
 def apply_pending_rounds(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -117,7 +117,7 @@ def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None
             expected=f"{sizes[mismatched[0]]} elements" if mismatched[0] in sizes else "no such parameter",
             next_step="Resume with the model that made the snapshot.",
         )
-    check_residual_sizes(ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]), sizes)
+    check_residual_sizes(extract_residuals(state["update"]), sizes)
 
 
 def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
@@ -128,9 +128,7 @@ def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
     Args:
         states: The states of all ranks, in rank order.
     """
-    total = sum_pending_error(
-        [ResidualState(own=state["update"]["own"], answer=state["update"]["answer"]) for state in states]
-    )
+    total = sum_pending_error([extract_residuals(state["update"]) for state in states])
     for name, parameter in states[0]["agreed"]["parameters"].items():
         total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
     for name, mean in states[0]["agreed"]["mean"].items():
@@ -153,7 +151,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
     states = [apply_pending_rounds(state) for state in states]
     parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
     mean = {name: values.float() for name, values in outstanding_updates(states).items()}
-    ahead = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
+    weights = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
     fragments = []
     for by_rank in zip(*(state["fragments"] for state in states), strict=True):
         by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)
@@ -163,7 +161,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
         **others,
         "fragments": fragments,
         "update": {"own": {} if alone else mean, "answer": {}},
-        "local": {name: values.to(local[name].dtype) for name, values in ahead.items()},
+        "local": {name: values.to(local[name].dtype) for name, values in weights.items()},
     }
 
 
@@ -178,7 +176,7 @@ def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, 
     if rank is not None or not any(extract_residuals(each)["own"] for each in saved):
         return dict(saved[rank or 0])
     counters = {name: value for name, value in saved[0].items() if name not in ("own", "answer", "moment", "values")}
-    return {**counters, **spread([extract_residuals(each) for each in saved], 1)[0]}
+    return {**counters, **redistribute_residuals([extract_residuals(each) for each in saved], 1)[0]}
 
 
 def final_model(states: Sequence[SavedState]) -> Tensors:
@@ -199,11 +197,11 @@ def final_model(states: Sequence[SavedState]) -> Tensors:
 
 def _restore_decay_totals(fragments: Sequence[Fragment], decayed: Sequence[Sequence[float]]) -> None:
     """Restore the decay totals per bucket. If the buckets have changed, assign their sum to the first one."""
-    alike = [len(fragment.buckets) for fragment in fragments] == [len(each) for each in decayed]
+    same_buckets = [len(fragment.buckets) for fragment in fragments] == [len(each) for each in decayed]
     total = sum(sum(each) for each in decayed)
     for number, fragment in enumerate(fragments):
         for index, bucket in enumerate(fragment.buckets):
-            bucket.decayed = decayed[number][index] if alike else total if (number, index) == (0, 0) else 0.0
+            bucket.decayed = decayed[number][index] if same_buckets else total if (number, index) == (0, 0) else 0.0
 
 
 def _counts(fragment: Fragment) -> dict[str, Any]:
@@ -225,9 +223,9 @@ def _merge_counters(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _same_rounds(state: Mapping[str, Any], fragments: Sequence[Fragment], every: Every) -> bool:
-    theirs = parse_every(state["spec"]).every
+    saved = parse_every(state["spec"]).every
     names = [each["names"] for each in state["fragments"]]
-    return (theirs.steps, theirs.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
+    return (saved.steps, saved.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
 
 
 def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
@@ -239,7 +237,10 @@ def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
         (bucket.launched, state["launched"]),
     ):
         for name, view in _by_name([(bucket, flat)]).items():
-            view.copy_(tensors[name]) if name in tensors else view.zero_()
+            if name in tensors:
+                view.copy_(tensors[name])
+            else:
+                view.zero_()
     with torch.no_grad():
         for name, parameter in bucket.named.items():
             parameter.copy_(state["local"][name].view(parameter.shape))
@@ -247,7 +248,7 @@ def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
 
 def _fill_residuals(fragments: Sequence[Fragment], state: Mapping[str, Any], rank: int) -> int:
     """Load residuals, zeroing missing ones. Returns the number of elements that this rank no longer owns."""
-    lost = 0
+    dropped = 0
     for bucket in (bucket for fragment in fragments for bucket in fragment.buckets):
         own, answer = (
             {name: saved[name] for name in bucket.named if name in saved}
@@ -255,8 +256,8 @@ def _fill_residuals(fragments: Sequence[Fragment], state: Mapping[str, Any], ran
         )
         residuals = on_host(ResidualState(own=own, answer=answer), copy=True)  # they may be views of this bucket
         bucket.forget_residuals()
-        lost += sum(load_residuals(part, rank, residuals) for part in bucket.parts)
-    return lost
+        dropped += sum(load_residuals(part, rank, residuals) for part in bucket.parts)
+    return dropped
 
 
 def _by_name(pairs: Iterable[tuple[ModelBucket, torch.Tensor | None]]) -> Tensors:

@@ -64,7 +64,7 @@ class SwitchingSync(Sync):
         self._ddp = gradients.ddp
         self._optimizer = optimizer
         self._named = trainable_by_name(self._ddp.module)
-        gradients.policy.ask(self._refusal)
+        gradients.policy.set_local_steps_check(self._refusal_reason)
         self._follow_policy()
 
     @property
@@ -194,7 +194,7 @@ class SwitchingSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """Names the hierarchical exchange, which cannot be journaled."""
+        """A phrase for the hierarchical exchange, the only one that cannot be journaled."""
         return self.gradients.no_messages
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:
@@ -230,7 +230,7 @@ class SwitchingSync(Sync):
         self.gradients.load_state_dict(state_dict.get(GRADIENTS, {}) if local_steps else state_dict)
         if local_steps:
             self.rounds = self._start_local_steps(parse_every(state_dict["spec"]))
-            self._watch(self.rounds)
+            self._on_local_steps_started(self.rounds)
             self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS})
         self._follow_policy()
 
@@ -268,10 +268,10 @@ class SwitchingSync(Sync):
             spec, old = _spec(level), self.rounds
             if old is not None and str(spec) == str(old.spec):
                 return
-            if old is None and not self.policy.watches:  # a replay does not ask for a refusal
+            if old is None and not self.policy.needs_measurements:  # a replay does not call `_refusal_reason`
                 self._check_mergeable()
             self.rounds = self._start_local_steps(spec) if old is None else self._change_local_steps(old, spec)
-            self._watch(self.rounds)
+            self._on_local_steps_started(self.rounds)
         elif self.rounds is not None:
             self._end_local_steps(self.rounds)
 
@@ -280,7 +280,7 @@ class SwitchingSync(Sync):
         with detect_lost_peers():
             merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
 
-    def _refusal(self) -> str:
+    def _refusal_reason(self) -> str:
         """Return the reason why local steps are not possible, or "". All ranks must call this."""
         try:
             self._check_mergeable()
@@ -291,7 +291,7 @@ class SwitchingSync(Sync):
 
     def _start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
         """Start local steps from the next step, for the parameters that were trainable at construction."""
-        wire, bucket_bytes = self.gradients.wire(str(spec.codec)), int(self._ddp.bucket_bytes_cap)
+        wire, bucket_bytes = self.gradients.lend_transport(str(spec.codec)), int(self._ddp.bucket_bytes_cap)
         rounds = assemble_sync(
             self._ddp, self._named, self._optimizer, spec, wire, ranks=self.ranks, bucket_bytes=bucket_bytes
         )
@@ -317,9 +317,9 @@ class SwitchingSync(Sync):
         new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
         return new
 
-    def _watch(self, rounds: LocalStepsSync) -> None:
+    def _on_local_steps_started(self, rounds: LocalStepsSync) -> None:
         """Start timing local steps, if the policy needs measurements."""
-        if self.gradients.policy.watches:
+        if self.gradients.policy.needs_measurements:
             self._timer = self._timer or RoundTimer(self._ddp)
             self._timer.restart()
             self.gradients.take_transfers()
@@ -419,18 +419,18 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         """Pickle as None, so that a copied or saved model has no synchronizer."""
         return type(None), ()
 
-    def _watch(self, rounds: LocalStepsSync) -> None:
+    def _on_local_steps_started(self, rounds: LocalStepsSync) -> None:
         """Let the rounds detect the script's steps. Nothing is timed, because the level is final."""
         rounds.follow_script(self._status_group)
         if self.scaler is not None:
             rounds.scaler = self.scaler
 
-    def _refusal(self) -> str:
+    def _refusal_reason(self) -> str:
         if is_under_join(self._ddp):
             return NO_LOCAL_STEPS + "the loop uses DDP's join"
         if describe_missing_parameters(self._ddp.module, self._optimizer):
             return NO_LOCAL_STEPS + "the optimizer that was passed to compress lacks some trainable parameters"
-        return super()._refusal()
+        return super()._refusal_reason()
 
     def _between_steps(self) -> None:
         stepped, self._stepped = self._stepped, False

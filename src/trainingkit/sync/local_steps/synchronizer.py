@@ -86,7 +86,7 @@ class LocalStepsSync(Sync):
         self._rounds = Rounds(fragments, module, optimizer, self._costs)
         self._detached = False
         self._loop: ScriptLoop | None = None
-        self._last = SyncStats()
+        self._last_stats = SyncStats()
         disable_gradient_sync(module)
 
     @property
@@ -150,14 +150,14 @@ class LocalStepsSync(Sync):
             StepError: If the optimizer trains parameters that were frozen at construction.
             PeerLost: If another rank has failed.
         """
-        return self._last if self._loop is not None else self.end_step(taken=True, weight=self.weight)
+        return self._last_stats if self._loop is not None else self.end_step(taken=True, weight=self.weight)
 
     def abort(self) -> SyncStats:
         """Finish a step that this rank skipped. It still counts towards the next round."""
         if self._loop is None:
             return self.end_step(taken=False, weight=self.weight)
         self._loop.steps.skip()
-        return self._last
+        return self._last_stats
 
     @cpu_default_device()
     def settle(self) -> bool:
@@ -176,9 +176,9 @@ class LocalStepsSync(Sync):
             return self._rounds.finish()
         self._loop.pause()
         self._loop.join_remaining_rounds()
-        moved = self._rounds.finish()
-        self._loop.remember()
-        return moved
+        merged = self._rounds.finish()
+        self._loop.record_weights()
+        return merged
 
     def join(self, group: dist.ProcessGroup, device: torch.device) -> None:
         """Settle, merge the optimizer states and apply the residuals. All ranks must call this.
@@ -199,8 +199,8 @@ class LocalStepsSync(Sync):
     def sync_period(self) -> tuple[int, int]:
         """Return H, and the steps left until the fewest rounds are in flight."""
         every = self.spec.every
-        quiet = min(every.lag, every.steps - 1)
-        return every.steps, (quiet - self.steps) % every.steps
+        quietest_offset = min(every.lag, every.steps - 1)
+        return every.steps, (quietest_offset - self.steps) % every.steps
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
@@ -262,10 +262,10 @@ class LocalStepsSync(Sync):
         else:
             self.settle()
         self._detached = True
-        self._last = SyncStats()
+        self._last_stats = SyncStats()
         enable_gradient_sync(self.module)
         if self._loop is not None:
-            self._loop.remember()
+            self._loop.record_weights()
 
     def describe(self) -> dict[str, Any]:
         """Return the settings, and the bytes per step of plain DDP in fp32 and bf16."""
@@ -319,18 +319,18 @@ class LocalStepsSync(Sync):
     @property
     def round_messages(self) -> RoundMessages | None:
         """This object if all ranks decode the same messages. None for one rank or a hierarchical exchange."""
-        return self if all(bucket.repeatable for bucket in self._rounds.buckets) else None
+        return self if all(bucket.is_replayable for bucket in self._rounds.buckets) else None
 
     @property
     def no_messages(self) -> str:
-        """Names the reason why this run cannot be journaled: islands, or no compression."""
+        """The reason why this run cannot be journaled: islands, or no compression."""
         return "the exchange on islands" if self.compresses else super().no_messages
 
     @property
     def wire_format(self) -> list[Any]:
         """The exchange, settings and bucket layout, which determine how recorded messages are decoded."""
         buckets = [[list(bucket.named) for bucket in fragment.buckets] for fragment in self.fragments]
-        return [*(self._wire.named if self._wire is not None else ()), str(self.spec), buckets]
+        return [*(self._wire.names if self._wire is not None else ()), str(self.spec), buckets]
 
     def progress(self) -> dict[str, Any]:
         """Return the step and round counters, which are equal on all ranks."""
@@ -340,11 +340,11 @@ class LocalStepsSync(Sync):
         """Return a checksum of a sample of the global weights."""
         return sample_crc32(self._rounds.buckets)
 
-    def apply_again(self, landed: FragmentMessages) -> None:
+    def replay_round(self, messages: FragmentMessages) -> None:
         """Replay a recorded round's outer step, leaving the local model and the residuals unchanged."""
-        fragment = self.fragments[landed.fragment]
-        for bucket, rows in zip(fragment.buckets, landed.rows, strict=True):
-            bucket.apply_again(rows)
+        fragment = self.fragments[messages.fragment]
+        for bucket, rows in zip(fragment.buckets, messages.rows, strict=True):
+            bucket.replay_round(rows)
 
     def catch_up(self, progress: Mapping[str, Any]) -> None:
         """Restore the counters from `progress`, and reset the local model to the replayed global one."""
@@ -377,9 +377,12 @@ class LocalStepsSync(Sync):
         if was_detached(state_dict) and not local_steps:
             log_detached(state_dict)
         self._detached = was_detached(state_dict) and local_steps
-        enable_gradient_sync(self.module) if self._detached else disable_gradient_sync(self.module)
+        if self._detached:
+            enable_gradient_sync(self.module)
+        else:
+            disable_gradient_sync(self.module)
         if self._loop is not None:
-            self._loop.remember()
+            self._loop.record_weights()
 
     def close(self) -> None:
         """Remove the step hooks and stop the exchange threads."""
@@ -403,8 +406,8 @@ class LocalStepsSync(Sync):
         if not taken:
             self._rounds.reset_non_finite()
         self._rounds.step_done(self.steps, weight if taken else 0.0)
-        self._last = self._costs.close_step(alone=not taken)
-        return self._last
+        self._last_stats = self._costs.close_step(alone=not taken)
+        return self._last_stats
 
 
 def disable_gradient_sync(module: nn.Module) -> None:

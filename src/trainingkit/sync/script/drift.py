@@ -73,7 +73,7 @@ class DriftCheck:
         self._ddp = ddp
         self._ranks = dist.get_process_group_ranks(ddp.process_group)
         self._key = next_group_key("drift", self._ranks)
-        self._is_first = dist.get_rank() == self._ranks[0]
+        self._is_first_rank = dist.get_rank() == self._ranks[0]
         self._initial: dict[nn.Parameter, torch.Tensor] = {}
         self._samples: dict[int, Sample] = {}
         self._warned = False
@@ -90,7 +90,7 @@ class DriftCheck:
             self._raise_if_reported(steps - 2)
         if steps - 1 in self._samples:
             self._compare(steps - 1)
-        if _is_sampled(steps) and self._is_first:
+        if _is_sampled(steps) and self._is_first_rank:
             values = b"".join(values.float().numpy().tobytes() for values in self._sample().values())
             _publish(f"{self._key}/{steps}/sample", f"{rank_and_host()}\n{base64.b64encode(values).decode()}")
         elif _is_sampled(steps):
@@ -100,7 +100,7 @@ class DriftCheck:
         names = parameter_names(self._ddp.module)
         sample = {}
         copies = {
-            each: HostCopy(_sample_of(each)) for each in filter(torch.numel, list_exchanged_parameters(self._ddp))
+            each: HostCopy(_sample_elements(each)) for each in filter(torch.numel, list_exchanged_parameters(self._ddp))
         }
         for copy in reversed(copies.values()):  # only the last one blocks
             copy.wait()
@@ -133,7 +133,7 @@ class DriftCheck:
 
     def _raise_if_reported(self, step: int) -> None:
         store, key = default_store(), f"{self._key}/{step}"
-        if self._is_first:
+        if self._is_first_rank:
             store.delete_key(f"{key}/sample")
         if not store.check([f"{key}/report"]):
             return
@@ -154,7 +154,7 @@ def _is_sampled(step: int) -> bool:
     return step > 0 and (step % CHECK_EVERY == 0 or (step < CHECK_EVERY and step.bit_count() == 1))
 
 
-def _sample_of(parameter: torch.Tensor) -> torch.Tensor:
+def _sample_elements(parameter: torch.Tensor) -> torch.Tensor:
     flat = parameter.detach().reshape(-1).real
     return flat[:: -(-len(flat) // SAMPLE_ELEMENTS)].clone()
 

@@ -26,8 +26,9 @@ from trainingkit.compat.ddp import (
 )
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_names
 from trainingkit.sync.hooks import nothing
-from trainingkit.sync.parameters import abbreviate, parameter_names
+from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.steps import StepListener, StepTracker
 
@@ -38,9 +39,9 @@ class ExchangeCheck(StepListener):
     def __init__(self, ddp: DistributedDataParallel, steps: StepTracker) -> None:
         self._ddp = ddp
         self._parameters = set(ddp.module.parameters())
-        self._first = self._last = last_exchange_times(ddp)
-        self._forward = False
-        self._local = False
+        self._initial_times = self._last_times = last_exchange_times(ddp)
+        self._saw_synced_forward = False
+        self._saw_no_sync_forward = False
         self._drift_check_off = False
         self._steps = 0
         self._checked_steps = -1
@@ -55,8 +56,8 @@ class ExchangeCheck(StepListener):
         """Note whether this pass will exchange gradients, and run the drift check if it is due."""
         if torch.compiler.is_compiling() or not self._ddp.training:
             return
-        self._forward |= self._ddp.require_backward_grad_sync
-        self._local |= not self._ddp.require_backward_grad_sync
+        self._saw_synced_forward |= self._ddp.require_backward_grad_sync
+        self._saw_no_sync_forward |= not self._ddp.require_backward_grad_sync
         self.check_drift()
 
     def check_drift(self) -> None:
@@ -75,10 +76,10 @@ class ExchangeCheck(StepListener):
         own = [each for group in optimizer.param_groups for each in group["params"] if each in self._parameters]
         if not own or not can_detect_exchanges(self._ddp) or dist.get_world_size(self._ddp.process_group) == 1:
             return
-        now, forward, local = last_exchange_times(self._ddp), self._forward, self._local
-        self._forward = False
-        if now != self._last:
-            self._last, self._local = now, False
+        now, forward, local = last_exchange_times(self._ddp), self._saw_synced_forward, self._saw_no_sync_forward
+        self._saw_synced_forward = False
+        if now != self._last_times:
+            self._last_times, self._saw_no_sync_forward = now, False
             self._steps += 1
             return
         if getattr(self._ddp, "EXCHANGES_ALL", False):
@@ -86,15 +87,15 @@ class ExchangeCheck(StepListener):
                 self._checked_steps = self._steps
             return  # otherwise the trainer is replaying its journal
         self._drift_check_off |= local
-        if not forward and now != self._first:
+        if not forward and now != self._initial_times:
             return  # a second optimizer in the same step
-        learns = any(each.grad is not None and bool(each.grad.any()) for each in own)
-        if forward and not learns:
+        has_gradient = any(each.grad is not None and bool(each.grad.any()) for each in own)
+        if forward and not has_gradient:
             raise _nothing_exchanged(
                 "a loss that does not depend on the model's parameters, while the other ranks wait for this one",
                 "Give a batch without targets a loss of 0 * output.sum(), so that its gradient counts as zero.",
             )
-        if now == self._first and learns and not local and not forward:
+        if now == self._initial_times and has_gradient and not local and not forward:
             raise _nothing_exchanged(
                 "a forward through the bare model, so that each rank trains a model of its own",
                 "Call the DistributedDataParallel object itself, not its .module, for the loss.",
@@ -116,23 +117,24 @@ class UnfreezeWatcher(StepListener):
     ) -> None:
         self._ddp = ddp
         self._on_rebuild = on_rebuild
-        self._left_out: list[nn.Parameter] = []
+        self._not_exchanged: list[nn.Parameter] = []
         if not getattr(ddp, "EXCHANGES_ALL", False):  # StepDDP rebuilds its own reducer
             known, in_reducer = list_exchanged_parameters(ddp), len(last_exchange_times(ddp))
-            self._left_out = self._find_other_parameters(known if len(known) == in_reducer else [])
+            self._not_exchanged = self._find_other_parameters(known if len(known) == in_reducer else [])
             steps.add(self, ddp)
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Rebuild the reducer if a parameter that it leaves out has become trainable."""
         if torch.compiler.is_compiling():
             return
-        unfrozen = [parameter for parameter in self._left_out if parameter.requires_grad]
+        unfrozen = [parameter for parameter in self._not_exchanged if parameter.requires_grad]
         if not unfrozen:
             return
         names = parameter_names(self._ddp.module)
-        LOG.info("now exchanging the gradients of unfrozen parameters: %s", abbreviate([names[p] for p in unfrozen]))
+        listed = format_names([names[parameter] for parameter in unfrozen], 3)
+        LOG.info("now exchanging the gradients of unfrozen parameters: %s", listed)
         rebuild_reducer(self._ddp, ())
-        self._left_out = self._find_other_parameters(list_exchanged_parameters(self._ddp))
+        self._not_exchanged = self._find_other_parameters(list_exchanged_parameters(self._ddp))
         self._on_rebuild()
 
     def _find_other_parameters(self, known: list[nn.Parameter]) -> list[nn.Parameter]:

@@ -179,7 +179,7 @@ def replay_gradients(target: ReplayTarget, step: Step, session: Session) -> None
     """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
     messages = target.sync.gradient_messages
     assert messages is not None
-    apply_recorded(target.state, step, session.world_size, messages.mean_again)
+    apply_recorded(target.state, step, session.world_size, messages.replay_gradients)
 
 
 def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) -> None:
@@ -292,7 +292,7 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
     while start < len(fragments):
         count = len(messages.fragments[fragments[start]].buckets)
         rows = tuple(_message_rows(step, index, session.world_size) for index in range(start, start + count))
-        messages.apply_again(FragmentMessages(fragments[start], rows))
+        messages.replay_round(FragmentMessages(fragments[start], rows))
         start += count
     if target.state.rate is not None:
         with warnings.catch_warnings():

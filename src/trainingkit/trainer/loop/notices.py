@@ -64,7 +64,7 @@ def watch_compression(sync: PolicyHooks, events: Dispatcher, *, resumed: bool) -
 
     sync.listen(on_change=on_change, on_format=on_format)
     policy = sync.policy
-    if policy is None or not policy.watches:
+    if policy is None or not policy.needs_measurements:
         return
     first = policy.first_change(sync.exchanges)
     if first.slow_link and not resumed:

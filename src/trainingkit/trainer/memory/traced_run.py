@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.modules import buffer_table, parameter_table
-from trainingkit.compat.tensors import is_cast, tree_leaves
+from trainingkit.compat.tensors import TO_COPY, tree_leaves
 from trainingkit.config.recipe import Recipe
 from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers
@@ -192,7 +192,7 @@ class MeshScale:
 
     def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
         """Return the factor on the size of `tensor`, which `func(*args)` has created."""
-        if is_cast(func) and id(args[0]) in self._casts:
+        if func is TO_COPY and id(args[0]) in self._casts:
             return self._casts[id(args[0])]
         is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
         return self._factor / (self._share.degrees.tensor if is_split else 1)

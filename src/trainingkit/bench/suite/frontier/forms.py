@@ -531,6 +531,6 @@ class AdaptiveForm:
             self._costs[place] = {codec: message_bytes(codec, n) for codec in CANDIDATES}
             if self._values.samples(key.step):
                 self._values.add_sample(
-                    place, block_statistics(sample_blocks([Piece(0, decoded[0])], n)).as_coded(self._last)
+                    place, block_statistics(sample_blocks([Piece(0, decoded[0])], n)).before_encoding(self._last)
                 )
         return decoded
