@@ -330,9 +330,8 @@ class _BalancedRank:
         samples = max(1, round(self._trainings[EQUAL].recipe.batch.size * ranks * speeds[rank] / sum(speeds)))
         folder, overrides = f"alone-{len(self.scenarios)}-{rank}", (f"batch.size={samples}", "workers=1")
         training = self._training(EQUAL, folder, *overrides, session=self._session_of(1))
-        training.take(
-            STEPS_BEFORE_GC_FREEZE
-        )  # The last of these collects garbage, which takes a throttled worker seconds.
+        # The last of these collects garbage, which takes a throttled worker seconds.
+        training.take(STEPS_BEFORE_GC_FREEZE)
         cap.change(self._settings.caps(speeds, EQUAL)[rank])
 
         def samples_per_s() -> float:

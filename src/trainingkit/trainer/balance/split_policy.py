@@ -133,7 +133,7 @@ class BatchSplitPolicy:
     def _better_split(
         self, counts: tuple[int, ...], steps: int, left: int | None, limits: Sequence[float] | None
     ) -> SplitChange | None:
-        """Return a split that is_significant beats `counts`, judged by at least the last `steps` steps."""
+        """Return a split that clearly beats `counts`, judged by at least the last `steps` steps."""
         speeds = [speed for each in self._estimates if (speed := each.speed(steps)) is not None]
         if len(speeds) < len(counts):
             return None
@@ -159,7 +159,7 @@ class BatchSplitPolicy:
     def _best_split(
         self, counts: Sequence[int], speeds: Sequence[Speed], limits: Sequence[float] | None
     ) -> tuple[int, ...]:
-        """Return the best split. It leaves ranks idle only if that is_significant beats giving each a sample."""
+        """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
         all_active = split_batch(sum(counts), speeds, limits)
         fastest_s = min(speed.seconds(1) for speed in speeds)
         slow = [rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s]
@@ -168,7 +168,7 @@ class BatchSplitPolicy:
         return some_idle if step_s(some_idle, speeds) < (1 - gain) * step_s(all_active, speeds) else all_active
 
     def begin(self, known: KnownSpeeds, counts: Sequence[int], limits: Sequence[float]) -> SplitChange | None:
-        """Return a split based on cached or probed speeds, if it is_significant beats the current one.
+        """Return a split based on cached or probed speeds, if it clearly beats the current one.
 
         Args:
             counts: The current batch size of each rank.

@@ -135,10 +135,8 @@ class Backlog:
     def _append(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
         size = tensor_bytes(entry.get("blobs") or entry.get("rows"))
         with self._lock:
-            if before[0] != GLOBAL_MODEL_STEP and self._latest != (
-                before[0],
-                None,
-            ):  # an interrupted step left no entry
+            if before[0] != GLOBAL_MODEL_STEP and self._latest != (before[0], None):
+                # An interrupted step left no entry, so the earlier ones no longer lead to the present.
                 self._entries.clear()
                 self._bytes = 0
             self._entries.append((before, size, entry))

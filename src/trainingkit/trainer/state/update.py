@@ -3,8 +3,8 @@
 Clipping is by the global norm or adaptive (AdaGC: Wang et al., arXiv 2502.11034). AdaGC prevents loss spikes by
 clipping each tensor against its own running norm, leaving the other tensors unchanged:
 
-    first WARM_UP steps   factor = min(1, clip_norm / global norm)
-    later steps           factor = min(1, LAMBDA * running / norm);  running = BETA * running + (1 - BETA) * clipped
+    first WARMUP_STEPS   factor = min(1, clip_norm / global norm)
+    later steps          factor = min(1, LAMBDA * running / norm);  running = BETA * running + (1 - BETA) * clipped
 
 The paper initializes the running norm with the minimum over the warm-up. We use a moving average from the start,
 because a layer whose gradient starts at zero (LoRA, a zeroed projection) would otherwise never train.
