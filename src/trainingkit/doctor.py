@@ -44,7 +44,7 @@ LOW_DISK_BYTES = 5 * 10**9
 SLOW_BPS = 200e6
 """Below this rate, the fp32 gradients of a 135M-parameter model take over 20 s per step."""
 OUTLIER_RATIO = 3.0
-LINKS_NAMED = 4
+MAX_LISTED_LINKS = 4
 
 
 @dataclass(frozen=True)
@@ -223,8 +223,8 @@ def diagnose_speeds(names: Sequence[str], speeds: Sequence[LinkSpeed]) -> Iterat
     measured = sorted((link for link in speeds if not link.error), key=lambda link: link.bits_per_s)
     slow = [link for link in measured if link.bits_per_s < max(SLOW_BPS, measured[-1].bits_per_s / OUTLIER_RATIO)]
     if slow:
-        listed = "; ".join(f"{label(link)} at {link.rate}" for link in slow[:LINKS_NAMED])
-        more = f"; and {len(slow) - LINKS_NAMED} more" if slow[LINKS_NAMED:] else ""
+        listed = "; ".join(f"{label(link)} at {link.rate}" for link in slow[:MAX_LISTED_LINKS])
+        more = f"; and {len(slow) - MAX_LISTED_LINKS} more" if slow[MAX_LISTED_LINKS:] else ""
         yield Finding(
             "slow_link",
             f"Slow links will limit training: {listed}{more}.",

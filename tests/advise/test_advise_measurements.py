@@ -7,7 +7,7 @@ import torch
 
 from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_buckets
 from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
-from trainingkit.advise.link_rate import link_of, stated_link
+from trainingkit.advise.link_rate import link_from_timings, stated_link
 from trainingkit.advise.run import failure_line
 from trainingkit.cluster.probe.collectives import AllReduceTiming
 from trainingkit.sync.auto.forecast import Link
@@ -65,7 +65,7 @@ def test_a_sample_of_buckets_is_spread_and_large_enough():
 
 def test_the_link_follows_from_the_largest_all_reduce():
     collectives = [AllReduceTiming(n, 0.002 + 1.5 * n / 1e6, 0.0) for n in (1 << 16, 1 << 20)]
-    found = link_of(collectives, 0.002, 4)
+    found = link_from_timings(collectives, 0.002, 4)
     assert found.bytes_per_s == pytest.approx(1e6) and found.latency_s == 0.002
     stated = stated_link("100mbit", "20ms")
     assert stated is not None and stated.bytes_per_s == pytest.approx(12.5e6 * 0.9564, rel=1e-3)

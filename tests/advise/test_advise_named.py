@@ -12,7 +12,7 @@ from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_in
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.levels import START, Level, all_levels
+from trainingkit.sync.auto.levels import START_CODEC, Level, all_levels
 from trainingkit.sync.gradients.buckets import BucketShape
 
 LADDER = all_levels()
@@ -29,10 +29,10 @@ def named(codec: str, *, normalise: bool = False) -> RecipeCodec:
     ("codec", "normalise", "level"),
     [
         ("none", False, LADDER[0]),
-        ("all|int4", False, Level(START)),
+        ("all|int4", False, Level(START_CODEC)),
         ("all|int3", True, Level("all|int3(block=64)", normalise=True)),
         ("topk(0.05)|int4", False, Level("topk(density=0.05, chunk=4096)|int4(block=64)")),
-        ("every(4, tau=1)", False, Level(START, every=4, tau=1)),
+        ("every(4, tau=1)", False, Level(START_CODEC, every=4, tau=1)),
     ],
 )
 def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: Level) -> None:
@@ -44,9 +44,9 @@ def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: 
     ("codec", "level"),
     [
         ("all|int3", Level("all|int3(block=64)")),
-        ("every(4)|all|int4", Level(START, every=4)),
+        ("every(4)|all|int4", Level(START_CODEC, every=4)),
         ("local-sgd", Level("all|fp32", every=8)),
-        ("streaming-diloco", Level(START, every=100, tau=20)),
+        ("streaming-diloco", Level(START_CODEC, every=100, tau=20)),
     ],
 )
 def test_others_come_after_them(codec: str, level: Level) -> None:
@@ -57,7 +57,7 @@ def test_others_come_after_them(codec: str, level: Level) -> None:
 
 def test_a_codec_that_leaves_out_embeddings_is_not_the_level_that_compresses_them() -> None:
     own = named("all|int4").index_in(LADDER, compress_more=True)
-    assert own.added and own.text == f"{START}, embeddings in bf16"
+    assert own.added and own.text == f"{START_CODEC}, embeddings in bf16"
     assert not named("none").index_in(LADDER, compress_more=True).added
 
 

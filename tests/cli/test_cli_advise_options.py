@@ -10,10 +10,10 @@ from cli_inside import Command
 from trainingkit.advise.codec_time import read_recipe_codec
 from trainingkit.cli.advise import list_settings_to_delete, paste_line
 from trainingkit.config.recipe import load_recipe
-from trainingkit.sync.auto.levels import LOCAL_STEPS, Level, all_levels
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, Level, all_levels
 from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
 
-ALL_LEVELS = all_levels(max(level.every for level in LOCAL_STEPS))
+ALL_LEVELS = all_levels(max(level.every for level in LOCAL_STEP_LEVELS))
 OTHERWISE = ["sync.codec=all|int2", "sync.normalise=true", "sync.adaptive=true", "sync.replay=moves.jsonl"]
 
 
@@ -41,9 +41,9 @@ def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str
 
 def test_what_no_option_can_do_is_said() -> None:
     sync = load_recipe("default", ["sync.codec=all|int4", "sync.warmup_steps=5"]).sync
-    assert paste_line(LOCAL_STEPS[0], sync).startswith("Take sync.warmup_steps out of the recipe")
+    assert paste_line(LOCAL_STEP_LEVELS[0], sync).startswith("Take sync.warmup_steps out of the recipe")
     assert (
-        list_settings_to_delete(LOCAL_STEPS[0], sync) == ["sync.warmup_steps"]
+        list_settings_to_delete(LOCAL_STEP_LEVELS[0], sync) == ["sync.warmup_steps"]
         and list_settings_to_delete(ALL_LEVELS[1], sync) == []
     )
     assert paste_line(ALL_LEVELS[1], sync).startswith("For trainingkit train: --set ")

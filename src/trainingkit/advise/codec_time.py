@@ -20,10 +20,10 @@ from trainingkit.codec import Codec
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.registry import EXCHANGES, pick_exchange
 from trainingkit.exchange.timing import StageClock
-from trainingkit.sync.auto.advice import RecipeCodecForecast
+from trainingkit.sync.auto.advice import RecipeLevel
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.every import AUTO, EverySpec, parse_every, takes_local_steps
+from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, parse_every, takes_local_steps
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.local_steps.build import DENSE_CODEC, exempt_codec
 from trainingkit.sync.parameters import compressed_names, matrix_shapes
@@ -170,7 +170,7 @@ class RecipeCodec:
     local_steps: EverySpec | None = None
     embeddings: bool = False
 
-    def index_in(self, levels: Sequence[Level], *, compress_more: bool = False) -> RecipeCodecForecast:
+    def index_in(self, levels: Sequence[Level], *, compress_more: bool = False) -> RecipeLevel:
         """Return this codec's index in `levels`, or the next free index if it is not among them.
 
         Args:
@@ -178,9 +178,9 @@ class RecipeCodec:
         """
         text = str(self.level) if self.local_steps is None else self.setting
         if compress_more and not self.embeddings and self.level.codec not in (NO_CODEC, DENSE_CODEC):
-            return RecipeCodecForecast(f"{text}, embeddings in bf16", len(levels), added=True)
+            return RecipeLevel(f"{text}, embeddings in bf16", len(levels), added=True)
         position = next((index for index, level in enumerate(levels) if self._matches(level)), None)
-        return RecipeCodecForecast(text, len(levels) if position is None else position, added=position is None)
+        return RecipeLevel(text, len(levels) if position is None else position, added=position is None)
 
     def bench(self, model: nn.Module, ranks: int) -> CodecBenchmark:
         """Build the codecs and buckets that training with this setting would use."""
@@ -188,7 +188,7 @@ class RecipeCodec:
         if self.local_steps is None:
             return CodecBenchmark.from_levels([self.level], compressed, ranks, shapes=matrix_shapes(model))
         name = self.local_steps.every.exchange
-        exchange = name if name != AUTO and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None
+        exchange = name if name != AUTO_EXCHANGE and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None
         return CodecBenchmark.from_levels(
             [self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange
         )

@@ -56,10 +56,10 @@ def measure_link(group: dist.ProcessGroup) -> tuple[Link, float]:
     sent = sum(COLLECTIVE_TRIES * ring_bytes(each.n_bytes, ranks) for each in collectives)
     byte_s = torch.tensor([spent_s / sent / ranks], dtype=torch.float64)
     dist.all_reduce(byte_s, group=group)
-    return link_of(collectives, tiny_s, ranks), float(byte_s)
+    return link_from_timings(collectives, tiny_s, ranks), float(byte_s)
 
 
-def link_of(collectives: Sequence[AllReduceTiming], tiny_s: float, ranks: int) -> Link:
+def link_from_timings(collectives: Sequence[AllReduceTiming], tiny_s: float, ranks: int) -> Link:
     """Derive the bandwidth from the largest all-reduce and `tiny_s`, the duration of a minimal one."""
     biggest = max(collectives, key=lambda each: each.n_bytes)
     return Link(ring_bytes(biggest.n_bytes, ranks) / max(biggest.seconds - tiny_s, biggest.seconds / 2), tiny_s)

@@ -31,21 +31,21 @@ from trainingkit.exchange.registry import EXCHANGES, Round
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
-from trainingkit.sync.auto.levels import PLAIN, START, Level
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.parameters import compressed_names, matrix_shapes
 from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import set_up_exchange
 
-CODEC = "all|int8(block=64)"
+PROBE_CODEC = "all|int8(block=64)"
 MAX_PROBE_S = 4.0
 """Limits the data of one trial to what the link can send in this time."""
-ENOUGH_S = 0.5
+TRIAL_BUDGET_S = 0.5
 MAX_TRIALS = 5
 MAX_PROBE_BYTES = 64 << 20
 MIN_ELEMENTS = 1 << 10
 TIMEOUT_S = 300.0
-STEPS_S = 6.0
+STEP_BUDGET_S = 6.0
 """The time for which steps are measured."""
 MIN_STEPS, MAX_STEPS = 3, 20
 
@@ -109,7 +109,7 @@ def _stretch(seconds: float, sent_bytes: float, link: Link) -> float:
 def _median_seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float:
     """Return the median over several trials of the slowest rank's time."""
     trials: list[float] = []
-    while not trials or (len(trials) < MAX_TRIALS and sum(trials) < ENOUGH_S):
+    while not trials or (len(trials) < MAX_TRIALS and sum(trials) < TRIAL_BUDGET_S):
         dist.barrier(group=group)
         begin = time.perf_counter()
         work()
@@ -118,7 +118,7 @@ def _median_seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float
 
 
 def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
-    kind, codec = EXCHANGES.get(exchange), Codec(CODEC)
+    kind, codec = EXCHANGES.get(exchange), Codec(PROBE_CODEC)
     role = kind.role(communicators)
     layout = Layout(elements, role.shards, codec.granule, role.owned is not None)
     part = Part(codec, layout, Values.from_tensor(torch.zeros(layout.padded)), Residuals.zeros(layout))
@@ -230,8 +230,8 @@ def _add_link_efficiency(
     link: Link,
     group: dist.ProcessGroup,
 ) -> list[ExchangeLoad]:
-    """Add the measured link efficiency to each load. All compressed levels use the value for `START`."""
-    start = next(load for load, level in zip(loads, levels, strict=True) if level.codec == START)
+    """Add the measured link efficiency to each load. All compressed levels use the value for `START_CODEC`."""
+    start = next(load for load, level in zip(loads, levels, strict=True) if level.codec == START_CODEC)
     ring = ring_stretch(group, link, elements=[sum(shape.sizes.values()) for shape in shapes])
     exchange = exchange_stretch(group, link, sent_bytes=start.sent_bytes, buckets=len(shapes))
     return [
@@ -265,14 +265,14 @@ def _notes(timer: StepTimer, timings: CombinedStepTimings, costs: ExchangeCosts)
 
 
 def _time_steps(timer: StepTimer, report: Callable[[float], None]) -> list[RankStepTimings]:
-    """Time steps for about `STEPS_S` seconds. All ranks run the same number."""
+    """Time steps for about `STEP_BUDGET_S` seconds. All ranks run the same number."""
     steps: list[RankStepTimings] = []
     spent_s = 0.0
-    while len(steps) < MAX_STEPS and (len(steps) < MIN_STEPS or spent_s < STEPS_S):
+    while len(steps) < MAX_STEPS and (len(steps) < MIN_STEPS or spent_s < STEP_BUDGET_S):
         begin = time.perf_counter()
         steps.append(timer.step())
         spent_s = max_over_ranks(timer.group, spent_s + time.perf_counter() - begin)[0]
-        report(min(1.0, max(spent_s / STEPS_S, len(steps) / MAX_STEPS)))
+        report(min(1.0, max(spent_s / STEP_BUDGET_S, len(steps) / MAX_STEPS)))
     return steps
 
 

@@ -50,13 +50,13 @@ from trainingkit.trainer.state.rng import seed_all
 JOIN_S, TIMEOUT_S = 120.0, 300.0
 BATCHES = 4
 
-WORKER = "trainingkit.advise.run"
+WORKER_MODULE = "trainingkit.advise.run"
 LAB_DEADLINE_S = 900.0
-CRASH = "Fatal Python error"
+CRASH_MARKER = "Fatal Python error"
 """The first words of Python's crash report."""
 
-RECIPE = "recipe.toml"
-LOG = "rank-"
+RECIPE_FILE = "recipe.toml"
+LOG_PREFIX = "rank-"
 """Name prefix of the files that capture each rank's stderr."""
 OWN_LAUNCHER = "trainingkit"
 
@@ -152,14 +152,14 @@ def main(folder: str) -> None:
     if place.launcher == OWN_LAUNCHER:
         die_with_parent()
     job = JobFolder(Path(folder))
-    capture_output(job.path / f"{LOG}{place.rank}.txt", keep_stdout=True)
+    capture_output(job.path / f"{LOG_PREFIX}{place.rank}.txt", keep_stdout=True)
     request = TypeAdapter(MeasurementRequest).validate_json(job.spec.read_text(encoding="utf-8"))
 
     def report(part: str, done: float) -> None:
         if place.rank == 0:
             job.report(part=part, done=done)
 
-    facts = measure_recipe(load_recipe(str(Path(folder) / RECIPE)), place, request, report)
+    facts = measure_recipe(load_recipe(str(Path(folder) / RECIPE_FILE)), place, request, report)
     if place.rank == 0:
         job.keep(facts.to_json())
 
@@ -171,7 +171,7 @@ def measure_on_this_host(
 
     def start(folder: Path) -> None:
         threads = threads_per_worker(workers, wanted=recipe.run.threads)
-        result = launch(("-m", WORKER, str(folder)), workers=workers, threads=threads, grace_s=5.0)
+        result = launch(("-m", WORKER_MODULE, str(folder)), workers=workers, threads=threads, grace_s=5.0)
         if result.signal is not None:
             raise KeyboardInterrupt
         if result.crashed:
@@ -186,7 +186,9 @@ def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *
 
     def start(folder: Path) -> None:
         with Lab(spec) as lab:
-            result = lab.launch([sys.executable, "-m", WORKER, str(folder)], deadline_s=LAB_DEADLINE_S, check=False)
+            result = lab.launch(
+                [sys.executable, "-m", WORKER_MODULE, str(folder)], deadline_s=LAB_DEADLINE_S, check=False
+            )
         if result.first_failed is not None:
             end = result.first_failed
             raise _worker_error(f"rank {end.rank}: exit code {end.code}", folder, end.rank)
@@ -199,7 +201,7 @@ def _launch_and_collect(
     recipe: Recipe, request: MeasurementRequest, start: Callable[[Path], None], show: ShowStatus
 ) -> ForecastInputs:
     with job_folder(json.dumps(asdict(request))) as folder:
-        write_atomic(folder.path / RECIPE, resolved_text(recipe))
+        write_atomic(folder.path / RECIPE_FILE, resolved_text(recipe))
         with folder.followed(ProgressEstimator(show)):
             start(folder.path)
         if not folder.measured.exists():
@@ -209,7 +211,7 @@ def _launch_and_collect(
 
 def _worker_error(how: str, folder: Path, rank: int) -> ClusterError:
     """Return the error for a failed worker, quoting the relevant line of its log."""
-    log = folder / f"{LOG}{rank}.txt"
+    log = folder / f"{LOG_PREFIX}{rank}.txt"
     text = log.read_text(encoding="utf-8", errors="replace") if log.exists() else ""
     return ClusterError(
         "A measurement worker failed.",
@@ -223,7 +225,7 @@ def _worker_error(how: str, folder: Path, rank: int) -> ClusterError:
 
 def failure_line(log: str) -> str:
     """Return the log's last line or, after a crash, the lines just before the stack dump."""
-    before, crash, crash_report = log.partition(CRASH)
+    before, crash, crash_report = log.partition(CRASH_MARKER)
     lines = [line.strip() for line in before.split("\n") if line.strip()]
     if crash:
         return ", ".join([*lines[-1:], crash + crash_report.split("\n", 1)[0]])

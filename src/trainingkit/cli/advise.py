@@ -142,12 +142,12 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs 
 
 def _report_advice(facts: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
-    from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH
-    from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH
+    from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_MARGIN
+    from trainingkit.sync.auto.levels import LOCAL_STEPS_MARGIN
     from trainingkit.sync.section import SyncSection
 
     section = SyncSection() if recipe is None else recipe.sync
-    worth = LOCAL_STEPS_WORTH if section.max_every is None else REQUESTED_LOCAL_STEPS_WORTH
+    worth = LOCAL_STEPS_MARGIN if section.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
     advice = advice_of(
         facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
     )

@@ -31,30 +31,30 @@ _BY_SUFFIX: dict[str, tuple[Callable[..., float], float]] = {
 }
 """The parser and unit size for settings whose name ends in a unit."""
 
-LOOKS_GROUPED = re.compile(r"[1-9][0-9]{0,2}\.000")
+AMBIGUOUS_THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.000")
 """A float such as `10.000`, which in many countries means ten thousand."""
 _HOME = re.compile(r"~[\w.-]*(/|$)")
 """Matches a leading `~` or `~user`, which only paths have."""
 
 
-class TypedInt(int):
+class SpelledInt(int):
     """An integer that remembers its original `spelling`, in case the setting expects a string."""
 
     spelling: str
 
-    def __new__(cls, value: int, spelling: str = "") -> TypedInt:
+    def __new__(cls, value: int, spelling: str = "") -> SpelledInt:
         """Create the integer with its spelling."""
         self = super().__new__(cls, value)
         self.spelling = spelling or str(value)
         return self
 
 
-class TypedFloat(float):
-    """A float that remembers its original `spelling`, like `TypedInt`."""
+class SpelledFloat(float):
+    """A float that remembers its original `spelling`, like `SpelledInt`."""
 
     spelling: str
 
-    def __new__(cls, value: float, spelling: str = "") -> TypedFloat:
+    def __new__(cls, value: float, spelling: str = "") -> SpelledFloat:
         """Create the float with its spelling."""
         self = super().__new__(cls, value)
         self.spelling = spelling or str(value)
@@ -77,7 +77,7 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
     if isinstance(value, bool):
         return _to_text(value) if str in kinds and bool not in kinds else value
     if isinstance(value, (int, float)):
-        if isinstance(value, TypedFloat) and int in kinds and LOOKS_GROUPED.fullmatch(value.spelling):
+        if isinstance(value, SpelledFloat) and int in kinds and AMBIGUOUS_THOUSANDS.fullmatch(value.spelling):
             units.report_reading(f"{name} {value.spelling}".strip(), f"{value:g} (the dot is a decimal point)")
         return _from_number(value, kinds)
     if isinstance(value, (date, datetime)) and str in kinds:

@@ -12,7 +12,7 @@ from typing import Any
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
 
-EXPECTED = "'package.module:name' or 'path/to/file.py:name'"
+EXPECTED_FORMAT = "'package.module:name' or 'path/to/file.py:name'"
 
 
 def load_ref(ref: str, *, field: str) -> Any:
@@ -27,7 +27,7 @@ def load_ref(ref: str, *, field: str) -> Any:
             "The reference to a Python object is malformed.",
             field=field,
             found=repr(ref),
-            expected=EXPECTED,
+            expected=EXPECTED_FORMAT,
             next_step="Put the name after a colon.",
         )
     module = _load_file(module_name, field) if module_name.endswith(".py") else _load_module(module_name, field)
@@ -38,7 +38,7 @@ def load_ref(ref: str, *, field: str) -> Any:
             f"{module_name} has no name {name!r}.",
             field=field,
             found=repr(ref),
-            expected=EXPECTED,
+            expected=EXPECTED_FORMAT,
             next_step=f"Did you mean {close!r}?" if close else "Define it in that module, or correct the name.",
         )
     return getattr(module, name)
@@ -54,7 +54,7 @@ def _load_module(module_name: str, field: str) -> Any:
             f"The module {module_name!r} cannot be imported: {type(error).__name__}: {error}",
             field=field,
             found=repr(module_name),
-            expected=EXPECTED,
+            expected=EXPECTED_FORMAT,
             next_step=f"Try: python -c 'import {module_name}'",
         ) from error
 
@@ -66,7 +66,7 @@ def _load_file(file_name: str, field: str) -> Any:
             "The Python file does not exist.",
             field=field,
             found=str(path),
-            expected=EXPECTED,
+            expected=EXPECTED_FORMAT,
             next_step="Check the spelling; a relative path starts at the folder where the command runs.",
         )
     name = _module_name(path)

@@ -38,7 +38,7 @@ class Section(BaseModel):
 
 
 S = TypeVar("S", bound=BaseModel)
-SEE = "docs/recipes.md lists every setting."
+_DOCS_HINT = "docs/recipes.md lists every setting."
 
 
 def check(section: type[S], values: Mapping[str, Any], *, field: str = "", options: bool = False) -> S:
@@ -106,14 +106,14 @@ def _explain(section: type[BaseModel], error: ValidationError, field: str, *, op
             field=dotted,
             found="nothing",
             expected=_expectation(section, path),
-            next_step=f"Add it, for example with --set {dotted}=..." if options else f"Give it a value; {SEE}",
+            next_step=f"Add it, for example with --set {dotted}=..." if options else f"Give it a value; {_DOCS_HINT}",
         )
     return ConfigError(
         f"A setting has an invalid value.{also}",
         field=dotted,
         found=repr(first["input"]),
         expected=first["msg"].removeprefix("Input should be ").removeprefix("Value error, "),
-        next_step=f"Change it; {SEE}",
+        next_step=f"Change it; {_DOCS_HINT}",
     )
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 
-SAMPLE = 1 << 16
+SAMPLE_BYTES = 1 << 16
 """Bytes from which an encoding is detected."""
 
-MARK = b"version https://git-lfs.github.com/spec/"
-NEXT_STEP = "Run in that folder: git lfs install && git lfs pull"
+LFS_PREFIX = b"version https://git-lfs.github.com/spec/"
+LFS_REMEDY = "Run in that folder: git lfs install && git lfs pull"
 
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -41,7 +41,7 @@ def detect_encoding(head: bytes) -> str | None:
     """Return the Python codec name for a file that starts with `head`, or None if it is uncertain.
 
     Args:
-        head: Up to `SAMPLE` bytes, which may end in the middle of a character.
+        head: Up to `SAMPLE_BYTES` bytes, which may end in the middle of a character.
     """
     for bom, name in _BOMS:
         if head.startswith(bom):
@@ -63,7 +63,7 @@ def likely_encoding(head: bytes) -> str | None:
     """Guess the encoding statistically, for use in messages only. Return None for binary data."""
     from charset_normalizer import from_bytes
 
-    best = from_bytes(head[:SAMPLE]).best()
+    best = from_bytes(head[:SAMPLE_BYTES]).best()
     return None if best is None else best.encoding.replace("_", "-")
 
 
@@ -75,7 +75,7 @@ def read_text(path: Path, *, field: str, max_bytes: int = 256 * 10**6) -> str:
         ConfigError: If it exceeds `max_bytes`, or its encoding cannot be detected reliably.
     """
     with open(path, "rb") as handle:
-        data = handle.read(SAMPLE)
+        data = handle.read(SAMPLE_BYTES)
         encoding = detect_encoding(data)
         data += handle.read(max_bytes) if encoding is not None else b""  # do not load a large binary file
     if len(data) > max_bytes:
@@ -86,7 +86,7 @@ def read_text(path: Path, *, field: str, max_bytes: int = 256 * 10**6) -> str:
             expected=f"at most {max_bytes // 10**6} MB",
             next_step="Check that this is the right file.",
         )
-    if encoding == "utf-8" and data[:SAMPLE].isascii():  # the first accent may come later
+    if encoding == "utf-8" and data[:SAMPLE_BYTES].isascii():  # the first accent may come later
         encoding = detect_encoding(data)
     try:
         if encoding is not None:
@@ -127,15 +127,15 @@ def _is_western(head: bytes) -> bool:
     return 0 < len(_HIGH.findall(head)) < 0.5 * len(_LATIN.findall(head))
 
 
-def is_pointer(head: bytes) -> bool:
+def is_lfs_pointer(head: bytes) -> bool:
     """Return whether a file that starts with `head` is a git-lfs pointer."""
-    return head.startswith(MARK)
+    return head.startswith(LFS_PREFIX)
 
 
-def is_pointer_file(path: Path) -> bool:
+def is_lfs_pointer_file(path: Path) -> bool:
     """Return whether a file is a git-lfs pointer, or False if it cannot be read."""
     try:
         with open(path, "rb") as handle:
-            return is_pointer(handle.read(len(MARK)))
+            return is_lfs_pointer(handle.read(len(LFS_PREFIX)))
     except OSError:
         return False

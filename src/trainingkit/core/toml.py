@@ -12,7 +12,7 @@ from typing import Any
 import tomli_w
 
 from trainingkit.core.choices import match_choice, nearest
-from trainingkit.core.coerce import LOOKS_GROUPED, TypedFloat, TypedInt
+from trainingkit.core.coerce import AMBIGUOUS_THOUSANDS, SpelledFloat, SpelledInt
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
@@ -27,8 +27,8 @@ _STRING_OR_COMMENT = re.compile(
     re.DOTALL,
 )
 _DEEP_KEY = re.compile(rf"(?:\.[\w \t-]++){{{MAX_DEPTH}}}")
-BUNDLED = "See `trainingkit train --help`, which lists the bundled recipes."
-REMEDY_PARENT = "Give the path relative to the file that contains `extends`."
+RECIPE_REMEDY = "See `trainingkit train --help`, which lists the bundled recipes."
+EXTENDS_REMEDY = "Give the path relative to the file that contains `extends`."
 ALTERNATIVES = {"run": {"steps", "epochs"}, "schedule": {"warmup_steps", "warmup_share"}}
 """Keys that express one setting in different units, by table. Setting one discards an inherited value of the other."""
 
@@ -37,7 +37,7 @@ def load(
     path: Path,
     *,
     field: str = "recipe",
-    remedy: str = BUNDLED,
+    remedy: str = RECIPE_REMEDY,
     named: Mapping[str, Path] | None = None,
     _seen: tuple[Path, ...] = (),
 ) -> Table:
@@ -98,7 +98,7 @@ def extend(
             next_step='Write it as text: extends = "other.toml".',
         )
     base = _resolve_extends(path, parent, named or {})
-    return overlay(load(base, field="extends", remedy=REMEDY_PARENT, named=named, _seen=_seen), own)
+    return overlay(load(base, field="extends", remedy=EXTENDS_REMEDY, named=named, _seen=_seen), own)
 
 
 def _resolve_extends(path: Path, name: str, named: Mapping[str, Path]) -> Path:
@@ -159,7 +159,7 @@ def _parse(text: str) -> Table:
 
 
 def _parse_float(text: str) -> float:
-    return TypedFloat(float(text), text) if LOOKS_GROUPED.fullmatch(text) else float(text)
+    return SpelledFloat(float(text), text) if AMBIGUOUS_THOUSANDS.fullmatch(text) else float(text)
 
 
 def _check_limits(value: Any, depth: int) -> None:
@@ -268,8 +268,8 @@ def parse_value(raw: str) -> Any:
         return raw
     value = table["value"] if len(table) == 1 else raw
     if type(value) is int:
-        return TypedInt(value, raw.strip())
-    return TypedFloat(value, raw.strip()) if isinstance(value, float) else value
+        return SpelledInt(value, raw.strip())
+    return SpelledFloat(value, raw.strip()) if isinstance(value, float) else value
 
 
 def dump(table: Mapping[str, Any]) -> str:

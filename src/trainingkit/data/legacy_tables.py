@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.textfile import SAMPLE, detect_encoding
+from trainingkit.core.textfile import SAMPLE_BYTES, detect_encoding
 from trainingkit.core.units import parse_number
 from trainingkit.data.files import open_decompressed
 
@@ -79,7 +79,7 @@ def _reader(path: Path) -> Callable[[Path], Iterator[Row]] | None:
 
 def _lines(path: Path) -> io.TextIOWrapper:
     with open_decompressed(path) as handle:
-        encoding = detect_encoding(handle.read(SAMPLE)) or "utf-8"
+        encoding = detect_encoding(handle.read(SAMPLE_BYTES)) or "utf-8"
     return io.TextIOWrapper(open_decompressed(path), encoding=encoding, errors="replace", newline="")
 
 

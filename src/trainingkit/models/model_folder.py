@@ -8,7 +8,7 @@ from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
-from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
+from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
 from trainingkit.core.units import format_names
 
 WEIGHTS_FILE = "model.safetensors"
@@ -145,7 +145,7 @@ def _check_index(folder: Path) -> None:
     try:
         names = _indexed_names(folder)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        pointer = is_pointer_file(folder / WEIGHTS_INDEX)
+        pointer = is_lfs_pointer_file(folder / WEIGHTS_INDEX)
         raise _incomplete_error(
             folder / WEIGHTS_INDEX, "a git-lfs pointer" if pointer else "not a list of weights"
         ) from error
@@ -160,7 +160,7 @@ def _check_index(folder: Path) -> None:
 
 def check_weight_file(path: Path) -> None:
     """Check that a safetensors file has exactly the size that its header declares."""
-    if is_pointer_file(path):
+    if is_lfs_pointer_file(path):
         raise _incomplete_error(path, "a git-lfs pointer, not the weights themselves")
     size = path.stat().st_size
     try:
@@ -203,7 +203,7 @@ def _check_no_unsupported_weights(folder: Path) -> None:
 
 
 def _incomplete_error(path: Path, what: str) -> ModelError:
-    fetch = NEXT_STEP if "git-lfs" in what else "Fetch the missing files again"
+    fetch = LFS_REMEDY if "git-lfs" in what else "Fetch the missing files again"
     return ModelError(
         "The model's weights are not complete.",
         field="model.path",

@@ -29,7 +29,7 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import warn_once
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
-from trainingkit.sync.auto.levels import PLAIN, START, Level
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.policy import AutoSettings, Policy, build_policy, check_auto_settings
 from trainingkit.sync.contract import Sync
@@ -40,7 +40,7 @@ from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.step_ddp import VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
-    TINY_ELEMENTS,
+    MIN_COMPRESSED_ELEMENTS,
     compressed_names,
     parameter_names,
     sparse_names,
@@ -64,7 +64,7 @@ REBUILD_STEPS = 2
 
 NOTHING_COMPRESSED = (
     "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
-    f"trainable matrix of {TINY_ELEMENTS} elements or more."
+    f"trainable matrix of {MIN_COMPRESSED_ELEMENTS} elements or more."
 )
 LARGE_EMBEDDINGS = 1_000_000
 """Embeddings with fewer trainable elements than this are not worth a notice."""
@@ -210,8 +210,8 @@ class _CompressionBuilder:
         compile_on_one_rank([*initial, exempt], group, moments=moments, tuner=tuner, device=device)
         expected_code_s = 0.0
         if _starts_plain(ddp, self.codec, self.auto):
-            prepare(Level(START))
-            expected_code_s = codec_seconds(codecs[START], trainable_elements(ddp), device)
+            prepare(Level(START_CODEC))
+            expected_code_s = codec_seconds(codecs[START_CODEC], trainable_elements(ddp), device)
         return self._register_hook(policy, codecs, exempt, expected_code_s)
 
     def _probe(self, control: dist.ProcessGroup) -> Network:
@@ -331,7 +331,7 @@ def _can_compress(ddp: DistributedDataParallel) -> bool:
 def _has_working_kernels(device: torch.device) -> bool:
     """Return whether the kernels that "auto" starts with pass their self-check on a GPU, and warn if not."""
     try:
-        for name in (START, EXEMPT_CODEC):
+        for name in (START_CODEC, EXEMPT_CODEC):
             Codec(name).warm(None, device)
         warm_moments(device)
     except ConfigError:

@@ -33,7 +33,7 @@ NAME = "every"
 DENSE = "none"
 DEFAULT_CODEC = "all|int4"
 BOOLEANS = {"true": True, "false": False}
-AUTO = "auto"
+AUTO_EXCHANGE = "auto"
 """Chooses the exchange algorithm from the number of ranks and their islands."""
 
 
@@ -62,7 +62,7 @@ class Every(Section):
     nesterov: bool = False
     decay: float = Field(default=1.0, gt=0, le=1)
     embeddings: bool = False
-    exchange: str = AUTO
+    exchange: str = AUTO_EXCHANGE
 
     @property
     def lag(self) -> int:
@@ -161,7 +161,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     values = bind_arguments(Every, arguments, field=f"{field}.{NAME}")
     values |= {key: BOOLEANS.get(value.lower(), value) for key, value in values.items() if isinstance(value, str)}
     every = check(Every, values, field=f"{field}.{NAME}")
-    if every.exchange != AUTO:
+    if every.exchange != AUTO_EXCHANGE:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
     rest = rest.strip() or DEFAULT_CODEC
     codec = None if rest == DENSE else parse(rest, field=field)

@@ -19,9 +19,9 @@ from trainingkit.compat.ddp import list_exchanged_parameters, used_parameter_map
 from trainingkit.device import HostCopy
 from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
 
-TINY_ELEMENTS = 4096
+MIN_COMPRESSED_ELEMENTS = 4096
 SUPPORTED_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-COMPILED = "_orig_mod."
+COMPILE_PREFIX = "_orig_mod."
 """The prefix that `torch.compile` inserts into parameter names."""
 
 
@@ -34,7 +34,7 @@ def compressed_names(model: nn.Module, *, with_embeddings: bool = False) -> set[
     return {
         name
         for parameter, name in parameter_names(model).items()
-        if parameter.dim() >= 2 and parameter.numel() >= TINY_ELEMENTS and id(parameter) not in exempt
+        if parameter.dim() >= 2 and parameter.numel() >= MIN_COMPRESSED_ELEMENTS and id(parameter) not in exempt
     }
 
 
@@ -51,7 +51,7 @@ def matrix_shapes(model: nn.Module) -> dict[str, tuple[int, int]]:
 
 def parameter_names(model: nn.Module) -> dict[nn.Parameter, str]:
     """Map each parameter to its name without the `torch.compile` prefix. A tied parameter gets its first name."""
-    return {parameter: name.replace(COMPILED, "") for name, parameter in model.named_parameters()}
+    return {parameter: name.replace(COMPILE_PREFIX, "") for name, parameter in model.named_parameters()}
 
 
 def trainable_parameters(model: nn.Module) -> list[nn.Parameter]:

@@ -57,9 +57,9 @@ UPDATE_BYTES = 12
 """Bytes per parameter for gradients and Adam's moments, which do not exist before the first step."""
 ADAM_BYTES = 8
 """The same for Adam's moments, which may be missing even later, because a GradScaler can skip the first steps."""
-SHARE_AFTER_A_STEP = 0.8
+MEMORY_SHARE_AFTER_STEP = 0.8
 """The fraction of the free memory that the state may take once the allocator has reserved a whole step's peak."""
-SHARE_AT_START = 1 / 3
+MEMORY_SHARE_AT_START = 1 / 3
 """The same before the first step, when the size of the activations is unknown."""
 
 
@@ -324,7 +324,9 @@ class StatePlacement:
             owners=self._owners, islands=self._island is not None, normalise=normalise, local_steps=local_steps
         )
         needed, free = per_parameter * elements, unreserved_bytes(device)
-        share, reserve = (SHARE_AFTER_A_STEP, ADAM_BYTES) if self._after_a_step else (SHARE_AT_START, UPDATE_BYTES)
+        share, reserve = (
+            (MEMORY_SHARE_AFTER_STEP, ADAM_BYTES) if self._after_a_step else (MEMORY_SHARE_AT_START, UPDATE_BYTES)
+        )
         room = share * max(0, free - reserve * elements)
         too_large = self._setting == "auto" and needed > room
         if not max_over_ranks(self._island, [too_large or device == HOST])[0]:

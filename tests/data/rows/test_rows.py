@@ -39,7 +39,7 @@ def test_random_rows_round_trip_at_any_block_size(tmp_path: Path, monkeypatch, n
     pieces = ['"', ",", ";", "\t", "\n", "\r\n", " ", "\\", "word", "é", "😀", "\u2028", "#", "]", "}"]
     for seed in range(100):
         rng = random.Random(seed)
-        monkeypatch.setattr(decoding, "SAMPLE", rng.randint(4, 90))
+        monkeypatch.setattr(decoding, "SAMPLE_BYTES", rng.randint(4, 90))
         rows = [{"id": str(i), "text": "".join(rng.choices(pieces, k=rng.randint(0, 12)))} for i in range(8)]
         with open(tmp_path / name, "w", newline="", encoding="utf-8") as out:
             if "json" in name:

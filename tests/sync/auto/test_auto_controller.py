@@ -9,8 +9,8 @@ import pytest
 from auto_plant import LEVELS, Plant
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.sync.auto.controller import BARRED_STEPS, STABLE_STEPS, Controller
-from trainingkit.sync.auto.levels import PLAIN, START, Level, within_limits
+from trainingkit.sync.auto.controller import BAN_STEPS, STABLE_STEPS, Controller
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, within_limits
 from trainingkit.sync.auto.measurement import Measurement
 
 
@@ -85,7 +85,7 @@ def test_a_loss_spike_sends_it_a_rung_back_and_bars_the_rung() -> None:
     plant.loss = 3.0
     plant.run(100)
     assert plant.controller.index < before
-    assert BARRED_STEPS > 100
+    assert BAN_STEPS > 100
 
 
 def test_a_rung_that_is_barred_no_longer_is_used_again() -> None:
@@ -95,7 +95,7 @@ def test_a_rung_that_is_barred_no_longer_is_used_again() -> None:
     plant.loss = 9.0
     plant.run(3)
     plant.loss = 3.0
-    plant.run(BARRED_STEPS - 10)
+    plant.run(BAN_STEPS - 10)
     assert plant.controller.index < before
     plant.run(60)
     assert plant.controller.level == plant.best()
@@ -183,6 +183,6 @@ def test_state_goes_through_json_and_keeps_the_rung() -> None:
     assert again.level == plant.controller.level
     assert again.state_dict() == state
     again.load_state_dict({})
-    assert str(again.level) == START
+    assert str(again.level) == START_CODEC
     with pytest.raises(CheckpointError, match=r"(?s)all\|int7.*next step"):
         again.load_state_dict({"rung": "all|int7"})

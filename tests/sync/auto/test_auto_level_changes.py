@@ -15,10 +15,10 @@ from ranks import Context, Pool
 from support.compressed_models import SMALL_MB, batch, compressed, digest, gradients, loss_of, net, wrapped
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.auto.levels import (
-    LEARN_STEPS,
     LEVELS,
+    MOMENT_WARMUP_STEPS,
     PLAIN,
-    START,
+    START_CODEC,
     Level,
     LevelChange,
     LevelSchedule,
@@ -33,7 +33,7 @@ STEPS = 30
 INT3 = Level("all|int3(block=64)", normalise=True)
 TOPK = Level("topk(density=0.05, chunk=4096)|int4(block=64)")
 COURSE = [
-    LevelChange(0, Level(START), "begin"),
+    LevelChange(0, Level(START_CODEC), "begin"),
     LevelChange(4, Level(PLAIN), "test"),
     LevelChange(7, Level("all|int8(block=64)"), "test"),
     LevelChange(10, INT3, "test"),
@@ -133,7 +133,7 @@ def flown(context: Context) -> dict[str, Any]:
 def test_the_controller_decides_alike_on_all_ranks(pool: Pool, ranks: int) -> None:
     ended = pool.run(flown, ranks)
     assert all(one == ended[0] for one in ended)
-    assert ended[0]["changes"][0] == (0, START)
+    assert ended[0]["changes"][0] == (0, START_CODEC)
 
 
 def unjudged(context: Context) -> dict[str, Any]:
@@ -205,11 +205,13 @@ def test_a_run_that_goes_on_from_its_states_has_the_same_bits(pool: Pool, tmp_pa
 
 
 def test_a_normalised_rung_learns_its_unit_first() -> None:
-    course = LevelSchedule(Level(START))
+    course = LevelSchedule(Level(START_CODEC))
     course.change(10, INT3)
-    assert course.at(9) == Level(START)
-    assert [course.at(10 + n) for n in range(LEARN_STEPS)] == [Level(START, normalise=True)] * LEARN_STEPS
-    assert course.at(10 + LEARN_STEPS) == INT3
+    assert course.at(9) == Level(START_CODEC)
+    assert [course.at(10 + n) for n in range(MOMENT_WARMUP_STEPS)] == [
+        Level(START_CODEC, normalise=True)
+    ] * MOMENT_WARMUP_STEPS
+    assert course.at(10 + MOMENT_WARMUP_STEPS) == INT3
 
 
 def test_moves_are_read_as_they_were_written(tmp_path: Path) -> None:

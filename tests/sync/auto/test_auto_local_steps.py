@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.sync.auto.advice import JobProfile, advise
-from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH, STABLE_STEPS, Controller
+from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_MARGIN, STABLE_STEPS, Controller
 from trainingkit.sync.auto.forecast import (
     SLACK,
     ComputeWindow,
@@ -25,10 +25,10 @@ from trainingkit.sync.auto.forecast import (
 )
 from trainingkit.sync.auto.levels import (
     LEVELS,
-    LOCAL_STEPS,
-    LOCAL_STEPS_WORTH,
+    LOCAL_STEP_LEVELS,
+    LOCAL_STEPS_MARGIN,
     PLAIN,
-    START,
+    START_CODEC,
     Level,
     LevelSchedule,
     all_levels,
@@ -56,7 +56,7 @@ class ApartPlant(Plant):
     """A job whose steps on levels apart are seen once a round."""
 
     def __init__(
-        self, mbit: float, *, worth: float = LOCAL_STEPS_WORTH, most: int = 4, byte_s: float = 0.0, **more: float
+        self, mbit: float, *, worth: float = LOCAL_STEPS_MARGIN, most: int = 4, byte_s: float = 0.0, **more: float
     ) -> None:
         self.levels = released_levels(most)
         self.worth = worth
@@ -67,7 +67,7 @@ class ApartPlant(Plant):
         super().__post_init__()
         limits: dict[str, Any] = {"max_ratio": 10.0, "min_density": 0.05, "local_steps_worth": self.worth}
         self.controller = Controller(
-            self.levels, shared=1.0, try_local_steps=self.worth == REQUESTED_LOCAL_STEPS_WORTH, **limits
+            self.levels, shared=1.0, try_local_steps=self.worth == REQUESTED_LOCAL_STEPS_MARGIN, **limits
         )
         self.controller.loads = lambda: [load(level) for level in self.levels]
         self.course = LevelSchedule(self.controller.level)
@@ -127,11 +127,11 @@ def test_more_time_and_fewer_rounds_never_make_a_step_longer(rate: float, code_s
 def test_the_whole_ladder() -> None:
     assert all_levels(1) == LEVELS
     levels = all_levels()
-    assert [level for level in levels if level.local_steps] == list(LOCAL_STEPS)
+    assert [level for level in levels if level.local_steps] == list(LOCAL_STEP_LEVELS)
     assert [level for level in levels if not level.local_steps] == list(LEVELS)
     assert [level.extra_steps for level in levels] == sorted(level.extra_steps for level in levels)
     assert max(level.every for level in all_levels(4)) == 4
-    for level in LOCAL_STEPS:
+    for level in LOCAL_STEP_LEVELS:
         assert str(parse_every(str(level))).startswith(str(level))
 
 
@@ -146,7 +146,7 @@ def test_apart_only_where_all_gradients_are_longer_by_more_than_it_is_worth() ->
 
 
 @pytest.mark.parametrize("mbit", [10.0, 25.0, 60.0, 100.0, 300.0, 1000.0, 20000.0])
-@pytest.mark.parametrize("worth", [LOCAL_STEPS_WORTH, REQUESTED_LOCAL_STEPS_WORTH])
+@pytest.mark.parametrize("worth", [LOCAL_STEPS_MARGIN, REQUESTED_LOCAL_STEPS_MARGIN])
 def test_the_least_lossy_that_hides_is_found_and_kept(mbit: float, worth: float) -> None:
     plant = ApartPlant(mbit, worth=worth)
     plant.run(60)
@@ -158,7 +158,7 @@ def test_the_least_lossy_that_hides_is_found_and_kept(mbit: float, worth: float)
 
 
 def test_where_it_is_dear_to_code_and_the_person_asked_ranks_train_apart_at_100_mbit() -> None:
-    asked, decided = ApartPlant(100.0, worth=REQUESTED_LOCAL_STEPS_WORTH), ApartPlant(100.0)
+    asked, decided = ApartPlant(100.0, worth=REQUESTED_LOCAL_STEPS_MARGIN), ApartPlant(100.0)
     for plant in (asked, decided):
         plant.run(60)
     assert asked.controller.level.local_steps
@@ -169,7 +169,7 @@ def test_where_it_is_dear_to_code_and_the_person_asked_ranks_train_apart_at_100_
 @pytest.mark.parametrize("byte_s", [0.0, 5e-9, 20e-9, 40e-9])
 def test_where_bytes_cost_the_processor_a_try_finds_the_best_rung(mbit: float, byte_s: float) -> None:
     """No forecast knows what they cost; a person who asked for speed gets the level that is best by the true cost."""
-    plant = ApartPlant(mbit, worth=REQUESTED_LOCAL_STEPS_WORTH, byte_s=byte_s, noise=0.002)
+    plant = ApartPlant(mbit, worth=REQUESTED_LOCAL_STEPS_MARGIN, byte_s=byte_s, noise=0.002)
     plant.run(80)
     assert plant.controller.settled
     assert plant.controller.level == plant.best(), plant.changes
@@ -210,7 +210,7 @@ def test_a_loss_spike_leads_back_to_a_rung_within_the_limits() -> None:
 
 
 def test_nobody_goes_back_for_a_try() -> None:
-    plant = ApartPlant(60.0, worth=REQUESTED_LOCAL_STEPS_WORTH)
+    plant = ApartPlant(60.0, worth=REQUESTED_LOCAL_STEPS_MARGIN)
     plant.run(60)
     local_steps = [change.level.local_steps for change in plant.changes]
     assert True in local_steps
@@ -218,11 +218,11 @@ def test_nobody_goes_back_for_a_try() -> None:
 
 
 def test_a_course_with_rungs_apart_goes_through_its_state() -> None:
-    course, again = LevelSchedule(Level(START)), LevelSchedule(Level(START))
-    course.change(10, LOCAL_STEPS[1])
-    again.load(course.state(), Level(START))
-    assert again.at(11) == LOCAL_STEPS[1]
-    again.load([[3, "all|int8(block=64)", False]], Level(START))
+    course, again = LevelSchedule(Level(START_CODEC)), LevelSchedule(Level(START_CODEC))
+    course.change(10, LOCAL_STEP_LEVELS[1])
+    again.load(course.state(), Level(START_CODEC))
+    assert again.at(11) == LOCAL_STEP_LEVELS[1]
+    again.load([[3, "all|int8(block=64)", False]], Level(START_CODEC))
     assert again.at(4) == Level("all|int8(block=64)")
 
 
@@ -230,11 +230,11 @@ def test_advice_shows_rungs_apart_and_takes_them_by_the_same_rule() -> None:
     levels = released_levels()
     loads = tuple(load(level) for level in levels)
     slow = advise(JobProfile(RANKS, Link(25e6 / 8, 0.002), WINDOW, 0.1, loads, levels), max_ratio=10.0)
-    assert slow.chosen.level == Level(START, every=4, tau=2)
+    assert slow.chosen.level == Level(START_CODEC, every=4, tau=2)
     assert slow.chosen.hides and "train on their own" in slow.sentences[0]
-    row = next(row for row in slow.rows if row.level == Level(START, every=2, tau=1))
-    assert row.sent_bytes == pytest.approx(2 * (RANKS - 1) / RANKS * 4 * PARAMETERS / Level(START).ratio / 2)
+    row = next(row for row in slow.rows if row.level == Level(START_CODEC, every=2, tau=1))
+    assert row.sent_bytes == pytest.approx(2 * (RANKS - 1) / RANKS * 4 * PARAMETERS / Level(START_CODEC).ratio / 2)
     quick = JobProfile(RANKS, Link(100e6 / 8, 0.002), WINDOW, 0.1, loads, levels)
     assert not advise(quick, max_ratio=10.0).chosen.level.local_steps
-    assert advise(quick, max_ratio=10.0, local_steps_worth=REQUESTED_LOCAL_STEPS_WORTH).chosen.level.local_steps
+    assert advise(quick, max_ratio=10.0, local_steps_worth=REQUESTED_LOCAL_STEPS_MARGIN).chosen.level.local_steps
     assert BUCKETS > 1 and math.isfinite(slow.rho)

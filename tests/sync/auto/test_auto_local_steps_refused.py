@@ -12,17 +12,17 @@ from test_auto_local_steps import ApartPlant, load
 from ranks import Context, Pool
 from support.compressed_models import batch, digest, loss_of, net, wrapped
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.controller import LOCAL_STEPS_WORTH, REQUESTED_LOCAL_STEPS_WORTH, Controller
+from trainingkit.sync.auto.controller import LOCAL_STEPS_MARGIN, REQUESTED_LOCAL_STEPS_MARGIN, Controller
 from trainingkit.sync.auto.forecast import SLACK, forecast, pick_least_lossy
-from trainingkit.sync.auto.levels import START, Level, LevelChange, read_changes, released_levels, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, read_changes, released_levels, write_change
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.state import outstanding_updates
 from trainingkit.sync.local_steps.switching import SwitchingSync
 
-TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
-OFFERED = Level(START, every=4, tau=1)
+TWO, FOUR = Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=4)
+OFFERED = Level(START_CODEC, every=4, tau=1)
 INT3 = Level("all|int3(block=64)", normalise=True)
 STEPS = 16
 
@@ -87,7 +87,7 @@ def wanted(context: Context, folder: str, lists_on: list[int], before: str) -> d
 
 
 @pytest.mark.parametrize(
-    ("lists_on", "before"), [([0, 1], START), ([1], str(INT3)), ([0], str(INT3))], ids=["both", "one", "zero"]
+    ("lists_on", "before"), [([0, 1], START_CODEC), ([1], str(INT3)), ([0], str(INT3))], ids=["both", "one", "zero"]
 )
 @pytest.mark.long_variants
 def test_auto_stays_with_gradients_where_there_is_no_way_back(
@@ -103,15 +103,15 @@ def test_auto_stays_with_gradients_where_there_is_no_way_back(
         "no local steps in this run, because the optimizer states could not be merged afterwards. "
     )
     assert f"(optimizer.state[0].old_steps: list on rank {lists_on[0]}" in last.reason
-    assert [change.step for change in one["changes"]] == ([0, 7] if before == START else [0, 2, 7])
+    assert [change.step for change in one["changes"]] == ([0, 7] if before == START_CODEC else [0, 2, 7])
     assert one["again"] == one["whole"]
     assert one["state"]["together"] and one["state"]["rung"] == before
 
 
 def test_auto_goes_where_there_is_a_way_back(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(wanted, 2, str(tmp_path), [], START)
+    one, other = pool.run(wanted, 2, str(tmp_path), [], START_CODEC)
     assert one["whole"]["apart"] == other["whole"]["apart"] == [number + 1 >= 7 for number in range(STEPS)]
-    assert [str(change.level) for change in one["changes"]] == [START, str(OFFERED), str(TWO)]
+    assert [str(change.level) for change in one["changes"]] == [START_CODEC, str(OFFERED), str(TWO)]
     assert not one["state"]["together"]
 
 
@@ -132,9 +132,9 @@ def repeated(
 def out(context: Context, folder: str) -> dict[str, Any]:
     """Moves of a run with another optimizer lead apart."""
     changes = [
-        LevelChange(0, Level(START), "begin"),
+        LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(3, FOUR, "test"),
-        LevelChange(8, Level(START), "test"),
+        LevelChange(8, Level(START_CODEC), "test"),
     ]
     model, optimizer, sync = repeated(context, folder, changes, lists_at=1)
     for number in range(2):
@@ -158,9 +158,9 @@ def test_moves_that_cannot_be_repeated_are_refused_before_ranks_part(pool: Pool,
 def back(context: Context, folder: str) -> dict[str, Any]:
     """Lists come up while ranks take local steps, so that the way back is barred; later they are gone."""
     changes = [
-        LevelChange(0, Level(START), "begin"),
+        LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(2, FOUR, "test"),
-        LevelChange(6, Level(START), "test"),
+        LevelChange(6, Level(START_CODEC), "test"),
     ]
     model, optimizer, sync = repeated(context, folder, changes, lists_at=-1)
     for number in range(5):
@@ -224,10 +224,10 @@ def best_of_gradients(plant: ApartPlant) -> Level:
 @pytest.mark.parametrize(
     ("mbit", "worth"),
     [
-        (10.0, LOCAL_STEPS_WORTH),
-        (25.0, LOCAL_STEPS_WORTH),
-        (25.0, REQUESTED_LOCAL_STEPS_WORTH),
-        (60.0, REQUESTED_LOCAL_STEPS_WORTH),
+        (10.0, LOCAL_STEPS_MARGIN),
+        (25.0, LOCAL_STEPS_MARGIN),
+        (25.0, REQUESTED_LOCAL_STEPS_MARGIN),
+        (60.0, REQUESTED_LOCAL_STEPS_MARGIN),
     ],
 )
 def test_the_controller_asks_once_and_goes_on_among_gradients(mbit: float, worth: float) -> None:

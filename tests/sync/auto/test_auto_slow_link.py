@@ -9,7 +9,7 @@ import pytest
 from trainingkit.exchange.timing import Transfer
 from trainingkit.sync.auto.controller import Controller
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelSchedule, all_levels
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelSchedule, all_levels
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement, fit_link
 from trainingkit.sync.auto.observations import MAX_UNTRUSTED_STEPS
@@ -134,7 +134,7 @@ def test_a_permanent_switch_does_not_rest_on_the_first_step() -> None:
 
 
 def test_the_initial_level_respects_the_limits() -> None:
-    assert Job(10, max_ratio=10.0).run(1).used == [Level(START)]
+    assert Job(10, max_ratio=10.0).run(1).used == [Level(START_CODEC)]
 
 
 def test_loss_spikes_do_not_end_local_steps_on_a_link_that_cannot_carry_the_optimizer_states() -> None:

@@ -14,7 +14,7 @@ from trainingkit.sync.auto.levels import (
     PLAIN,
     RELEASED_MAX_RATIO,
     RELEASED_MIN_DENSITY,
-    START,
+    START_CODEC,
     initial_level,
     within_limits,
 )
@@ -27,9 +27,9 @@ INT8, BF16 = "all|int8(block=64)", "all|bf16"
 @pytest.mark.parametrize(
     ("max_ratio", "codec"),
     [
-        (1e9, START),
-        (RELEASED_MAX_RATIO, START),
-        (7.6, START),
+        (1e9, START_CODEC),
+        (RELEASED_MAX_RATIO, START_CODEC),
+        (7.6, START_CODEC),
         (7.4, INT8),
         (4.0, INT8),
         (2.0, BF16),
@@ -72,7 +72,7 @@ def test_the_first_exchange_is_within_the_limits(pool: Pool) -> None:
     four = pool.run(begins, 2, 4.0)
     ten = pool.run(begins, 2, 10.0)
     assert four[0]["first"] == four[1]["first"] == INT8 and four[0]["changes"][0] == INT8
-    assert ten[0]["first"] == START
+    assert ten[0]["first"] == START_CODEC
     assert four[0]["sent"]["sent_bytes"] > 1.5 * ten[0]["sent"]["sent_bytes"]
     assert four[0]["sent"]["fp32_bytes"] < 4.0 * four[0]["sent"]["sent_bytes"]
 

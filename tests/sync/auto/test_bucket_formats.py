@@ -20,7 +20,7 @@ from trainingkit.sync.auto.bucket_formats import (
     ValueStats,
 )
 from trainingkit.sync.auto.levels import (
-    LEARN_STEPS,
+    MOMENT_WARMUP_STEPS,
     FormatChoice,
     Level,
     LevelChange,
@@ -101,9 +101,9 @@ def test_a_rung_in_gradients_units_is_left_alone_and_a_new_unit_is_learned_first
     flight.fly(RENEW_STEPS + 1, Level(INT3), SEEN, then=THREE)
     assert flight.choices == []
     moved = flight.steps
-    flight.fly(LEARN_STEPS + SAMPLE_EVERY + 1, THREE, SEEN)
+    flight.fly(MOMENT_WARMUP_STEPS + SAMPLE_EVERY + 1, THREE, SEEN)
     assert len(flight.choices) == 1
-    assert flight.choices[0].step > moved + LEARN_STEPS
+    assert flight.choices[0].step > moved + MOMENT_WARMUP_STEPS
 
 
 def test_what_is_seen_in_a_step_that_was_given_up_does_not_count() -> None:

@@ -11,7 +11,7 @@ from torch import nn
 
 from support.compressed_models import net
 from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment, split_bucket
-from trainingkit.sync.parameters import TINY_ELEMENTS, compressed_names, sparse_names, unsupported_names
+from trainingkit.sync.parameters import MIN_COMPRESSED_ELEMENTS, compressed_names, sparse_names, unsupported_names
 
 
 class Decoder(nn.Module):
@@ -40,7 +40,9 @@ def test_matrices_are_squeezed_and_the_delicate_is_not() -> None:
 def test_without_a_word_of_the_model_the_last_linear_layer_is_the_head() -> None:
     assert compressed_names(net()) == {"0.weight", "3.weight", "5.weight", "7.weight"}
     assert compressed_names(nn.Sequential(nn.Linear(99, 99))) == set()
-    edge = nn.Sequential(nn.Linear(TINY_ELEMENTS // 64, 64), nn.Linear(64, TINY_ELEMENTS // 64 - 1), nn.Linear(2, 2))
+    edge = nn.Sequential(
+        nn.Linear(MIN_COMPRESSED_ELEMENTS // 64, 64), nn.Linear(64, MIN_COMPRESSED_ELEMENTS // 64 - 1), nn.Linear(2, 2)
+    )
     assert compressed_names(edge) == {"0.weight"}
 
 

@@ -13,7 +13,7 @@ from ranks import Context, Pool
 from support.compressed_models import INT4, TOPK, compressed, digest, wrapped
 from support.local_step_runs import fresh, local_step, local_steps, sgd, walk
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.state import final_model, outstanding_updates
@@ -133,7 +133,10 @@ def going(context: Context, folder: str, model: Any, optimizer: Any, apart_at: i
     """Gradients, and from a step on ranks take local steps."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
-    for change in (LevelChange(0, Level(START), "begin"), LevelChange(apart_at, Level(START, every=4, tau=4), "test")):
+    for change in (
+        LevelChange(0, Level(START_CODEC), "begin"),
+        LevelChange(apart_at, Level(START_CODEC, every=4, tau=4), "test"),
+    ):
         write_change(path, change)
     sync = build_sync(wrapped(model), "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
     assert isinstance(sync, SwitchingSync)
@@ -144,7 +147,7 @@ def squeezed_after(context: Context, folder: str, owes: bool) -> dict[str, Any]:
     """Gradients that may go apart, from a state of local steps that ended by `detach`."""
     model = fresh()
     optimizer = sgd(model)
-    with local_steps(context, wrapped(model), optimizer, f"every(4, tau=4)|{START}") as sync:
+    with local_steps(context, wrapped(model), optimizer, f"every(4, tau=4)|{START_CODEC}") as sync:
         walk(sync, optimizer, context, range(5))
         sync.detach()
         state = sync.state_dict()

@@ -14,16 +14,16 @@ from torch import nn
 from ranks import Context, Pool
 from support.compressed_models import batch, digest, net, wrapped
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.merge_optimizers import merge_optimizer_states
 
 CPU = torch.device("cpu")
 CHANGES = [
-    LevelChange(0, Level(START), "begin"),
-    LevelChange(1, Level(START, every=4, tau=4), "test"),
-    LevelChange(4, Level(START), "test"),
+    LevelChange(0, Level(START_CODEC), "begin"),
+    LevelChange(1, Level(START_CODEC, every=4, tau=4), "test"),
+    LevelChange(4, Level(START_CODEC), "test"),
 ]
 
 

@@ -13,15 +13,15 @@ import torch
 from ranks import Context, Pool
 from support.compressed_models import batch, digest, loss_of, net, wrapped
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.levels import PLAIN, START, Level, LevelChange, all_levels, read_changes, write_change
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelChange, all_levels, read_changes, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.switching import SwitchingSync
 
 STEPS = 30
-TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
+TWO, FOUR = Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=4)
 COURSE = [
-    LevelChange(0, Level(START), "begin"),
+    LevelChange(0, Level(START_CODEC), "begin"),
     LevelChange(3, TWO, "test"),
     LevelChange(8, FOUR, "test"),
     LevelChange(18, Level(PLAIN), "test"),
@@ -114,7 +114,7 @@ def test_a_run_that_goes_on_from_its_states_has_the_same_bits(pool: Pool, tmp_pa
 def brought_back(context: Context, folder: str) -> dict[str, Any]:
     """One local step apart, then back to gradients; copies of models and moments before and after."""
     model, optimizer, sync = made(
-        context, [LevelChange(0, Level(START), "begin"), LevelChange(2, FOUR, "test")], folder
+        context, [LevelChange(0, Level(START_CODEC), "begin"), LevelChange(2, FOUR, "test")], folder
     )
     for number in range(2):
         step(model, optimizer, sync, number, context.rank, uneven=0.0)
@@ -150,7 +150,7 @@ def flown(context: Context) -> dict[str, Any]:
     sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=4), optimizer=optimizer)
     controller, heard = sync.gradients.policy._controller, []
     names = [str(level) for level in controller.levels]
-    course = {8: str(TWO), 17: str(Level(START, every=4, tau=1)), 37: "all|int8(block=64)"}
+    course = {8: str(TWO), 17: str(Level(START_CODEC, every=4, tau=1)), 37: "all|int8(block=64)"}
 
     def observe(number: int, seen: Any) -> Any:
         heard.append((number, seen))
@@ -186,7 +186,7 @@ def test_the_controller_hears_of_whole_rounds(pool: Pool) -> None:
     loads = ended[0]["loads"]
     levels = all_levels(4)
     assert [load[:2] for load in loads] == [(level.every, level.tau) for level in levels]
-    in_int4 = {load[2] for level, load in zip(levels, loads, strict=True) if level.codec == START}
+    in_int4 = {load[2] for level, load in zip(levels, loads, strict=True) if level.codec == START_CODEC}
     assert len(in_int4) == 1, "a round is as large as a step's gradients"
     assert ended[0]["losses"] == {1.0}
 

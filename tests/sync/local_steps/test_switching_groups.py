@@ -11,17 +11,17 @@ import torch
 from ranks import Context, Pool
 from support.compressed_models import batch, digest, loss_of, net, wrapped
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.switching import SwitchingSync
 
-TWO, FOUR = Level(START, every=2, tau=1), Level(START, every=4, tau=4)
+TWO, FOUR = Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=4)
 CHANGES = [
-    LevelChange(0, Level(START), "begin"),
+    LevelChange(0, Level(START_CODEC), "begin"),
     LevelChange(2, FOUR, "test"),
     LevelChange(8, TWO, "test"),
-    LevelChange(12, Level(START), "test"),
+    LevelChange(12, Level(START_CODEC), "test"),
 ]
 
 

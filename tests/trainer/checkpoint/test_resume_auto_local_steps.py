@@ -14,14 +14,14 @@ from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank
 from trainingkit.core import decisions
 from trainingkit.recovery import load_new, newest_good
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 18
-FOUR = Level(START, every=4, tau=4)
+FOUR = Level(START_CODEC, every=4, tau=4)
 COURSE = [
-    LevelChange(0, Level(START), "begin"),
-    LevelChange(3, Level(START, every=2, tau=1), "test"),
+    LevelChange(0, Level(START_CODEC), "begin"),
+    LevelChange(3, Level(START_CODEC, every=2, tau=1), "test"),
     LevelChange(6, FOUR, "test"),
     LevelChange(14, Level("all|int8(block=64)"), "test"),
 ]
@@ -135,7 +135,7 @@ def test_a_run_of_every_goes_on_under_the_controller(pool: Pool, tmp_path: Path)
     ended = pool.run(train, 2, str(tmp_path), {"codec": "auto", "max_every": 4}, 40)
     assert ended[0]["model"] == ended[1]["model"]
     rungs = [row for row in decisions.read(tmp_path / "decisions.jsonl") if row["choice"] == "rung"]
-    assert rungs[0]["value"]["codec"] == START
+    assert rungs[0]["value"]["codec"] == START_CODEC
     for row in rungs[1:]:
         told = [text for step, event, text in events(tmp_path) if event == "rung" and step == row["step"]]
         assert told and ("every" in row["value"]) == told[0].startswith("Local steps with every(")

@@ -20,7 +20,7 @@ from trainingkit.recovery import diskspace, find, layout, load_new, newest_good
 from trainingkit.recovery.journal import roll_back
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
 from trainingkit.recovery.reading import best_snapshot
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import seed_all
 
@@ -93,7 +93,12 @@ def notices(folder: Path) -> str:
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_resume_is_bitwise_and_copies_nothing(pool: Pool, tmp_path: Path, codec: str) -> None:
-    for step, level in ((0, START), (3, "none"), (4, INT4), (7, START)):  # otherwise "auto" depends on timing
+    for step, level in (
+        (0, START_CODEC),
+        (3, "none"),
+        (4, INT4),
+        (7, START_CODEC),
+    ):  # otherwise "auto" depends on timing
         write_change(tmp_path / "levels.jsonl", LevelChange(step, Level(level), "test"))
     expected = train(pool, tmp_path, "sss", codec=codec)
     train(pool, tmp_path, "aab", codec=codec, stop=5)

@@ -13,7 +13,7 @@ from torch import nn
 from ranks import Context, Pool
 from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.core import decisions
-from trainingkit.sync.auto.levels import START, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 
@@ -37,7 +37,7 @@ def test_moves_are_decisions_and_a_replay_has_the_same_bits(pool: Pool, tmp_path
     first = pool.run(train, 2, str(tmp_path / "a"), {"codec": "auto"}, 40)
     assert len(set(first)) == 1
     rows = rungs(tmp_path / "a")
-    assert rows[0]["value"] == {"codec": START, "normalise": False, "embeddings": True} and rows[0]["step"] == 0
+    assert rows[0]["value"] == {"codec": START_CODEC, "normalise": False, "embeddings": True} and rows[0]["step"] == 0
     assert all(row["reason"] for row in rows)
     replay = {"codec": "auto", "replay": str(tmp_path / "a" / "decisions.jsonl")}
     second = pool.run(train, 2, str(tmp_path / "b"), replay, 40)
@@ -49,7 +49,7 @@ def test_moves_are_decisions_and_a_replay_has_the_same_bits(pool: Pool, tmp_path
 def test_a_resumed_replay_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
     changes = tmp_path / "changes.jsonl"
     for change in (
-        LevelChange(0, Level(START), "begin"),
+        LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(3, Level("none"), "test"),
         LevelChange(6, Level("all|int8(block=64)"), "test"),
     ):

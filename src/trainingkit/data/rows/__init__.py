@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.textfile import NEXT_STEP, SAMPLE, is_pointer
+from trainingkit.core.textfile import LFS_REMEDY, SAMPLE_BYTES, is_lfs_pointer
 from trainingkit.data.files import READ_ERRORS, open_decompressed
 from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json
@@ -69,8 +69,8 @@ def read_rows(
         raise _unreadable_error(path, "its extension is not that of a table", f"Use one of {', '.join(FORMATS)}.")
     try:
         with open_decompressed(path) as stream:
-            if is_pointer(stream.read(SAMPLE)):
-                raise _unreadable_error(path, "it is a git-lfs pointer, not the data", NEXT_STEP)
+            if is_lfs_pointer(stream.read(SAMPLE_BYTES)):
+                raise _unreadable_error(path, "it is a git-lfs pointer, not the data", LFS_REMEDY)
         if kind in ("JSON", "JSONL"):
             rows = read_json(path, json_lines=kind == "JSONL", max_chars=max_chars)
         elif kind in ("CSV", "TSV"):

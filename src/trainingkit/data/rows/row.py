@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.errors import DataError
-from trainingkit.core.textfile import SAMPLE, detect_encoding, is_mostly_utf8, likely_encoding
+from trainingkit.core.textfile import SAMPLE_BYTES, detect_encoding, is_mostly_utf8, likely_encoding
 from trainingkit.data.files import open_decompressed
 
 MAX_ROW_CHARS = 1 << 30
@@ -111,9 +111,9 @@ def read_blocks(path: Path) -> Iterator[str]:
     line, carry, previous = 1, "", b""
     with open_decompressed(path) as stream:
         while True:
-            block = stream.read(SAMPLE)
+            block = stream.read(SAMPLE_BYTES)
             if decoder is None and (not block.isascii() or b"\0" in block):
-                block += stream.read(SAMPLE)
+                block += stream.read(SAMPLE_BYTES)
                 decoder = codecs.getincrementaldecoder(_choose_encoding(previous + block))()
             try:
                 text = carry + (decoder.decode(block, final=not block) if decoder else block.decode("ascii"))

@@ -18,7 +18,14 @@ from uuid import uuid4
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
-from trainingkit.core.textfile import NEXT_STEP, SAMPLE, detect_encoding, is_mostly_utf8, is_pointer, likely_encoding
+from trainingkit.core.textfile import (
+    LFS_REMEDY,
+    SAMPLE_BYTES,
+    detect_encoding,
+    is_lfs_pointer,
+    is_mostly_utf8,
+    likely_encoding,
+)
 from trainingkit.data import legacy_tables
 from trainingkit.data.files import (
     READ_ERRORS,
@@ -103,9 +110,9 @@ class _Converter:
             return SkippedFile(file, "operating system files")
         try:
             with open_decompressed(file.path) as stream:
-                head = stream.read(SAMPLE)
-            if is_pointer(head):
-                return SkippedFile(file, f"git-lfs pointers; {NEXT_STEP}", may_hold_text=True)
+                head = stream.read(SAMPLE_BYTES)
+            if is_lfs_pointer(head):
+                return SkippedFile(file, f"git-lfs pointers; {LFS_REMEDY}", may_hold_text=True)
             table = None
             if self._legacy:
                 table = self._convert_legacy_table(file)

@@ -20,7 +20,7 @@ from trainingkit.compat.transformers import plain_tokenizer
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import write_atomic
-from trainingkit.core.textfile import NEXT_STEP, is_pointer_file
+from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
 
 SEPARATOR = "<|endoftext|>"
 SMALLEST_BPE = 257
@@ -61,7 +61,7 @@ def load_tokenizer(path: Path) -> Any:
         raise DataError(
             "The tokenizer cannot be loaded.",
             field="--tokenizer",
-            found=f"{path}: {NEXT_STEP if is_pointer_file(folder / 'tokenizer.json') else error}",
+            found=f"{path}: {LFS_REMEDY if is_lfs_pointer_file(folder / 'tokenizer.json') else error}",
             expected="a folder with the tokenizer.json of a Hugging Face fast tokenizer, or vocab.json and merges.txt",
             next_step="Save one with AutoTokenizer.from_pretrained(...).save_pretrained(folder), or use --train-bpe.",
         ) from error

@@ -24,7 +24,7 @@ from trainingkit.sync.auto.forecast import (
     pick_level,
     weight_step_times,
 )
-from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_WORTH, PLAIN, Level, within_limits
+from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_MARGIN, PLAIN, Level, within_limits
 
 HIDDEN_SHARE = 0.05
 """Communication counts as hidden if the wait after the last gradient is at most this fraction of the step."""
@@ -37,7 +37,7 @@ TOLERABLE_SHARE = 0.1
 
 
 @dataclass(frozen=True)
-class RecipeCodecForecast:
+class RecipeLevel:
     """The fixed codec that a recipe specifies.
 
     Args:
@@ -71,7 +71,7 @@ class JobProfile:
     rest_s: float
     loads: tuple[ExchangeLoad, ...]
     levels: tuple[Level, ...] = LEVELS
-    own: RecipeCodecForecast | None = None
+    own: RecipeLevel | None = None
 
     @property
     def none_s(self) -> float:
@@ -138,7 +138,7 @@ def advise(
     *,
     max_ratio: float | None = None,
     min_density: float | None = None,
-    local_steps_worth: float = LOCAL_STEPS_WORTH,
+    local_steps_worth: float = LOCAL_STEPS_MARGIN,
 ) -> Advice:
     """Forecast all levels and recommend one. The keyword arguments are the controller's limits."""
     plain = profile.plain

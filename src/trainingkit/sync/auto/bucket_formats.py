@@ -36,7 +36,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.parts import Part, Piece
-from trainingkit.sync.auto.levels import LEARN_STEPS, FormatChoice, Level
+from trainingkit.sync.auto.levels import MOMENT_WARMUP_STEPS, FormatChoice, Level
 
 INT2, INT3, INT4 = "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)"
 CRESTS = (2.9, 4.7, 6.9, 9.1, 12.0, 17.0, 23.4, 32.3, 42.7, 51.6, 60.0, 64.0)
@@ -74,7 +74,7 @@ MIN_GAIN = 0.03
 SAMPLE_EVERY = 8
 FIRST_STEPS = 10
 RENEW_STEPS = 50
-FADE = 0.5
+STATS_DECAY = 0.5
 """The factor applied to earlier samples after each choice."""
 WIDE_BLOCK = 256
 NARROW_BLOCK = 64
@@ -185,7 +185,7 @@ class BucketFormats:
 
     def samples(self, step: int) -> bool:
         """Return whether the zero-based `step` is sampled."""
-        return self.active and step % SAMPLE_EVERY == 0 and step >= self._start_step + LEARN_STEPS
+        return self.active and step % SAMPLE_EVERY == 0 and step >= self._start_step + MOMENT_WARMUP_STEPS
 
     def add_sample(self, bucket_id: BucketId, stats: ValueStats) -> None:
         """Record statistics of a bucket's normalized mean gradient. Runs on the queue's last thread."""
@@ -258,7 +258,7 @@ class BucketFormats:
         before = {bucket_id: self.codec(bucket_id, level) for bucket_id in costs}
         codecs = choose_formats(buckets, level.codec, [before[bucket_id] for bucket_id in sampled])
         self._level = level
-        self._stats = {bucket_id: self._stats[bucket_id].down_weight(FADE) for bucket_id in sampled}
+        self._stats = {bucket_id: self._stats[bucket_id].down_weight(STATS_DECAY) for bucket_id in sampled}
         self._chosen = {**dict.fromkeys(costs, level.codec), **dict(zip(sampled, codecs, strict=True))}
         if self._chosen != before:
             named = {bucket_id.name: codec for bucket_id, codec in self._chosen.items()}

@@ -31,14 +31,14 @@ from trainingkit.sync.auto.forecast import (
     pick_level,
     weight_step_times,
 )
-from trainingkit.sync.auto.levels import LOCAL_STEPS_WORTH, PLAIN, Level, LevelChange, initial_level, within_limits
-from trainingkit.sync.auto.link_probe import SLOW_S, Network
+from trainingkit.sync.auto.levels import LOCAL_STEPS_MARGIN, PLAIN, Level, LevelChange, initial_level, within_limits
+from trainingkit.sync.auto.link_probe import SLOW_EXCHANGE_S, Network
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 from trainingkit.sync.auto.observations import (
     CLEAR_GAIN,
     RECENT_STEPS,
-    SAMPLES,
     STEPS_BEFORE_FINAL,
+    TRIAL_STEPS,
     TRUSTED_BYTES,
     Estimates,
     FirstSteps,
@@ -54,25 +54,25 @@ SWITCH_MARGIN = 0.05
 """Outside a search, a lossier level must be faster than the current one by this fraction."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on messages that pass from a GPU through the host and Gloo."""
-REQUESTED_LOCAL_STEPS_WORTH = 0.05
-"""Replaces `LOCAL_STEPS_WORTH` as the threshold for local steps if the user has set `max_every`."""
-STAY_SHARE = 0.5
+REQUESTED_LOCAL_STEPS_MARGIN = 0.05
+"""Replaces `LOCAL_STEPS_MARGIN` as the threshold for local steps if the user has set `max_every`."""
+HYSTERESIS = 0.5
 """Local steps end when their advantage falls below this fraction of the threshold that started them."""
 LOCAL_SWITCH_MARGIN = 0.1
 """Other local steps must be faster than the current ones by this fraction, because a change costs a sync round."""
-RETURN_STEPS = 20
-MERGE_SHARE = 1.5
-"""Ending local steps sends this multiple of an uncompressed exchange, which may take at most `RETURN_STEPS` steps."""
+MAX_MERGE_STEPS = 20
+MERGE_BYTES_RATIO = 1.5
+"""Ending local steps sends this multiple of an uncompressed exchange, which may take at most `MAX_MERGE_STEPS` steps."""
 MIN_ROUNDS = 2
 """Minimum number of sync rounds for measuring a level with local steps."""
 SETTLE_STEPS = 2
 """Measurements ignored after a level change: one is from the old level, and one has cold buffers."""
 MAX_TRIALS = 4
-REST_STEPS = 50
+COOLDOWN_STEPS = 50
 """For this many steps after a search, only a slowdown triggers another search."""
 STABLE_STEPS = 200
 """After this many consecutive committed steps, a run may exceed the compression limits."""
-BARRED_STEPS = 500
+BAN_STEPS = 500
 """How long a level stays banned after a guard has tripped."""
 
 
@@ -103,7 +103,7 @@ class Controller:
         shared: float,
         max_ratio: float | None,
         min_density: float | None,
-        local_steps_worth: float = LOCAL_STEPS_WORTH,
+        local_steps_worth: float = LOCAL_STEPS_MARGIN,
         try_local_steps: bool = False,
         on_gpu: bool = False,
         network: Network | None = None,
@@ -156,7 +156,7 @@ class Controller:
 
     @property
     def _wanted_samples(self) -> int:
-        return max(MIN_ROUNDS, SAMPLES // self.level.every) if self.level.local_steps else SAMPLES
+        return max(MIN_ROUNDS, TRIAL_STEPS // self.level.every) if self.level.local_steps else TRIAL_STEPS
 
     @property
     def settled(self) -> bool:
@@ -248,7 +248,7 @@ class Controller:
         shortest = min(seconds for seconds in times if seconds is not None)
         if self._on_gpu and self.index == 0 and times[0] is not None and times[0] <= shortest * (1.0 + SWITCH_MARGIN):
             return 0
-        threshold = self._local_steps_worth * (STAY_SHARE if self.level.local_steps else 1.0)
+        threshold = self._local_steps_worth * (HYSTERESIS if self.level.local_steps else 1.0)
         best = pick_level(times, [level.local_steps for level in self.levels], slack=SLACK, worth=threshold)
         current_s = times[self.index]
         may_hold = self.level.local_steps and self.levels[best].local_steps and not self._try_local_steps
@@ -407,7 +407,9 @@ class Controller:
         bias = measured_s / forecasts[self.index].step_s if measured_s is not None else 1.0
         first_banned = min(self._banned_until, default=len(self.levels))
         stays_local = self._must_stay_local()
-        is_slow = forecasts[0].exposed_s > SLOW_S  # shorter waits are often scheduling noise, and not worth extra steps
+        is_slow = (
+            forecasts[0].exposed_s > SLOW_EXCHANGE_S
+        )  # shorter waits are often scheduling noise, and not worth extra steps
         times: list[float | None] = []
         for index, level in enumerate(self.levels):
             reachable = (level.local_steps or not stays_local) and (level.is_mild or is_slow)
@@ -422,7 +424,9 @@ class Controller:
         loads, link = self.loads(), self._observations.link()
         if loads is None or link is None:
             return self.network.slow_link is not None
-        return MERGE_SHARE * loads[0].sent_bytes > RETURN_STEPS * self._observations.step_s() * link.bytes_per_s
+        return (
+            MERGE_BYTES_RATIO * loads[0].sent_bytes > MAX_MERGE_STEPS * self._observations.step_s() * link.bytes_per_s
+        )
 
     def _clamp_to_limits(self, index: int) -> int:
         """Return the highest level index up to `index` that is within the limits."""
@@ -440,8 +444,8 @@ class Controller:
         return self._is_within_limits(index) or (self._stable_steps >= STABLE_STEPS and not self._is_disabled(index))
 
     def _in_cooldown(self, step: int) -> bool:
-        """Return whether the last search ended fewer than `REST_STEPS` steps ago."""
-        return self._observations.settled and step - self._settled_at < REST_STEPS
+        """Return whether the last search ended fewer than `COOLDOWN_STEPS` steps ago."""
+        return self._observations.settled and step - self._settled_at < COOLDOWN_STEPS
 
     def _settle(self, step: int) -> None:
         self._observations.settled = True
@@ -478,7 +482,7 @@ class Controller:
         same_mode = [i for i in less_lossy if self.levels[i].local_steps == self.level.local_steps]
         if not same_mode and self._must_stay_local():
             return None
-        self._banned_until[self.index] = step + BARRED_STEPS
+        self._banned_until[self.index] = step + BAN_STEPS
         self._settle(step)
         return self._change(step, max(same_mode or less_lossy, default=0), f"{problem}: one level back")
 

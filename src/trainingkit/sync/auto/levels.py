@@ -1,6 +1,6 @@
 """The compression levels of "auto", the schedule of a run's level changes, and its records in `decisions.jsonl`.
 
-To add a level, add a row to `LEVELS` or `LOCAL_STEPS`, with the extra training steps that it costs. The latter exchange
+To add a level, add a row to `LEVELS` or `LOCAL_STEP_LEVELS`, with the extra training steps that it costs. The latter exchange
 weight updates every H steps instead of gradients (`sync.local_steps`). docs/decisions/0010-controller.md gives the
 sources of the figures.
 
@@ -23,24 +23,24 @@ from trainingkit.core.errors import ConfigError
 
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
-START = "all|int4(block=64)"
+START_CODEC = "all|int4(block=64)"
 """The initial codec. It sends about an eighth of the bytes, and no frontier benchmark shows a worse loss."""
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
 MILD_RATIO = 10.0
 MILD_EVERY = 4
-LOCAL_STEPS_WORTH = 0.2
+LOCAL_STEPS_MARGIN = 0.2
 """The extra steps of the mildest local steps, as a fraction (docs/decisions/0014-every-in-auto.md)."""
 
-CHOICE = "rung"
+LEVEL_KEY = "rung"
 """The key for a compression level in stored files and states."""
-VALUES = "values"
+FORMATS_KEY = "values"
 """The key for the number formats of the buckets."""
-CONTINUED = "rung.continued"
+RESUME_KEY = "rung.continued"
 """Marks a resume from a snapshot, which cancels the changes recorded after that step."""
-LEARN_STEPS = 5
-"""Steps sent with `START` after normalization begins, until the second moment suits a coarser codec."""
+MOMENT_WARMUP_STEPS = 5
+"""Steps sent with `START_CODEC` after normalization begins, until the second moment suits a coarser codec."""
 
 
 @dataclass(frozen=True)
@@ -90,9 +90,9 @@ class Level:
     def time_factor(self) -> float:
         """The factor on the step time when levels are compared.
 
-        It leaves out `LOCAL_STEPS_WORTH`, which the choice applies separately because the user can lower it.
+        It leaves out `LOCAL_STEPS_MARGIN`, which the choice applies separately because the user can lower it.
         """
-        return max(1.0, (1.0 + self.extra_steps) / (1.0 + LOCAL_STEPS_WORTH if self.local_steps else 1.0))
+        return max(1.0, (1.0 + self.extra_steps) / (1.0 + LOCAL_STEPS_MARGIN if self.local_steps else 1.0))
 
     @property
     def is_mild(self) -> bool:
@@ -129,7 +129,7 @@ LEVELS = (
     Level(PLAIN),
     Level("all|bf16"),
     Level("all|int8(block=64)"),
-    Level(START),
+    Level(START_CODEC),
     Level("all|int3(block=64)", normalise=True),
     Level(INT2, normalise=True, extra_steps=0.05),
     Level("lowrank(rank=48)|int4(block=64)", extra_steps=0.08, code_cost=6.0),
@@ -139,9 +139,9 @@ LEVELS = (
 )
 """The gradient levels. Normalization costs memory, so it starts at 3 bits, where it gains more than one bit."""
 
-LOCAL_STEPS = (
-    Level(START, every=2, tau=1, extra_steps=LOCAL_STEPS_WORTH),
-    Level(START, every=4, tau=1, extra_steps=0.24),
+LOCAL_STEP_LEVELS = (
+    Level(START_CODEC, every=2, tau=1, extra_steps=LOCAL_STEPS_MARGIN),
+    Level(START_CODEC, every=4, tau=1, extra_steps=0.24),
     Level(INT2, every=4, tau=1, extra_steps=0.28),
     Level(INT2, every=8, tau=1, extra_steps=0.36),
     Level(TOP_12, every=8, tau=1, extra_steps=0.45),
@@ -178,7 +178,7 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 
 def all_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return all levels with at most `max_every` steps between exchanges, least lossy first."""
-    levels = (level for level in (*LEVELS, *LOCAL_STEPS) if level.every <= (max_every or MAX_EVERY))
+    levels = (level for level in (*LEVELS, *LOCAL_STEP_LEVELS) if level.every <= (max_every or MAX_EVERY))
     return tuple(sorted(levels, key=lambda level: level.extra_steps))
 
 
@@ -188,12 +188,12 @@ def within_limits(level: Level, *, max_ratio: float | None = None, min_density: 
 
 
 def initial_level(*, max_ratio: float | None, min_density: float | None) -> Level:
-    """Return the initial level unless the link is slow: the strongest compression within the limits, up to `START`.
+    """Return the initial level unless the link is slow: the strongest compression within the limits, up to `START_CODEC`.
 
     Raises:
         ConfigError: If the limits exclude even plain DDP.
     """
-    start = LEVELS.index(Level(START))
+    start = LEVELS.index(Level(START_CODEC))
     for level in reversed(LEVELS[: start + 1]):
         if within_limits(level, max_ratio=max_ratio, min_density=min_density):
             return level
@@ -258,22 +258,22 @@ def write_change(path: Path, change: LevelChange) -> None:
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
     value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **flags}
-    decisions.record(path, step=change.step, choice=CHOICE, value=value, reason=change.reason)
+    decisions.record(path, step=change.step, choice=LEVEL_KEY, value=value, reason=change.reason)
 
 
 def write_format_choice(path: Path, choice: FormatChoice) -> None:
     """Append a choice of bucket formats to the decision log. A replay recomputes it instead of reading it."""
-    decisions.record(path, step=choice.step, choice=VALUES, value=choice.codecs, reason=choice.reason)
+    decisions.record(path, step=choice.step, choice=FORMATS_KEY, value=choice.codecs, reason=choice.reason)
 
 
 def write_resume(path: Path, step: int) -> None:
     """Record that the run resumed from a snapshot taken after `step` exchanges."""
-    decisions.record(path, step=step, choice=CONTINUED, value=None, reason="continued from a snapshot")
+    decisions.record(path, step=step, choice=RESUME_KEY, value=None, reason="continued from a snapshot")
 
 
 def has_changes(path: Path) -> bool:
     """Return whether the decision log has any level, including the initial one."""
-    return any(row.get("choice") == CHOICE for row in decisions.read(path))
+    return any(row.get("choice") == LEVEL_KEY for row in decisions.read(path))
 
 
 def read_changes(path: Path) -> list[LevelChange]:
@@ -284,9 +284,9 @@ def read_changes(path: Path) -> list[LevelChange]:
     """
     changes: list[LevelChange] = []
     for row in decisions.read(path):
-        if row.get("choice") == CONTINUED:
+        if row.get("choice") == RESUME_KEY:
             changes = [change for change in changes if change.step <= row["step"]]
-        if row.get("choice") == CHOICE:
+        if row.get("choice") == LEVEL_KEY:
             changes.append(_parse_change(row, path))
     if changes:
         return changes
@@ -331,7 +331,7 @@ class LevelSchedule:
         index = self._index(step)
         level = self._changes[index][1]
         if level.normalise and step < self._moment_ready_step(index):
-            return Level(START, normalise=True)
+            return Level(START_CODEC, normalise=True)
         return level
 
     def learn_steps(self, step: int, level: Level) -> int:
@@ -339,7 +339,9 @@ class LevelSchedule:
         if not level.normalise:
             return 0
         before = self._changes[-1][1]
-        return max(0, self._moment_ready_step(len(self._changes) - 1) - step) if before.normalise else LEARN_STEPS
+        return (
+            max(0, self._moment_ready_step(len(self._changes) - 1) - step) if before.normalise else MOMENT_WARMUP_STEPS
+        )
 
     def state(self) -> list[list[Any]]:
         """Return the changes that affect future steps: the last unnormalized one and all later ones."""
@@ -357,7 +359,7 @@ class LevelSchedule:
         """Return the step at which the second moment is ready. Consecutive normalized levels share it."""
         while index and self._changes[index - 1][1].normalise:
             index -= 1
-        return self._changes[index][0] + LEARN_STEPS
+        return self._changes[index][0] + MOMENT_WARMUP_STEPS
 
 
 def _parse_level(row: Sequence[Any]) -> Level:

@@ -19,10 +19,10 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import RowExchange
 
-MOST_BYTES = 16 << 20
-SLOW_S = 0.25
+MAX_PROBE_BYTES = 16 << 20
+SLOW_EXCHANGE_S = 0.25
 FAST_RATE = 2.5e8
-"""A link is slow if an uncompressed exchange takes over `SLOW_S`, unless it carries this many bytes per second."""
+"""A link is slow if an uncompressed exchange takes over `SLOW_EXCHANGE_S`, unless it carries this many bytes per second."""
 
 
 @dataclass(frozen=True)
@@ -60,10 +60,10 @@ def probe_network(
     if len(hosts) == 1:
         return Network(ranks, ranks, plain_bytes)
     size, seconds, latency_s = measure_growing_all_reduces(
-        group, min(gradient_bytes, MOST_BYTES), device, lambda own_s: min(_gather(values, own_s))
+        group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather(values, own_s))
     )
     link = Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2)
-    slow = link.bytes_per_s < FAST_RATE and plain_bytes > SLOW_S * link.bytes_per_s
+    slow = link.bytes_per_s < FAST_RATE and plain_bytes > SLOW_EXCHANGE_S * link.bytes_per_s
     return Network(ranks, max(hosts.values()), plain_bytes, link if slow else None)
 
 

@@ -34,9 +34,9 @@ from trainingkit.sync.hooks import ModuleHook
 
 UNKNOWN = -1.0
 """Marks a value that a rank could not measure. Measured values are not negative."""
-RATE_SHARE = 0.75
-LATENCY_SHARE = 0.25
-LEAST_S = 1e-6
+RATE_QUANTILE = 0.75
+LATENCY_QUANTILE = 0.25
+MIN_TRANSFER_S = 1e-6
 
 SAMPLE_EVERY = 4
 SAMPLE_ELEMENTS = 1 << 16
@@ -131,7 +131,7 @@ def fit_link(transfers: Sequence[Transfer]) -> Link | None:
         latencies = sorted(
             max(0.0, end - begin - sent / rate) for begin, end, sent in _select_unqueued_transfers(transfers)
         )
-        latency_s = latencies[int(LATENCY_SHARE * (len(latencies) - 1))]
+        latency_s = latencies[int(LATENCY_QUANTILE * (len(latencies) - 1))]
         rate = _rate(busy, latency_s)
     return Link(rate, latency_s)
 
@@ -160,9 +160,11 @@ def busy_periods(transfers: Sequence[Transfer]) -> list[Transfer]:
 
 
 def _rate(busy: Sequence[Transfer], latency_s: float) -> float:
-    """Return the byte-weighted `RATE_SHARE` quantile of the transfer rates, in bytes per second."""
-    rates = sorted((sent / max(end - begin - latency_s, (end - begin) / 4, LEAST_S), sent) for begin, end, sent in busy)
-    quantile_bytes = RATE_SHARE * sum(sent for _, sent in rates)
+    """Return the byte-weighted `RATE_QUANTILE` quantile of the transfer rates, in bytes per second."""
+    rates = sorted(
+        (sent / max(end - begin - latency_s, (end - begin) / 4, MIN_TRANSFER_S), sent) for begin, end, sent in busy
+    )
+    quantile_bytes = RATE_QUANTILE * sum(sent for _, sent in rates)
     cumulative_bytes = 0.0
     for rate, sent in rates:
         cumulative_bytes += sent

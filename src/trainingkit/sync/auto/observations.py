@@ -33,14 +33,14 @@ from trainingkit.sync.auto.forecast import (
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement
 
-SAMPLES = 4
+TRIAL_STEPS = 4
 """Number of steps needed to measure a level."""
 RECENT_STEPS = 9
-DRIFT = 1.5
-DRIFT_STEPS = 3
-"""This many consecutive steps that differ by the factor `DRIFT` count as a change in conditions."""
-SLOWDOWN = 0.15
-HIDE_SHARE = 0.5
+OUTLIER_FACTOR = 1.5
+OUTLIER_STEPS = 3
+"""This many consecutive steps that differ by the factor `OUTLIER_FACTOR` count as a change in conditions."""
+MIN_SLOWDOWN = 0.15
+ASSUMED_OVERLAP = 0.5
 """The assumed fraction of a step available for overlap, until a gradient exchange has measured it."""
 
 ASSUMED_STEP = ComputeWindow(compute_s=1.0, hide_s=0.5, shared=0.0)
@@ -50,7 +50,7 @@ STEPS_BEFORE_FINAL = 3
 """The steps that are measured before a switch that cannot be corrected later."""
 CLEAR_GAIN = 0.15
 """Such a change must be forecast to gain this fraction. Smaller gains are left to the regular search."""
-COLD_WAIT = 0.25
+MIN_FIRST_WAIT = 0.25
 """The very first step is used only if it waited for the network for this fraction of its compute time."""
 
 TRUSTED_BYTES = 1 << 20
@@ -102,12 +102,12 @@ class Observations:
     @property
     def has_changed(self) -> bool:
         """Whether there are enough consecutive outliers to indicate a change."""
-        return len(self.outliers) >= DRIFT_STEPS
+        return len(self.outliers) >= OUTLIER_STEPS
 
     @property
     def is_slower(self) -> bool:
         """Whether the outliers are clearly slower than the earlier steps."""
-        return median(self.outliers, _step_s) > median(self.samples, _step_s) * (1.0 + SLOWDOWN)
+        return median(self.outliers, _step_s) > median(self.samples, _step_s) * (1.0 + MIN_SLOWDOWN)
 
     def describe_change(self) -> str:
         """Describe the change in link or compute speed for the user."""
@@ -128,7 +128,7 @@ class Observations:
         return Link(median(self.samples, _rate), max(0.0, median(self.samples, lambda sample: sample.latency_s)))
 
     def _is_outlier(self, sample: Measurement) -> bool:
-        if len(self.samples) < SAMPLES:
+        if len(self.samples) < TRIAL_STEPS:
             return False
         rate, window_s = median(self.samples, _rate), median(self.samples, _window_s)
         return _differ(sample.rate, rate) or _differ(sample.window_s, window_s)
@@ -155,7 +155,7 @@ class Estimates:
     def forget(self) -> None:
         """Discard all earlier measurements."""
         self._code_s: dict[int, float] = {}
-        self._hide_share = HIDE_SHARE
+        self._hide_share = ASSUMED_OVERLAP
         self._last_window: ComputeWindow | None = None
 
     def forecasts(self, observations: Observations, index: int) -> list[Forecast] | None:
@@ -247,7 +247,9 @@ class FirstSteps:
     def sample(self, measurement: Measurement, level: Level) -> Measurement | None:
         """Count a step, and return its measurement with the best values so far. Return None if it tells nothing."""
         self.steps += 1
-        if measurement.window_s <= 0 or (self.is_cold and measurement.exposed_s < COLD_WAIT * measurement.window_s):
+        if measurement.window_s <= 0 or (
+            self.is_cold and measurement.exposed_s < MIN_FIRST_WAIT * measurement.window_s
+        ):
             return None
         self.window_s = min(self.window_s, measurement.window_s)
         if not level.local_steps:  # local steps encode only once per round
@@ -351,5 +353,5 @@ def format_rate(bytes_per_s: float) -> str:
 
 
 def _differ(one: float, other: float) -> bool:
-    """Return whether two positive values differ by more than the factor `DRIFT`."""
-    return one > DRIFT * other or other > DRIFT * one
+    """Return whether two positive values differ by more than the factor `OUTLIER_FACTOR`."""
+    return one > OUTLIER_FACTOR * other or other > OUTLIER_FACTOR * one

@@ -18,11 +18,11 @@ from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_seconds
-from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_WORTH, Controller
+from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_MARGIN, Controller
 from trainingkit.sync.auto.forecast import ExchangeLoad, Link
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
-    LOCAL_STEPS_WORTH,
+    LOCAL_STEPS_MARGIN,
     PLAIN,
     RELEASED_MAX_RATIO,
     RELEASED_MIN_DENSITY,
@@ -47,7 +47,7 @@ COARSE_BITS = 3
 COARSE_WARMUP_STEPS = 10
 """Warm-up for a normalized low-bit codec. Early second moments rest on few gradients, and their errors persist."""
 
-VERSION = 2
+STATE_VERSION = 2
 """The version of the saved state. Version 0.1 of the package saved none."""
 
 
@@ -293,7 +293,7 @@ class AutoPolicy(Policy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state and the changes that affect future steps."""
-        version = {"version": VERSION} if self._controller is self._current_controller else {}
+        version = {"version": STATE_VERSION} if self._controller is self._current_controller else {}
         return {"controller": self._controller.state_dict(), "course": self._schedule.state(), **version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -433,7 +433,7 @@ def _controllers(
     build = partial(
         Controller,
         shared=auto.shared,
-        local_steps_worth=LOCAL_STEPS_WORTH if auto.max_every is None else REQUESTED_LOCAL_STEPS_WORTH,
+        local_steps_worth=LOCAL_STEPS_MARGIN if auto.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN,
         try_local_steps=auto.max_every is not None,
         on_gpu=on_gpu,
         network=network,

@@ -45,7 +45,7 @@ from trainingkit.sync.gradients.residuals import (
 )
 from trainingkit.sync.protocols import BucketMessages
 
-APPLY_S = 5e-9
+APPLY_S_PER_ELEMENT = 5e-9
 """Seconds per element that a sync round takes on the training thread (docs/decisions/0007-every-h.md)."""
 
 
@@ -288,7 +288,7 @@ class Buckets:
         sent = tuple(float(scheme.role.copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
         if not level.local_steps:
             return ExchangeLoad(sent, scheme.role.trips, 0.0)
-        apply_s = APPLY_S * sum(sum(shape.sizes.values()) for shape in shapes)
+        apply_s = APPLY_S_PER_ELEMENT * sum(sum(shape.sizes.values()) for shape in shapes)
         return ExchangeLoad(sent, scheme.role.trips, 0.0, every=level.every, lag=level.tau, apply_s=apply_s)
 
     def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:
@@ -390,7 +390,7 @@ def decode_mean_gradients(
     return gradients
 
 
-class PolicyFeed:
+class PolicyReporter:
     """Reports each step's timings to the policy, with the traffic that every level would cause.
 
     Attributes:

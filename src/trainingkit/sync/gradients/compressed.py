@@ -33,7 +33,7 @@ from trainingkit.sync.auto.measurement import Measurement, StepTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainBuckets
-from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyFeed, decode_mean_gradients
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyReporter, decode_mean_gradients
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import register_bucket_hook
@@ -134,7 +134,7 @@ class CompressedSync(Sync):
         )
         self._plain = PlainBuckets(ddp_process_group(ddp), self._buckets, self._timer)
         self.level = policy.at(0)
-        self._policy_feed = PolicyFeed(policy, self._buckets, self.ranks)
+        self._policy_feed = PolicyReporter(policy, self._buckets, self.ranks)
         self._has_residuals = True
         self._adds_residuals = False
         self._open_step = False

@@ -250,7 +250,7 @@ def backward(module: nn.Module, loss: torch.Tensor) -> None:
         loss.backward()
 
 
-def spoil(module: nn.Module) -> None:
+def send_nan_gradients(module: nn.Module) -> None:
     """Call `StepDDP.send_nan` on a module that must be a `StepDDP`."""
     assert isinstance(module, StepDDP)
     module.send_nan()

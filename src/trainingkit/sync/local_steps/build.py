@@ -23,7 +23,7 @@ from trainingkit.exchange.timing import StageClock
 from trainingkit.models.parameters import is_tied
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every import AUTO, EverySpec, parse_every
+from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.local_steps.fragment import AllAgree, Fragment, assign_layers, decide_alone
@@ -194,7 +194,7 @@ def _communicators(
     exchange: str, group: dist.ProcessGroup, *, timeout_s: float, islands: IslandChoice
 ) -> tuple[str, list[Communicator], dict[str, Any]]:
     """Return the exchange's name, communicators and network details. Only "auto" takes islands into account."""
-    if exchange == AUTO:
+    if exchange == AUTO_EXCHANGE:
         setup = set_up_exchange(group, islands, timeout_s=timeout_s, meter=None)
         return setup.exchange, setup.communicators, dict(setup.describe())
     kind = EXCHANGES.get(exchange, field="every.exchange")
@@ -204,7 +204,7 @@ def _communicators(
             "This exchange needs islands.",
             field="every.exchange",
             found=exchange,
-            expected=f"{AUTO!r}, which selects it if there are islands, or a flat exchange",
+            expected=f"{AUTO_EXCHANGE!r}, which selects it if there are islands, or a flat exchange",
             next_step="Remove exchange= from the codec string.",
         )
     ranks = dist.get_process_group_ranks(group)

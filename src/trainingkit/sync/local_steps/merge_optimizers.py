@@ -51,7 +51,7 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
     _copy_group_options(optimizer, summaries[0].groups)
     means: list[Tensor] = []
     copies: dict[int, list[Tensor]] = {}
-    for parameter, sources in zip(parameters_of(optimizer), entries, strict=True):
+    for parameter, sources in zip(optimizer_parameters(optimizer), entries, strict=True):
         if not sources:
             continue
         state = optimizer.state[parameter]
@@ -165,14 +165,14 @@ class OptimizerSummary(NamedTuple):
     entries: list[dict[str, StateEntry]]
 
 
-def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+def optimizer_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return an optimizer's parameters in group order."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[OptimizerSummary]:
     """Return the optimizer summaries of all ranks, in rank order. All ranks must call this."""
-    parameters = parameters_of(optimizer)
+    parameters = optimizer_parameters(optimizer)
     states = [optimizer.state.get(parameter, {}) for parameter in parameters]
     mine = OptimizerSummary(
         [_options(each) for each in optimizer.param_groups],

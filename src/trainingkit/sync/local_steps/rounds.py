@@ -40,7 +40,7 @@ STATUS_BYTES = 24
 FINAL_ROUND_ATTEMPTS = 2
 """Number of attempts at the final round in `settle`."""
 
-FEWER_BATCHES = (
+UNEVEN_BATCHES_NOTE = (
     "If that rank only had fewer batches, call sync.settle() on all ranks after the "
     "loop, so that they wait for each other."
 )
@@ -263,7 +263,7 @@ class Rounds:
                 valid = fragment.receive()
         except PeerLost as error:
             if self.status_exchange is not None:
-                error.add_note(FEWER_BATCHES)
+                error.add_note(UNEVEN_BATCHES_NOTE)
             raise
         if not valid:
             self._costs.report("A sync round was dropped on all ranks: a sum was not finite. It is repeated.")

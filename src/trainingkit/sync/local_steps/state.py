@@ -45,7 +45,7 @@ from trainingkit.sync.local_steps.fragment import Fragment
 Tensors = dict[str, torch.Tensor]
 
 SavedState = Mapping[str, Any]
-GRADIENTS = "gradients"
+GRADIENTS_KEY = "gradients"
 """The key of the gradient synchronizer's state, in a run that switched to local steps (`SwitchingSync`)."""
 
 
@@ -147,7 +147,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
     Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
     so they are applied to its local weights instead.
     """
-    others = {GRADIENTS: gradient_state(states, None)} if GRADIENTS in states[0] and not alone else {}
+    others = {GRADIENTS_KEY: gradient_state(states, None)} if GRADIENTS_KEY in states[0] and not alone else {}
     states = [apply_pending_rounds(state) for state in states]
     parameters, local = states[0]["agreed"]["parameters"], states[0]["local"]
     mean = {name: values.float() for name, values in outstanding_updates(states).items()}
@@ -157,7 +157,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
         by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)
         fragments.append({**by_rank[0], "tokens": 0.0, "decayed": [statistics.fmean(each) for each in by_bucket]})
     return {
-        **{name: value for name, value in states[0].items() if name != GRADIENTS},
+        **{name: value for name, value in states[0].items() if name != GRADIENTS_KEY},
         **others,
         "fragments": fragments,
         "update": {"own": {} if alone else mean, "answer": {}},
@@ -172,7 +172,7 @@ def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, 
         states: The states of all old ranks, in rank order.
         rank: The rank whose state to return, or None to average the residuals for a different world size.
     """
-    saved = [state.get(GRADIENTS, {}) for state in states]
+    saved = [state.get(GRADIENTS_KEY, {}) for state in states]
     if rank is not None or not any(extract_residuals(each)["own"] for each in saved):
         return dict(saved[rank or 0])
     counters = {name: value for name, value in saved[0].items() if name not in ("own", "answer", "moment", "values")}

@@ -37,7 +37,7 @@ from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.local_steps.build import assemble_sync
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
-from trainingkit.sync.local_steps.state import GRADIENTS
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync, enable_gradient_sync
 from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.protocols import GradientMessages
@@ -162,7 +162,7 @@ class SwitchingSync(Sync):
         """Salvage the active mode's state, and the gradient residuals. See `Sync.salvage`."""
         self._stop_timing()
         gradients = self.gradients.salvage()
-        return gradients if self.rounds is None else {**self.rounds.salvage(), GRADIENTS: gradients}
+        return gradients if self.rounds is None else {**self.rounds.salvage(), GRADIENTS_KEY: gradients}
 
     @property
     def compresses(self) -> bool:
@@ -210,7 +210,7 @@ class SwitchingSync(Sync):
         """Return the state of the active mode. During local steps it also includes the gradient residuals."""
         if self.rounds is None:
             return self.gradients.state_views()
-        return {**self.rounds.state_views(), GRADIENTS: self.gradients.state_views()}
+        return {**self.rounds.state_views(), GRADIENTS_KEY: self.gradients.state_views()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a state and its mode. All ranks must call this.
@@ -227,11 +227,11 @@ class SwitchingSync(Sync):
         if local_steps and was_detached(state_dict):
             log_detached(state_dict)
             local_steps, state_dict = False, {}
-        self.gradients.load_state_dict(state_dict.get(GRADIENTS, {}) if local_steps else state_dict)
+        self.gradients.load_state_dict(state_dict.get(GRADIENTS_KEY, {}) if local_steps else state_dict)
         if local_steps:
             self.rounds = self._start_local_steps(parse_every(state_dict["spec"]))
             self._on_local_steps_started(self.rounds)
-            self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS})
+            self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS_KEY})
         self._follow_policy()
 
     def _end_step(self, *, taken: bool) -> SyncStats:

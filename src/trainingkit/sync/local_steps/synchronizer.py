@@ -42,7 +42,7 @@ from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
 from trainingkit.sync.local_steps.script_loop import ScriptLoop
-from trainingkit.sync.local_steps.state import GRADIENTS, check_model, collect_state_views, load_fragments
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY, check_model, collect_state_views, load_fragments
 from trainingkit.sync.protocols import FragmentMessages, RoundMessages, RoundTap
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import ScriptModel
@@ -364,7 +364,7 @@ class LocalStepsSync(Sync):
         """
         self._rounds.drop()
         local_steps = is_local_steps(state_dict)
-        if (state_dict.get(GRADIENTS, {}) if local_steps else state_dict).get("own"):
+        if (state_dict.get(GRADIENTS_KEY, {}) if local_steps else state_dict).get("own"):
             LOG.warning("the snapshot's residuals were dropped: local steps cannot use gradient residuals")
         if not local_steps:
             for bucket in self._rounds.buckets:

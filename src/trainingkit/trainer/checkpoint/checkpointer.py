@@ -50,7 +50,7 @@ from trainingkit.recovery.snapshots import between_failures_s
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import Sync, is_local_steps
-from trainingkit.sync.local_steps.state import GRADIENTS
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
@@ -471,5 +471,5 @@ def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def _with_gradient_state_loaded(sync_state: dict[str, Any]) -> dict[str, Any]:
     """Load the tensors that a gradient synchronizer keeps. Local steps copy theirs straight from the files."""
-    lazy = set(sync_state) - {GRADIENTS} if is_local_steps(sync_state) else ()
+    lazy = set(sync_state) - {GRADIENTS_KEY} if is_local_steps(sync_state) else ()
     return {key: value if key in lazy else materialize(value) for key, value in sync_state.items()}

@@ -19,7 +19,7 @@ from trainingkit.core.errors import is_out_of_memory
 from trainingkit.device import is_gpu
 from trainingkit.precision.overflow import OverflowSearch
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.gradients.step_ddp import StepDDP, spoil
+from trainingkit.sync.gradients.step_ddp import StepDDP, send_nan_gradients
 from trainingkit.trainer.balance.balancer import LoadBalancer, free_memory
 from trainingkit.trainer.balance.build import record_split
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -342,7 +342,7 @@ class OutOfMemoryCatcher:
 def poison_gradients(sync: Sync, model: nn.Module, *, is_local: bool) -> None:
     """Put NaN into the step's gradient, so that all ranks skip it (in a local step, only this rank)."""
     if isinstance(sync.module, StepDDP) and not is_local:
-        spoil(sync.module)
+        send_nan_gradients(sync.module)
         return
     parameter = min((each for each in model.parameters() if each.requires_grad), key=torch.numel)
     parameter.grad = torch.full_like(parameter, math.nan)

@@ -42,7 +42,7 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
-from trainingkit.sync.auto.levels import PLAIN, START
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
@@ -228,7 +228,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.codec
     if codec not in (None, NO_CODEC, PLAIN):
         device = codec_device(state.model, section.residuals)
-        for name in (START if codec == AUTO_CODEC else codec, EXEMPT_CODEC):
+        for name in (START_CODEC if codec == AUTO_CODEC else codec, EXEMPT_CODEC):
             Codec(name).warm(session.tuner, device)
         if section.normalise or codec == AUTO_CODEC:
             warm_moments(device)

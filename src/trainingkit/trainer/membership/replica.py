@@ -42,7 +42,7 @@ from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
-from trainingkit.sync.local_steps.state import GRADIENTS
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
 from trainingkit.trainer.checkpoint.optimizer_settings import (
@@ -167,7 +167,7 @@ class Replica:
         local = on_host(sync_state.get("local", {}), copy=True)
         sync_state = on_host({key: value for key, value in sync_state.items() if key != "local"}, copy=False)
         self._shared = _shared_part(sync_state)
-        self._residuals = extract_residuals(sync_state.get(GRADIENTS, sync_state))
+        self._residuals = extract_residuals(sync_state.get(GRADIENTS_KEY, sync_state))
         self._update = extract_residuals(sync_state.get("update", {}))
         self._local: dict[str, Tensor] = local
         self._tokens: list[float] = [each["tokens"] for each in sync_state.get("fragments", ())]
@@ -258,7 +258,7 @@ class Replica:
             as_local_steps: Whether that synchronizer can load local steps. If not, it is a single process.
         """
         shared = self._shared
-        gradients = {**shared.get(GRADIENTS, shared), **_fold_residuals(self._residuals, ranks)}
+        gradients = {**shared.get(GRADIENTS_KEY, shared), **_fold_residuals(self._residuals, ranks)}
         if not self.takes_local_steps:
             return gradients
         update = _fold_residuals(self._update, ranks)
@@ -270,7 +270,7 @@ class Replica:
             for name, parameter in unwrap_model(self.state.model).named_parameters():
                 if name in local:
                     parameter.detach().copy_(local[name].view(parameter.shape))
-            return gradients if GRADIENTS in shared else {}
+            return gradients if GRADIENTS_KEY in shared else {}
         fragments = [
             {**each, "tokens": tokens, "since": each["since"] + steps_ahead, "flying": False, "decayed": []}
             for each, tokens in itertools.zip_longest(shared["fragments"], self._tokens, fillvalue=0.0)
@@ -278,7 +278,7 @@ class Replica:
         ]
         own = {"fragments": fragments, "update": update, "local": local, "launched": {}}
         return {**shared, **own, "steps": shared["steps"] + steps_ahead} | (
-            {GRADIENTS: gradients} if GRADIENTS in shared else {}
+            {GRADIENTS_KEY: gradients} if GRADIENTS_KEY in shared else {}
         )
 
     def _follow_global_model(self, fragments: set[int]) -> None:
@@ -356,8 +356,8 @@ def _wire_of(recorded: Entry | Step) -> tuple[list[Any], int] | None:
 
 def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
     shared = {key: value for key, value in sync_state.items() if key not in _OWN_KEYS}
-    if GRADIENTS in shared:
-        shared[GRADIENTS] = _shared_part(shared[GRADIENTS])
+    if GRADIENTS_KEY in shared:
+        shared[GRADIENTS_KEY] = _shared_part(shared[GRADIENTS_KEY])
     if AGREED in shared:
         shared[AGREED] = {**shared[AGREED], "mean": {}}
     return shared
